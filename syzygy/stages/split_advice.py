@@ -85,18 +85,17 @@ def _needs_new_file(
         return True
     descriptions = describe(migration.operations, migration.app_label)
     *earlier, last = [descriptions[position] for position in file]
-    created = {
-        each.added.model for each in descriptions if each.added and not each.added.name
-    }
-    slow = [
-        each
-        for each in descriptions
-        if each.model not in created and _may_be_slow(each.operation)
-    ]
+    added = {each.added for each in descriptions}
+
+    def is_slow(description: Description) -> bool:
+        model = description.model
+        is_in_use = model is None or FieldOrModel(model) not in added
+        return is_in_use and _may_be_slow(description.operation)
+
     for other in earlier:
-        if other in slow and last.is_instance(*apart):
+        if is_slow(other) and last.is_instance(*apart):
             return True
-        if last in slow and (other.is_instance(*apart) or creates_target(other, last)):
+        if is_slow(last) and (other.is_instance(*apart) or creates_target(other, last)):
             return True
     return False
 
@@ -117,9 +116,8 @@ def creates_target(earlier: Description, later: Description) -> bool:
         return False
     if not has_constraint(operation.field):
         return False
-    return earlier.added == FieldOrModel(
-        get_related_model(operation.field, later.model)
-    )
+    target = get_related_model(operation.field, later.model)
+    return earlier.added == FieldOrModel(target)
 
 
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from dataclasses import replace
 
@@ -12,9 +11,6 @@ from django.core.management import CommandError
 from tests.support.books import Books, migrate, query
 from tests.support.recipes import PAGE, Deployment, Recipe, Release, Write, read_release
 from tests.support.sources import check_migrations
-
-# Each further turn has five times as many rows.
-TURNS = int(os.environ.get("SYZYGY_TEST_TURNS", "2"))
 
 OLD = Release()
 UNAWARE = Release(read="", write="row.save()")
@@ -156,8 +152,13 @@ WRONG_FORMS = {
 }
 
 
-def deploy_with_rollback(books: Books, recipe: Recipe) -> Deployment:
-    deployment = Deployment(books, recipe, TURNS)
+@pytest.fixture
+def turns(request: pytest.FixtureRequest) -> int:
+    return int(request.config.getoption("turns"))
+
+
+def deploy_with_rollback(books: Books, recipe: Recipe, turns: int) -> Deployment:
+    deployment = Deployment(books, recipe, turns)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
@@ -168,16 +169,16 @@ def deploy_with_rollback(books: Books, recipe: Recipe) -> Deployment:
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_recipe_keeps_every_write(books: Books, name: str) -> None:
-    assert not deploy_with_rollback(books, RECIPES[name]).wrong_rows
+def test_recipe_keeps_every_write(books: Books, name: str, turns: int) -> None:
+    assert not deploy_with_rollback(books, RECIPES[name], turns).wrong_rows
 
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_recipe_keeps_every_write_if_commands_are_called_off(
-    books: Books, name: str
+    books: Books, name: str, turns: int
 ) -> None:
     recipe = RECIPES[name]
-    deployment = Deployment(books, recipe, TURNS - 1)
+    deployment = Deployment(books, recipe, turns - 1)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.begin_rollout()
@@ -201,12 +202,12 @@ def test_wrong_form_has_a_wrong_row(books: Books, name: str) -> None:
 
 @pytest.mark.parametrize(("call", "count"), [("get_or_create", 1), ("create", 2)])
 def test_seed_exists_once_unless_it_uses_create(
-    books: Books, call: str, count: int
+    books: Books, call: str, count: int, turns: int
 ) -> None:
     seed = SEED
     if call == "create":
         seed = SEED.edited("get_or_", "").edited("defaults=", "**")
-    assert not deploy_with_rollback(books, Recipe([OLD, seed])).wrong_rows
+    assert not deploy_with_rollback(books, Recipe([OLD, seed]), turns).wrong_rows
     assert query("SELECT price FROM shop_product WHERE name != ''") == [(10,)] * count
 
 

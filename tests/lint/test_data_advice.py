@@ -4,11 +4,12 @@ import re
 from typing import Any
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import CheckConstraint, IntegerField, Q
 
-from tests.support.books import Books, migrate, only_postgresql
+from tests.support.books import Books, applied, column, migrate, only_postgresql
+from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "size", models.IntegerField(null=True))'
@@ -127,3 +128,33 @@ def test_plan_does_not_rule_out_the_locks_of_code(shop: Books) -> None:
     for stage in ("PRE_DEPLOY", "POST_DEPLOY"):
         write(shop, 3, RUN, f"stage = Stage.{stage}", define("pass"))
         assert "for long:\n    unknown" in migrate("--pre-deploy", "--plan")
+
+
+@pytest.mark.parametrize("options", [[], ["--fake"]])
+def test_noop_reverts_the_schema_change_that_fake_keeps(
+    shop: Books, options: list[str]
+) -> None:
+    write(shop, 2, f"{ADD}, m.RunPython(code)", head=define("pass"))
+    migrate("--pre-deploy")
+    migrate()
+    with pytest.raises(CommandError, match=r"RunPython\.noop.*\n.*the whole file"):
+        migrate("--undo")
+    if not options:
+        write(shop, 2, f"{ADD}, {RUN}", head=define("pass"))
+    migrate("--pre-deploy", "--undo", *options)
+    migrate("--undo", *options)
+    assert applied() == ["0001"]
+    assert (schema() == schema("other")) == (not options)
+
+
+def test_first_command_says_that_a_reverse_may_delete(shop: Books) -> None:
+    head = define("Book.objects.update(pages=models.F('size'), size=None)")
+    copy = "lambda apps, _: apps.get_model('shop.Book').objects.update(size=1)"
+    write(shop, 2, ADD)
+    write(shop, 3, f"m.RunPython({copy}, code)", "stage = Stage.PRE_DEPLOY", head)
+    migrate("--pre-deploy")
+    migrate()
+    for options in (["--plan"], []):
+        output = migrate("--pre-deploy", "--undo", *options)
+        assert "may delete what the new release reads" in output
+    assert column("size") == [None] * 3

@@ -67,6 +67,13 @@ def leave_out(requirement: str) -> NoReturn:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
+        "--turns",
+        type=int,
+        default=2,
+        help="How often the releases of a recipe take turns during a rollout. Each "
+        "further turn has five times as many rows.",
+    )
+    parser.addoption(
         "--sample",
         type=read_sample,
         metavar="K/N",
