@@ -24,7 +24,6 @@ from syzygy.sql.actions import find_created_tables, get_plain_name
 from syzygy.sql.locks import Blocks
 from syzygy.sql.text import parse
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.rules.verdicts import REMOVE_CONSTRAINT
 from syzygy.stages.split_advice import creates_target
 
 _SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
@@ -167,35 +166,29 @@ def _find_other_operation(subject: LintedOperation) -> Obstacle | None:
     """Return how another operation of the migration rules out online DDL, if at all."""
     for conflict in Conflict:
         if _has_conflict(subject, conflict):
-            return Obstacle(
-                conflict, suggest_separate_files(subject.migration, conflict)
-            )
+            remedy = suggest_separate_files(subject.migration, conflict)
+            return Obstacle(conflict, remedy)
     return None
 
 
 def _has_conflict(subject: LintedOperation, conflict: Conflict) -> bool:
     parts = subject.judged.parts
     earlier = [other.description for other in subject.earlier_in_migration]
+    columns = subject.altered_columns
     match conflict:
         case Conflict.EXTENSION:
             return any(part.is_instance("CreateExtension") for part in parts)
         case Conflict.RENAME:
             return _renames(subject.judged)
         case Conflict.INDEX_RENAME:
-            columns = subject.altered_columns
-            keeps_types = all(has_same_type(each.old, each.new) for each in columns)
-            return not keeps_types and any(
-                part.is_instance("RenameIndex") for part in parts
-            )
+            if all(has_same_type(each.old, each.new) for each in columns):
+                return False
+            return any(part.is_instance("RenameIndex") for part in parts)
         case Conflict.READDED_COLUMN:
-            added = subject.description.added
-            return added is not None and any(
-                other.dropped == added for other in earlier
-            )
+            dropped = {other.dropped for other in earlier if other.dropped}
+            return subject.description.added in dropped
         case Conflict.DEPENDENT_BACKFILL:
-            return any(
-                _waits_to_fill(subject, each) for each in subject.altered_columns
-            )
+            return any(_has_dependent_backfill(subject, each) for each in columns)
         case Conflict.NEW_TARGET:
             return any(creates_target(other, subject.description) for other in earlier)
 
@@ -208,21 +201,17 @@ def _renames(judged: JudgedMigration) -> bool:
     return any(item.verdict.renamed_tables for item in judged.operations)
 
 
-def _waits_to_fill(subject: LintedOperation, column: AlteredColumn) -> bool:
-    """Return whether a default replaces NULLs only after an earlier operation."""
-    new = column.new
-    if (
-        new.null
-        or not column.old.null
-        or not (new.has_default() or new.has_db_default())
-    ):
+def _has_dependent_backfill(subject: LintedOperation, column: AlteredColumn) -> bool:
+    """Return whether a default can replace NULLs only after an earlier statement."""
+    has_default = column.new.has_default() or column.new.has_db_default()
+    if column.new.null or not column.old.null or not has_default:
         return False
     for other in [*subject.earlier_in_migration, subject]:
-        added = other.description.added
-        adds_column = added is not None and added.name == column.name
+        if other.model != subject.model:
+            continue
+        if other.description.added == (subject.model, column.name):
+            return True
         codes = {change.code for change in other.verdict.changes}
-        if other.model == subject.model and (
-            adds_column or REMOVE_CONSTRAINT.code in codes
-        ):
+        if codes & {"remove-constraint", "remove-unique"}:
             return True
     return False
