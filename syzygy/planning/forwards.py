@@ -34,7 +34,10 @@ from syzygy.transitional.schema import TransitionalSchema
 from syzygy.transitional.strategies.adapter import Adapter
 from syzygy.transitional.strategies.alter_field import find_early_defaults
 from syzygy.transitional.strategies.base import StrategyContext
-from syzygy.transitional.strategies.data import fit_to_tables, with_historical_models
+from syzygy.transitional.strategies.data import (
+    remove_dropped_fields,
+    with_historical_models,
+)
 from syzygy.transitional.translation import find_temporary_changes
 
 
@@ -169,14 +172,12 @@ class Applier:
         """Return a migration whose functions get the models that Django would pass."""
         if not any(part.is_python for part in describe_parts(migration)):
             return migration
-        historical = self._get_historical_state(migration, state)
+        historical = self._get_historical_state(migration)
         if self.stage is Stage.PRE_DEPLOY or historical != state:
             return with_historical_models(migration, historical)
         return migration
 
-    def _get_historical_state(
-        self, migration: Migration, actual: ProjectState
-    ) -> ProjectState:
+    def _get_historical_state(self, migration: Migration) -> ProjectState:
         """Return the state before a migration in Django's order, fit for the tables."""
         graph = self.loader.graph
         key = get_graph_key(migration)
@@ -188,7 +189,7 @@ class Applier:
         historical = self.history.get_state(applying + reverting)
         if self.loader.applied_migrations.keys() & graph.backwards_plan(key):
             current = self.history.get_state([*applying, (migration, True)])
-            fit_to_tables(historical, current, actual)
+            remove_dropped_fields(historical, current)
         return historical
 
     def _set_early_defaults(

@@ -102,10 +102,8 @@ def assert_inconsistent() -> None:
 def test_clean_up_may_precede_an_overtaken_constraint(
     books: Books, name: str, file: str
 ) -> None:
-    operations, new_release = OVERTAKING[name]
+    operations, _ = OVERTAKING[name]
     fail_after_overtaking(books, operations)
-    if new_release:
-        execute(new_release)
     if file == "new-file":
         insert_before(books, 2)
     else:
@@ -131,8 +129,13 @@ def test_repair_may_fail_and_be_undone(books: Books) -> None:
     assert schema() == before
 
 
-def test_clean_up_does_not_cascade_along_the_default_of_a_new_key(books: Books) -> None:
-    fail_after_overtaking(books, ADD_KEY.format("models.CASCADE, default=2, null=True"))
+@pytest.mark.parametrize("name", ["model", "foreign-key", "many-to-many"])
+def test_clean_up_keeps_the_references_of_the_new_release(
+    books: Books, name: str
+) -> None:
+    operations, new_release = OVERTAKING[name]
+    fail_after_overtaking(books, operations)
+    execute(new_release)
     insert_before(books, 2)
     with pytest.raises(CommandError, match=r"(?i)foreign key"):
         migrate("--wait=0")

@@ -7,7 +7,6 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.migrations.utils import field_is_referenced
 from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.field_copies import with_options
@@ -79,29 +78,20 @@ def with_historical_models(migration: Migration, state: ProjectState) -> Migrati
     return adapted
 
 
-def fit_to_tables(
-    historical: ProjectState, current: ProjectState, actual: ProjectState
-) -> None:
-    """Change ``historical`` so that its models can insert and delete rows now.
+def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> None:
+    """Remove the fields from ``historical`` whose columns ``current`` no longer has.
 
-    ``current`` also has the migrations that have overtaken, and ``actual`` has the
-    temporary defaults. A new column with a default stays unknown, as to the old
-    release: even a foreign key, along which a deletion could cascade to all rows.
+    ``current`` also has the migrations that have overtaken. What they have added stays
+    unknown, as to the old release. So code that merges duplicates fails on a new
+    foreign key, instead of deleting the rows that the new release has attached.
     """
-    for key, model in current.models.items():
-        fields = historical.models.setdefault(key, model).fields
+    for key in historical.models.keys() & current.models.keys():
         # Columns are compared, because a renamed field keeps its column.
-        known = {get_column(name, field): name for name, field in fields.items()}
-        names = {get_column(name, field): name for name, field in model.fields.items()}
-        for column in known.keys() - names.keys():
-            del fields[known[column]]
-        for column in sorted(names.keys() - known.keys()):
-            name = names[column]
-            field = actual.models.get(key, model).fields.get(name, model.fields[name])
-            has_value = field.has_db_default() or field.generated
-            is_needed = not has_value and (field.is_relation or not field.null)
-            if is_needed or field_is_referenced(current, key, (name, field)):
-                fields[name] = field
+        columns = {get_column(*item) for item in current.models[key].fields.items()}
+        fields = historical.models[key].fields
+        for name, field in list(fields.items()):
+            if not field.many_to_many and get_column(name, field) not in columns:
+                del fields[name]
 
 
 def _bind_operations(
