@@ -92,6 +92,11 @@ class EntryKind(Enum):
         return self.name.startswith("PREBUILT_") or self is EntryKind.SHADOW_COLUMN
 
     @property
+    def is_dropped(self) -> bool:
+        """Whether it is a constraint that is dropped for the time of a rollout."""
+        return self.name.startswith("DROPPED_")
+
+    @property
     def is_transitional(self) -> bool:
         """Whether it belongs to the schema that the two releases share."""
         if self.is_prebuilt:

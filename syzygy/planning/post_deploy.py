@@ -5,7 +5,7 @@ from functools import partial
 from syzygy.constants import Stage
 from syzygy.journal.records import Entry, EntryKind
 from syzygy.online import prebuilt
-from syzygy.planning import temporary, waiting
+from syzygy.planning import replaced_constraints, temporary, waiting
 from syzygy.planning.backwards import is_only_recorded
 from syzygy.planning.ownership import Ownership, find_ownership
 from syzygy.planning.planner import Planner
@@ -68,6 +68,9 @@ class PostDeployPlanner(Planner):
         forget_ended = partial(schema.forget_ended, is_own=owned.owns)
         yield JournalUpdate(forget_ended)
         yield from self._drop_abandoned_prebuilt(schema, owned)
+        if self.violated and self.request.abandons_later_migrations:
+            reverted = replaced_constraints.find_reverted(self.history, self.schedule)
+            yield from replaced_constraints.require_restored(database, schema, reverted)
 
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership

@@ -169,6 +169,29 @@ def check_rows(
     return satisfied
 
 
+def require_restored(
+    database: Database, schema: TransitionalSchema, reverted: Iterable[Replacement]
+) -> Steps:
+    """Raise ``CommandError`` if duplicates leave a table with neither constraint.
+
+    That happens if the first command of a rollback had to revert the replacement.
+    """
+    for replacement in reverted:
+        old = replacement.old
+        is_dropped = locate_constraints([old], schema.changed_keys, schema.models)
+        if old.is_check or not is_dropped:
+            continue
+        try:
+            yield from _check_constraint(database, schema, replacement)
+        except CannotCheck:
+            continue  # The summary lists the constraint as not restored.
+        except IntegrityError as error:
+            raise CommandError(
+                f"The migrations are reverted, but {old.table} has neither constraint. "
+                f"{error}\nCorrect them, and run the command again."
+            ) from error
+
+
 def _check_constraint(
     database: Database, schema: TransitionalSchema, replacement: Replacement
 ) -> Iterator[Step]:

@@ -60,6 +60,7 @@ class Step:
     may_concern_large_table: bool = False
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
+    # What the plan has to say about the step, even on a small table.
     warnings: Sequence[str] = ()
     # Why the step can't run online.
     obstacle: Obstacle | None = None

@@ -530,7 +530,12 @@ def test_first_command_of_a_rollback_only_warns_of_duplicates(books: Books) -> N
     migrate()
     execute(f"{INSERT} ('t', 'c', 2)")
     assert "[constraint-gap] Rows violate u." in migrate("--undo", "--pre-deploy")
-    assert "Not restored" in migrate("--undo")
+    for _ in range(2):
+        with pytest.raises(CommandError, match=r"neither constraint.* SELECT"):
+            migrate("--undo")
+    execute("DELETE FROM shop_book WHERE n = 2")
+    migrate("--undo")
+    assert not accepts("'t', 'c', 2")
 
 
 @pytest.mark.skipif(VENDOR == "mysql", reason="MySQL can't roll back the exchange.")

@@ -191,7 +191,7 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
     advice = _advise(loader, statements)
-    lost = [each.describe() for each, _ in stale if "DROPPED" in each.key.kind.name]
+    lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
     if lost:
         advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
     return _format_message(problems, advice)
