@@ -56,6 +56,8 @@ UNDEFINED_COLUMN = {"42703", 1054}
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
 # PostgreSQL can't run a statement in a transaction, or at this point of one.
 ACTIVE_TRANSACTION = {"25001"}
+# PostgreSQL can't alter a table whose changed rows await their deferred constraints.
+PENDING_TRIGGERS = {"55006"}
 # The server has ended a deadlock by failing this session's statement.
 DEADLOCK = {"40P01", 1213}
 # A lock timeout, MySQL's answer to NOWAIT, or a deadlock.

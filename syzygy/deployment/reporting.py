@@ -12,7 +12,7 @@ from django.db import DatabaseError
 from django.db.migrations import AlterField, Migration
 
 from syzygy import signals
-from syzygy.analysis.description import FieldOrModel, describe_parts
+from syzygy.analysis.description import FieldOrModel, describe_parts, is_schema_only
 from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import errors, timeouts
 from syzygy.deployment import progress
@@ -21,6 +21,7 @@ from syzygy.planning.planner import Planner
 from syzygy.preview.dry_run import PlannedStep
 from syzygy.rows.violations import describe_violations
 from syzygy.sql.locks import ROW_LOCKS
+from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.step import MigrationRun, Step, StepKind
 from syzygy.utils import output
@@ -222,6 +223,8 @@ class Reporter:
         code = errors.get_code(error)
         if step.migration_run and code in errors.ALREADY_DONE:
             yield self._advise_on_existing_change(step.migration_run)
+        if code in errors.PENDING_TRIGGERS and not is_schema_only(migration):
+            yield f"Move the data migration to a file of its own. {CHOOSE_RECIPE}"
         is_running = migration in self.planner.schedule.running
         if is_running and errors.is_caused_by_rows(error):
             yield from self._name_violating_rows(migration)

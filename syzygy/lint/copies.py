@@ -5,14 +5,16 @@ from typing import NamedTuple
 
 from django.db.migrations import AlterField
 
+from syzygy.analysis.description import FieldOrModel, Rename
 from syzygy.analysis.fields import find_model
 from syzygy.constants import Stage
 from syzygy.lint.operation import LintedOperation
 from syzygy.lint.source import is_ignored
 from syzygy.sql.actions import find_unique_indexes
+from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.recipes import EXPLAIN_RECIPES
-from syzygy.stages.references import read_mentions
+from syzygy.stages.references import Mentions, read_mentions
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.states import ModelKey
 
@@ -20,7 +22,7 @@ COPY_THEN_DROP = "copy-then-drop"
 WAYS_TO_MOVE = (
     "There are three ways to move the values:\n"
     "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
-    "for both directions.\n"
+    "for both directions. It can't move a relation.\n"
     "  - Any move works in three releases, of which the first two write both forms.\n"
     "  - If nobody changes the data during a rollout, copy it before the rollout, with "
     f'"# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
@@ -49,7 +51,7 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     ]
     certain = [use for use in uses if not use.obstacle]
     # Otherwise each of them needs a decision.
-    return certain[-1:] or uses
+    return certain[:1] or uses
 
 
 def describe_lost_copies(subject: LintedOperation) -> Iterator[str]:
@@ -93,7 +95,7 @@ def _describe_missed_nulls(subject: LintedOperation) -> str | None:
     backfills = _find_unrepeated(subject, field)
     if not backfills or not subject.table:
         return None
-    backfill = backfills[-1]
+    backfill = backfills[0]
     migration = backfill.subject.migration
     verb = "may backfill" if backfill.obstacle else "backfills"
     return (
@@ -109,7 +111,7 @@ def _describe_missed_violations(subject: LintedOperation) -> str | None:
         preparations = _find_unrepeated(subject, table, only_copies=False)
         if preparations:
             return (
-                f"{preparations[-1].subject.migration} may prepare the rows of {table} "
+                f"{preparations[0].subject.migration} may prepare the rows of {table} "
                 "before the rollout, so it misses the rows that the old release writes "
                 'afterwards. "migrate" fails if they violate this restriction.\n'
                 'Before you run "migrate", correct these rows.'
@@ -143,30 +145,58 @@ def _find_unrepeated(
 def _find_uses(
     subject: LintedOperation, target: Drop, *, only_copies: bool = True
 ) -> Iterator[Use]:
-    """Yield the data migrations up to an operation that may use a field or a model.
+    """Yield the data migrations that may use a field or a model, the latest first.
 
     One that Syzygy can't read may use all that it can reach in its app.
     """
     app_label, _ = target.model
     app_labels = {app_label, subject.migration.app_label}
-    models = subject.judged.models
-    candidates = list(subject.earlier)
-    if subject.description.sql_drops:
-        candidates.append(subject)  # One script can copy a column, and drop it.
-    for other in candidates:
+    is_converted = False
+    for other in _look_back(subject):
         conversion = other.description.conversion
-        if conversion:
+        if other.description.renamed:
+            target = _before_rename(target, other.description.renamed)
+        elif conversion:
             if other.model != target.model or target.name not in conversion.backwards:
                 continue
-            is_same_file = other.migration is subject.migration
-            if other.stage is Stage.PRE_DEPLOY and not is_same_file:
+            if other.stage is Stage.POST_DEPLOY or other.migration is subject.migration:
+                is_converted = True
+            else:
                 yield Use(other)  # It ends before the rollout, so it is only a copy.
         elif other.is_data_migration:
             mentions = read_mentions(
                 other.description, other.judged, only_copies=only_copies
             )
+            if is_converted and not _names_addition(mentions, other.judged):
+                continue  # The conversion moves the values, which this may prepare.
+            models = {**other.judged.models, **subject.judged.models}
             is_in_app = other.migration.app_label in app_labels
             if mentions.has_drop(target, models):
                 yield Use(other)
             elif is_in_app and mentions.may_hide_use(target.model, models):
                 yield Use(other, mentions.obstacle)
+
+
+def _look_back(subject: LintedOperation) -> Iterator[LintedOperation]:
+    # One script can copy a column and drop it, but no release writes to an archive.
+    has_archive = any(each.is_copy for each in subject.description.sql_additions)
+    if subject.description.sql_drops and not has_archive:
+        yield subject
+    yield from reversed(subject.earlier)
+
+
+def _before_rename(target: Drop, rename: Rename) -> Drop:
+    if rename.new == FieldOrModel(target.model):
+        return target._replace(model=rename.old.model)
+    if rename.new == FieldOrModel(target.model, target.name):
+        return target._replace(name=rename.old.name)
+    return target
+
+
+def _names_addition(mentions: Mentions, judged: JudgedMigration) -> bool:
+    """Return whether a data migration names a field or a model that is new."""
+    new = judged.new_release
+    for _, _, name in new.fields:
+        if mentions.words & {name.lower(), f"{name.lower()}_id"}:
+            return True
+    return any(mentions.has_model(model, judged.models) for model in new.models)

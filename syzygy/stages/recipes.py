@@ -22,9 +22,10 @@ Recipes for data migrations. The conditions are part of each recipe.
 
 Each number is a file. Import Stage from syzygy, and Backfill and ConvertFields from
 syzygy.operations. A Backfill runs after the rollout, and its file needs atomic = False.
-It takes an expression, or from_row=function. It has to be idempotent, and can't keep a
-counter in memory, which would start again after an interruption.
+It takes an expression on one row, or from_row=function. It has to be idempotent, and
+can't keep a counter in memory, which would start again after an interruption.
 Whatever a release's save() has to do, its update() and bulk_create() have to do too.
+Give a RunPython the reverse RunPython.noop, unless its recipe has one.
 
 Seed: create rows.
   1. A RunPython with get_or_create(), by a field that clients don't change, and
@@ -43,14 +44,17 @@ Initialize: give a first value to a new field, which then lives on its own.
   The AddField has no default. The new release never means NULL as a value, copes with
   None, and fills it in save().
 
-Derive: compute a field, such as a total or a count, from others that stay.
+Derive: compute a field from others that stay. A third file may require it.
   1.  AddField("product", "cents", IntegerField(null=True))
   2.  Backfill("product", "cents", F("price") * 100, where=Q())
   The new release computes the field in every save(), even if the source is unchanged,
-  and copes with a missing or stale value.
+  and copes with a missing or stale value. If update_fields has the source, as with
+  update_or_create(), save() adds the field. A count is computed for each change of the
+  counted rows.
 
 Rewrite: replace values, such as a choice. Another unit or meaning is a move.
   1.  Backfill("product", "status", "open", where=Q(status="draft"))
+  An AlterField for the choices belongs in an earlier file.
   Both releases read both forms, so deploy the code that reads them one release earlier.
   The new release's save() writes the new form, even if it has loaded the old one.
 
@@ -58,14 +62,18 @@ Move: copy values, and drop their source. If SQL on one row computes both direct
   1.  AddField("product", "cents", IntegerField(null=True))
       ConvertFields("product", {"cents": F("price") * 100}, {"price": F("cents") / 100})
       RemoveField("product", "price")
+  The new field allows NULL only if the old one does.
 
 Move in three releases: any other move. Finish each rollout with "migrate".
   Release 1 uses the old field, and adds and derives the new one, as in "Derive".
-  Release 2 uses the new field, and computes the old one from it in every write.
+  Release 2 uses the new field, and derives the old one from it. An old foreign key gets
+  null=True and SET_NULL, or it would cascade from a stale value in the next rollout.
   Release 3 removes the old field. Until then, write only values that both can hold.
-  For another model or a many-to-many field, release 1 calls update_or_create() or set()
-  in the transaction of every save(), never get_or_create() or add(). In place of the
-  Backfill, it has a RunPython with atomic = False and stage = Stage.POST_DEPLOY:
+  Rolling back from there to release 1 loses all values, unless release 2 has a
+  post-deploy migration that does nothing, and whose reverse copies them back.
+  For another model or a many-to-many field, the save() of release 1 loads the saved row
+  in its transaction, and calls update_or_create() or set(), never get_or_create() or
+  add(). The Backfill becomes a RunPython with atomic = False and Stage.POST_DEPLOY:
       for pk in Product.objects.values_list("pk", flat=True):
           with transaction.atomic():
               for product in Product.objects.select_for_update().filter(pk=pk):

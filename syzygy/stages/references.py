@@ -75,7 +75,11 @@ class Mentions:
             return self.has_model(drop.model, models)
         if self._has_word(get_join_table(drop.name, drop.field, drop.model, models)):
             return True
-        names = [drop.name, get_column(drop.name, drop.field)]
+        _, model_name = drop.model
+        if drop.field.many_to_many and self._has_word(f"{model_name}_{drop.name}"):
+            return True  # The model of its join table.
+        column = get_column(drop.name, drop.field)
+        names = [drop.name, column, f"get_{drop.name}_display"]
         if drop.field.remote_field:
             reverse_names = _get_reverse_names(drop.model, drop.field.remote_field)
             target = get_related_model(drop.field, drop.model)

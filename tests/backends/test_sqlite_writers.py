@@ -54,7 +54,11 @@ def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
     books.deploy("'Emma', 'x', 'y'", shelf=char(default="x"), code=char())
     books.add(m.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic)
     books.add(m.AddField("Book", "letters", IntegerField(null=True)))
-    books.add(Backfill("Book", "letters", from_row=count_letters), atomic=False)
+    books.add(
+        Backfill("Book", "letters", from_row=count_letters),
+        atomic=False,
+        comment="# syzygy: ignore[copy-then-drop]",
+    )
     books.add(*rename_by_conversion("code", "isbn", char(default="")), atomic=atomic)
     books.add(m.RemoveField("Book", "shelf"), atomic=atomic)
     with beside_writer():

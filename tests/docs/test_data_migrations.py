@@ -17,7 +17,7 @@ UNAWARE = Release(read="", write="row.save()")
 NOT_NULL = [Write.VALUE, Write.ZERO]
 CENTS = {
     "read": "row.cents and row.cents // 100",
-    "write": "row.cents = value and value * 100; row.save()",
+    "write": "assign(row, 'cents', value and value * 100)",
 }
 
 
@@ -73,21 +73,26 @@ def move_to_links(method: str) -> Recipe:
     _, copy = DERIVE_OFFER.files
     copy = re.sub(r" +Offer = .*\n", "", copy)
     call = r"Offer\.objects\.update_or_create.*"
-    old = Release(read="row.tag_id", write="row.tag_id = value; row.save()")
+    old = Release(read="row.tag_id", write="assign(row, 'tag_id', value)")
     first = replace(
         old,
         files=[
             'operations = [AddField("product", "tags", ManyToManyField("shop.Tag"))]',
             re.sub(call, set_tags.replace("set(", method), copy),
         ],
-        methods=re.sub(call, set_tags.replace("product", "self"), DERIVE_OFFER.methods),
+        methods=re.sub(call, set_tags, DERIVE_OFFER.methods),
     )
     third = Release(
         files=REMOVE_PRICE.edited("price", "tag").files,
         read="sum(tag.pk for tag in row.tags.all()) if row.tags.all() else None",
         write="row.save(); row.tags.set({value} - {None})",
     )
-    second = Release(read=third.read, write=f"row.tag_id = value; {third.write}")
+    key = 'ForeignKey("shop.Tag", SET_NULL, null=True, related_name="+")'
+    second = Release(
+        files=[f'operations = [AlterField("product", "tag", {key})]'],
+        read=third.read,
+        write=f"row.tag_id = value; {third.write}",
+    )
     return Recipe([old, first, second, third], has_new_foreign_key=True)
 
 
@@ -137,6 +142,9 @@ WRONG_FORMS = {
         )
     ),
     "omitting ``where``": derive(DERIVE.edited(", where=Q()", "")),
+    "ignoring ``update_fields``": derive(
+        replace(DERIVE, methods=DERIVE.methods.replace(', "cents"}', "}"))
+    ),
     "rewriting before the rollout": rewrite(
         REWRITE.edited("where=", "stage=Stage.PRE_DEPLOY, where=")
     ),
@@ -229,8 +237,47 @@ def test_rollback_without_undo_leaves_stale_values(books: Books) -> None:
     assert deployment.wrong_rows
 
 
+@pytest.mark.parametrize("on_delete", ["SET_NULL", "CASCADE"])
+def test_stale_key_deletes_a_product_only_with_cascade(
+    books: Books, on_delete: str
+) -> None:
+    recipe = RECIPES["move to many-to-many"]
+    _, first, second, third = recipe.releases
+    deployment = Deployment(books, recipe, turns=0)
+    for release in (first, second.edited("SET_NULL", on_delete), third):
+        migrate()
+        deployment.develop(release)
+    migrate("--pre-deploy")
+    old, new = deployment.old, deployment.new
+    old.write(old.model(), 1)
+    new.write(new.model.objects.get(), 2)
+    old.names["Tag"].objects.get(pk=1).delete()
+    assert new.model.objects.exists() == (on_delete == "SET_NULL")
+
+
+def test_move_in_three_releases_is_rolled_back_all_the_way(
+    books: Books, turns: int
+) -> None:
+    recipe = RECIPES["move in three releases"]
+    deployment = Deployment(books, recipe, turns)
+    rollouts = []
+    for release in recipe.releases[1:]:
+        deployment.develop(release)
+        deployment.roll_out()
+        rollouts.append((str(len(rollouts) + 1), deployment.old, deployment.new))
+    for rollout, old, new in reversed(rollouts):
+        deployment.take_turns(new, old, "--pre-deploy", "--undo", rollout)
+        deployment.finish(old, "--undo", rollout)
+    assert not deployment.wrong_rows
+
+
 def test_each_wrong_form_of_the_page_is_tested() -> None:
-    tested = {*WRONG_FORMS, "``create()``", "cleaning up before the rollout"}
+    tested = {
+        *WRONG_FORMS,
+        "``create()``",
+        "keeping ``CASCADE``",
+        "cleaning up before the rollout",
+    }
     assert set(re.findall(r"Wrong: (.+?)[,.] ", PAGE)) == tested
 
 

@@ -257,8 +257,19 @@ READ = "m.RunPython(lambda apps, _: apps.get_model('shop.{}').objects.values('{}
         (READ.format("Note", "item_id"), "m.RemoveField('note', 'item')"),
         (READ.format("Book", "notes__size"), "m.RemoveField('note', 'size')"),
         (READ.format("Novel", "pages"), DROP),
+        (READ.format("Book_links", "note"), "m.RemoveField('book', 'links')"),
+        (READ.format("Book", "id").replace("values", "get().get_pages_display"), DROP),
     ],
-    ids=["join-table", "sql", "reverse-name", "column", "reverse-lookup", "subclass"],
+    ids=[
+        "join-table",
+        "sql",
+        "reverse-name",
+        "column",
+        "reverse-lookup",
+        "subclass",
+        "through",
+        "display",
+    ],
 )
 def test_drop_after_a_copy_through_a_relation_is_refused(
     shop: Books, copy: str, drop: str
@@ -369,6 +380,27 @@ def test_later_work_does_not_lift_the_refusal(shop: Books, later: str) -> None:
     write(shop, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
     write(shop, 3, f"{later}, {DROP}", POST)
     assert "error[copy-then-drop]" in refusal()
+
+
+@pytest.mark.parametrize(
+    ("rename", "drop"),
+    [
+        (
+            "m.AlterModelTable('book', 'shop_book'), m.RenameModel('Book', 'Work')",
+            "m.RemoveField('work', 'pages')",
+        ),
+        (
+            "m.AlterField('book', 'pages', models.IntegerField(null=True, "
+            "db_column='pages')), m.RenameField('book', 'pages', 'old')",
+            "m.RemoveField('book', 'old')",
+        ),
+    ],
+)
+def test_rename_does_not_hide_a_copy(shop: Books, rename: str, drop: str) -> None:
+    write(shop, 2, READ.format("Book", "pages"), PRE)
+    write(shop, 3, rename)
+    write(shop, 4, drop)
+    assert "shop.0002_step uses shop." in refusal()
 
 
 def test_undeclared_copy_has_one_error(shop: Books) -> None:

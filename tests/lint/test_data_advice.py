@@ -8,7 +8,14 @@ from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import CheckConstraint, IntegerField, Q
 
-from tests.support.books import Books, applied, column, migrate, only_postgresql
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+)
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
@@ -158,3 +165,21 @@ def test_first_command_says_that_a_reverse_may_delete(shop: Books) -> None:
         output = migrate("--pre-deploy", "--undo", *options)
         assert "may delete what the new release reads" in output
     assert column("size") == [None] * 3
+
+
+@only_postgresql
+def test_clean_up_with_pending_triggers_gets_its_own_file(shop: Books) -> None:
+    key = 'models.ForeignKey("book", models.CASCADE, null=True)'
+    write(shop, 2, f'm.AddField("book", "sequel", {key})')
+    migrate()
+    head = define("Book.objects.filter(title='').delete()")
+    constraint = f'm.AddConstraint("book", {CHECK})'
+    write(shop, 3, f"{RUN}, {constraint}", head=head)
+    migrate("--pre-deploy")
+    execute("UPDATE shop_book SET title = '' WHERE id = 2")
+    with pytest.raises(CommandError, match="to a file of its own"):
+        migrate()
+    write(shop, 3, RUN, "stage = Stage.POST_DEPLOY", head)
+    write(shop, 4, constraint)
+    migrate()
+    assert column("title") == ["a", "c"]

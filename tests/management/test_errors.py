@@ -291,7 +291,7 @@ class Migration(migrations.Migration):  # syzygy: ignore[rehearsal]
 """,
     )
     books.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
-    assert_rehearsal_fails_as_migrate_does("undeclared-stage")
+    assert_rehearsal_fails_as_migrate_does("copy-then-drop")
 
 
 def test_rehearsal_of_nothing_fails_if_migrate_would(books: Books) -> None:

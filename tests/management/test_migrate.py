@@ -527,7 +527,7 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
         ([m.RenameField("Product", "name", "title")], "no stage is safe"),
         (
             [m.RunSQL("DELETE FROM shop_product"), m.DeleteModel("Product")],
-            "Does the new release need the result of 0004",
+            "0004 declares no stage",
         ),
     ],
 )

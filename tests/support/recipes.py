@@ -40,7 +40,7 @@ operations = [
         ("name", CharField(max_length=100)),
         ("price", IntegerField(null=True)),
         ("status", CharField(max_length=20, null=True)),
-        ("tag", ForeignKey("shop.Tag", SET_NULL, null=True, related_name="+")),
+        ("tag", ForeignKey("shop.Tag", CASCADE, null=True, related_name="+")),
         ("obsolete", IntegerField(default=0)),
     ]),
     RunSQL([f"INSERT INTO shop_tag VALUES ({number})" for number in range(20)], ""),
@@ -72,7 +72,7 @@ class Release:
     # How its views get the "value" of a "row", and set and save it. Without "read", the
     # release doesn't know the value.
     read: str = "row.price"
-    write: str = "row.price = value; row.save()"
+    write: str = "assign(row, 'price', value)"
 
     def edited(self, old: str, new: str) -> Release:
         """Return the release with a replacement in its migrations."""
@@ -119,12 +119,18 @@ def make_sequences(
             yield (write, *rest)
 
 
+def assign(row: Any, name: str, value: object) -> None:
+    """Save a value. Some updates name the field, as ``update_or_create()`` does."""
+    setattr(row, name, value)
+    row.save(update_fields=[name] if value and not row._state.adding else None)
+
+
 class Client:
     """A running release, with the fields of the migrations that are written so far."""
 
     def __init__(self, release: Release) -> None:
         self.release = release
-        self.names: dict[str, Any] = {"transaction": transaction}
+        self.names: dict[str, Any] = {"assign": assign, "transaction": transaction}
         exec(f"class Methods:\n{indent(release.methods or 'pass', '    ')}", self.names)
         exec(f"def write(row, value): {release.write}", self.names)
         state = MigrationLoader(None).project_state()
@@ -211,7 +217,7 @@ class Deployment:
 
     def take_turn(self, client: Client, writes: dict[int, Write], value: int) -> None:
         values = {Write.VALUE: value, Write.ZERO: 0, Write.NULL: None}
-        rows = client.load(self.latest_keys.start)
+        rows = client.load(min(writes))
         with transaction.atomic():
             for key, write in writes.items():
                 if write is Write.SAVE_UNCHANGED:
@@ -245,7 +251,14 @@ class Deployment:
         with transaction.atomic():
             for row in rows.values():
                 row.save()
+            # One row changes, and a client with an older copy then saves another field.
+            key = max(rows)
+            value = self.ledger[key]
+            write = self.recipe.values[0]
+            self.take_turn(client, {key: write}, value=19)
+            rows[key].save(update_fields=["name"])
             self.compare(client)
+            self.ledger[key] = value
             transaction.set_rollback(True)
 
     def compare(self, client: Client) -> None:
