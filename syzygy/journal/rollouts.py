@@ -128,8 +128,10 @@ class RolloutTracker:
         for rollout in reversed(self.journal.get_open()):
             is_applied = all(key in applied for key in rollout.migrations)
             if app_label is None:
+                migrations = rollout.migrations.values()
+                has_first_parts = any(recorded.first_part for recorded in migrations)
                 # If a later rollout is complete, this one's release was withdrawn.
-                is_withdrawn = has_later_completed and not _has_first_parts(rollout)
+                is_withdrawn = has_later_completed and not has_first_parts
                 has_ended = is_applied or is_withdrawn
             else:
                 has_ended = is_applied and self._is_last_app(rollout, app_label)
@@ -239,9 +241,3 @@ def _get_migrations_without(
         for key, recorded in rollout.migrations.items()
         if recorded.first_part or key not in removed
     }
-
-
-def _has_first_parts(rollout: Rollout) -> bool:
-    """Return whether a migration of a rollout is partially applied."""
-    migrations = rollout.migrations.values()
-    return any(recorded.first_part for recorded in migrations)

@@ -594,21 +594,17 @@ def _to_json(
     ]
 
 
-def _to_migration(stored: _StoredMigration) -> RolloutMigration:
-    stage = stored["stage"]
-    return RolloutMigration(
-        stage=Stage(stage) if stage else None,
-        is_faked=stored["faked"],
-        first_part=list(stored["first_part"]),
-        operations=list(stored["operations"]),
-    )
-
-
 def _to_rollout(row: Row) -> Rollout:
     migrations = {}
     for stored in row["migrations"]:
         key = stored["app"], stored["name"]
-        migrations[key] = _to_migration(stored)
+        stage = stored["stage"]
+        migrations[key] = RolloutMigration(
+            stage=Stage(stage) if stage else None,
+            is_faked=stored["faked"],
+            first_part=list(stored["first_part"]),
+            operations=list(stored["operations"]),
+        )
     return Rollout(
         id=row["id"],
         status=Status(row["status"]),

@@ -53,7 +53,17 @@ class Builder:
 
         ``last_backfill`` runs after a constraint is added, and before it is validated.
         """
-        entry = self._make_build_entry(build)
+        kind = (
+            EntryKind.PREBUILT_INDEX
+            if build.is_index
+            else EntryKind.PREBUILT_CONSTRAINT
+        )
+        entry = self.prebuilt.make_entry(
+            kind=kind,
+            table=unquote(build.table),
+            name=build.temporary_name,
+            definition={"name": _strip_quotes(build.name)},
+        )
         self.prebuilt.add(entry.key, can_reject_writes=build.can_reject_writes)
         yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
         existing = self._find_objects(build)
@@ -90,19 +100,6 @@ class Builder:
 
     def _find_objects(self, build: Build) -> list[CatalogObject]:
         return online.find_objects(self.backend, build.table, build.temporary_name)
-
-    def _make_build_entry(self, build: Build) -> Entry:
-        kind = (
-            EntryKind.PREBUILT_INDEX
-            if build.is_index
-            else EntryKind.PREBUILT_CONSTRAINT
-        )
-        return self.prebuilt.make_entry(
-            kind=kind,
-            table=unquote(build.table),
-            name=build.temporary_name,
-            definition={"name": _strip_quotes(build.name)},
-        )
 
     def _make_constraint_step(self, build: Build, sql: str) -> Step:
         """Return the step that adds a constraint as NOT VALID."""
@@ -232,12 +229,8 @@ class Builder:
                 self.backend.execute_all(statements)
                 self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))
 
-        step = self.database.make_sql_step(
-            description=f"Add {table}.{column}",
-            statements=statements,
-            owner=self.owner,
-            table=table,
-        )
+        description = f"Add {table}.{column}"
+        step = self._make_step(description, statements, addition.quoted_table)
         run = partial(timeouts.retry_atomic, self.connection, attempt)
         return replace(step, run=run)
 

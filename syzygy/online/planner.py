@@ -281,15 +281,9 @@ class OnlinePlanner:
         )
         # The recipes read the catalog, so get all of them before the first build.
         for shadow, recipe in list(recipes):
-            for build in recipe.builds:
-                yield from self.builder.build(build)
+            yield from self.builder.build(recipe.build)
             finish_sql[shadow.key] += recipe.finish
-        self._replace_type_change(swap, finish_sql)
-
-    def _replace_type_change(
-        self, swap: ColumnSwap, finish_sql: dict[str, list[str]]
-    ) -> None:
-        """Let the migration swap in the shadow columns instead of changing types."""
+        # The migration swaps in the shadow columns instead of changing types.
         for shadow in swap.columns:
             finish = finish_sql[shadow.key]
             self._shadow_columns[swap.table, shadow.column] = shadow.name
@@ -305,7 +299,13 @@ class OnlinePlanner:
 
     def _select_backfills(self, state: ProjectState) -> Steps:
         """Select the backfills that run online, after checking the constraints."""
-        for table, backfills in self._find_backfills_by_table().items():
+        backfills_by_table = defaultdict(list)
+        for statement in self._statements:
+            table = statement.quoted_table
+            is_backfill = statement.template == self.editor.sql_update_with_default
+            if is_backfill and self._is_online(table):
+                backfills_by_table[table].append(statement)
+        for table, backfills in backfills_by_table.items():
             values = self._nulls.find_values(table, backfills, self._statements, state)
             current_name = unquote(self._get_current_name(table))
             if not self.backend.find_key_columns(current_name):
@@ -318,16 +318,6 @@ class OnlinePlanner:
             if table not in self._blocked:
                 for backfill in backfills:
                     self._backfills[backfill.column_key] = backfill
-
-    def _find_backfills_by_table(self) -> dict[str, list[Statement]]:
-        """Return the backfills of the tables that are changed online."""
-        backfills_by_table = defaultdict(list)
-        for statement in self._statements:
-            table = statement.quoted_table
-            is_backfill = statement.template == self.editor.sql_update_with_default
-            if is_backfill and self._is_online(table):
-                backfills_by_table[table].append(statement)
-        return backfills_by_table
 
     def _check_constraints(self, table: str, values: dict[Field, str]) -> Steps:
         """Check that the constraints accept the values that replace the NULLs.
@@ -411,19 +401,20 @@ class OnlinePlanner:
                 yield from self._prebuild_on_partitions(statement, leaves)
                 return
             recipe = partitions.validate_one_by_one(recipe, leaves)
-        backfill = None
-        for build in recipe.builds:
-            backfill = self._find_backfill(build)
-            last_backfill = None
-            if backfill:
-                last_backfill = self._nulls.make_last_step(backfill)
-            yield from self.builder.build(build, last_backfill)
+        backfill = self._find_backfill(recipe.build)
+        last_backfill = None
+        if backfill:
+            last_backfill = self._nulls.make_last_step(backfill)
+        yield from self.builder.build(recipe.build, last_backfill)
         self._replace_with_recipe(statement, recipe)
         if backfill:
-            self._skip_backfill(backfill, recipe)
+            # While the NOT NULL check exists, Django's UPDATE would find no rows.
+            without_sql = Recipe(recipe.build, finish=[])
+            skip = partial(self._finish, without_sql)
+            self._substitutes[backfill.key] = Substitute(planned=[], confirm=skip)
 
     def _replace_with_recipe(self, statement: Statement, recipe: Recipe) -> None:
-        """Let the migration take over a recipe's objects in place of a statement."""
+        """Let the migration take over a recipe's object in place of a statement."""
         confirm = partial(self._finish, recipe)
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_partitioned(referenced):
@@ -432,15 +423,6 @@ class OnlinePlanner:
             confirm = partial(self._finish_reference_to_partitions, recipe)
         substitute = Substitute(planned=recipe.finish, confirm=confirm)
         self._substitutes[statement.key] = substitute
-
-    def _skip_backfill(self, backfill: Statement, recipe: Recipe) -> None:
-        """Let the migration skip Django's UPDATE if a recipe's NOT NULL check exists.
-
-        While the check exists, the UPDATE would find no rows.
-        """
-        without_sql = Recipe(recipe.builds, finish=[])
-        skip = partial(self._finish, without_sql)
-        self._substitutes[backfill.key] = Substitute(planned=[], confirm=skip)
 
     def _find_backfill(self, build: Build) -> Statement | None:
         """Return the selected backfill of the column that a NOT NULL check is for."""
@@ -452,22 +434,20 @@ class OnlinePlanner:
         return self._backfills.get(key)
 
     def _finish(self, recipe: Recipe) -> list[str] | None:
-        """Return the SQL that takes over a recipe's objects, if all of them exist.
+        """Return the SQL that takes over a recipe's object, if that exists.
 
-        The objects existed when the migration began: see ``Builder.find_lost_build()``.
-        An earlier statement of the migration may have dropped or taken them over since.
+        The object existed when the migration began: see ``Builder.find_lost_build()``.
+        An earlier statement of the migration may have dropped or taken it over since.
         """
-        for build in recipe.builds:
-            if not self.builder.exists(build):
-                return None
+        if not self.builder.exists(recipe.build):
+            return None
         return recipe.finish
 
     def _finish_reference_to_partitions(self, recipe: Recipe) -> list[str] | None:
         finish = self._finish(recipe)
         if finish is None:
             return None
-        foreign_key = recipe.builds[0]
-        renames = partitions.get_rename_derived_sql(self.backend, foreign_key)
+        renames = partitions.get_rename_derived_sql(self.backend, recipe.build)
         return [*finish, *renames]
 
     def _prebuild_on_partitions(self, statement: Statement, leaves: list[str]) -> Steps:
@@ -483,7 +463,7 @@ class OnlinePlanner:
         self.prebuilt.partitions.update(unquote(leaf) for leaf in leaves)
         partition_sql = []
         for recipe in recipes:
-            yield from self.builder.build(recipe.builds[0])
+            yield from self.builder.build(recipe.build)
             partition_sql += recipe.finish
         # A writer locks the table before the partition, so the migration must too.
         if partition_sql:

@@ -125,9 +125,7 @@ class PlannedStep:
         for effect in self.effects:
             if effect.work and effect.size:
                 rows_by_effect[effect] = effect.size.rows
-        if not rows_by_effect:
-            return None
-        return max(rows_by_effect, key=lambda effect: rows_by_effect[effect])
+        return max(rows_by_effect, key=lambda each: rows_by_effect[each], default=None)
 
 
 # Listing the steps of a command.
@@ -275,7 +273,7 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
         yield Step(
             kind=StepKind.MIGRATION,
             description="; ".join(descriptions),
-            run=_do_nothing,
+            run=lambda: None,
             owner=get_key(migration),
             destructive_operations=find_destructive_operations(
                 planner, migration, state
@@ -286,7 +284,7 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     yield Step(
         kind=StepKind.SCHEMA,
         description="Create or remove the temporary changes",
-        run=_do_nothing,
+        run=lambda: None,
         caveats=caveats,
     )
 
@@ -311,10 +309,6 @@ def find_destructive_operations(
         for part in description.running_parts
         if destroys_data(part, context, is_backward=planner.schedule.is_backward)
     ]
-
-
-def _do_nothing() -> None:
-    pass
 
 
 # Assessing one step.

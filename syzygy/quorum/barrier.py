@@ -90,7 +90,8 @@ def waiting_for_turn(
         try:
             yield
         except Exception as error:
-            reason = _describe_error(error)
+            one_line = " ".join(summarize(error).split())
+            reason = f"{type(error).__name__}: {one_line}"
             party.notify(reason)
             raise QuorumFailed(reason, returncode=4) from error
         party.notify()  # Release the parties that joined after the quorum was complete.
@@ -111,14 +112,6 @@ def _locking_if_needed(
             if not get_backend(connection).migration_lock.is_file or not is_done():
                 raise
         yield
-
-
-def _describe_error(error: Exception) -> str:
-    """Return the class and the explanation of an error, on one line."""
-    class_name = type(error).__name__
-    words = summarize(error).split()
-    message = " ".join(words)
-    return f"{class_name}: {message}"
 
 
 def _create_party(connection: BaseDatabaseWrapper, quorum: Quorum) -> Party:

@@ -130,19 +130,17 @@ class Party:
             return None
         return _Notification(*entry)
 
-    def _read_heartbeats(self) -> list[_Heartbeat]:
-        entries = self._backend.read_many(self._database, SLOTS)
-        return [_Heartbeat(*entry) for entry in entries]
-
     def _join_round(self) -> None:
         """Send a heartbeat, and notify the others if the round has enough parties."""
         round_id = self._backend.read(self._database, _ROUND_ENTRY)
-        heartbeats = self._read_heartbeats()
+        entries = self._backend.read_many(self._database, SLOTS)
+        heartbeats = [_Heartbeat(*entry) for entry in entries]
         party_ids = {heartbeat.party_id for heartbeat in heartbeats}
         if self._id not in party_ids:
             # This party joins, or the cache has lost its heartbeat.
             round_id = uuid4().hex
-            self._take_slot()
+            counter = self._backend.increment(self._database, _SLOT_COUNTER_ENTRY)
+            self._slot = counter % len(SLOTS)
             self._write(_ROUND_ENTRY, round_id, ROUND_TIMEOUT)
         self._send_heartbeat(round_id)
         self._update_status(heartbeats)
@@ -157,10 +155,6 @@ class Party:
         if len(in_round) >= self._size:
             self.notify()
             self.has_quorum = True
-
-    def _take_slot(self) -> None:
-        counter = self._backend.increment(self._database, _SLOT_COUNTER_ENTRY)
-        self._slot = counter % len(SLOTS)
 
     def _send_heartbeat(self, round_id: str) -> None:
         heartbeat = _Heartbeat(

@@ -98,17 +98,14 @@ class _RowCount:
         rows = f"{self.done:,} of {self.total:,} rows"
         text = f"{self.table}: {rows}"
         if self.done:
-            seconds = self._estimate_remaining_seconds()
+            elapsed = time.monotonic() - self.started
+            # More rows than were counted may be done, if clients have written since.
+            remaining_rows = max(0, self.total - self.done)
+            seconds = elapsed * remaining_rows / self.done
             text += f", {format_duration(seconds)} left"
         if pause:
             text += f"; pausing for {pause:g} seconds"
         return text
-
-    def _estimate_remaining_seconds(self) -> float:
-        elapsed = time.monotonic() - self.started
-        # More rows than were counted may be done, if clients have written meanwhile.
-        remaining_rows = max(0, self.total - self.done)
-        return elapsed * remaining_rows / self.done
 
 
 class _RowIsLocked(Exception):
@@ -342,7 +339,8 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
         tables.append("self")
         if name:
             owner = get_field(batch.model, name).model
-            parent = _get_lookup_path(batch.model, parent=owner)
+            links = batch.model._meta.get_path_to_parent(owner)
+            parent = "__".join(link.join_field.name for link in links)
             if parent:
                 tables.append(parent)
     return batch.select_for_update(
@@ -350,9 +348,3 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
         no_key=features.has_select_for_no_key_update,
         of=tuple(tables),
     )
-
-
-def _get_lookup_path(model: type[Model], parent: type[Model]) -> str:
-    """Return the lookup path to a parent model, or "" if it is the model itself."""
-    links = model._meta.get_path_to_parent(parent)
-    return "__".join(link.join_field.name for link in links)

@@ -33,17 +33,14 @@ def divide(rows: Rows) -> list[KeyRange]:
         # Clients may have deleted rows since the count.
         if bound is not None:
             bounds.append(bound)
-    bounds = _to_json_values(bounds, table=rows.model._meta.db_table)
-    return [KeyRange(after, last) for after, last in pairwise([None, *bounds, None])]
-
-
-def _to_json_values(keys: list[object], table: str) -> list[object]:
-    """Return primary keys as a task receives them, such as a UUID as a string."""
+    # A task receives the keys as JSON, such as a UUID as a string.
     try:
-        serialized = json.dumps(keys, cls=DjangoJSONEncoder)
+        serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
     except TypeError as error:
+        table = batches.get_db_table(rows)
         raise CommandError(
             f"A task can't carry the primary keys of {table}: {error}. "
             'Run "backfill" without --enqueue.'
         ) from error
-    return list(json.loads(serialized))
+    bounds = json.loads(serialized)
+    return [KeyRange(after, last) for after, last in pairwise([None, *bounds, None])]

@@ -81,21 +81,12 @@ def describe_violations(
     describes the current schema of the database.
     """
     for operation in flatten(operations):
-        model = _find_model(operation, app_label, state)
-        if model is None:
+        key = model_key(operation, app_label)
+        if key is None or key not in state.models:
             continue
+        model = state.apps.get_model(*key)
         if operation.allow_migrate_model(connection.alias, model):
             yield from _describe_operation(operation, model, connection)
-
-
-def _find_model(
-    operation: Operation, app_label: str, state: ProjectState
-) -> type[Model] | None:
-    """Return the model that an operation changes, if the model exists already."""
-    key = model_key(operation, app_label)
-    if key is None or key not in state.models:
-        return None
-    return state.apps.get_model(*key)
 
 
 def _describe_operation(
@@ -145,13 +136,9 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
 
 def loses_decimal_places(old_field: Field, new_field: Field) -> bool:
     """Return whether a change gives a decimal field fewer decimal places."""
-    if not _is_decimal(old_field) or not _is_decimal(new_field):
+    if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
         return False
     return _get_decimal_places(new_field) < _get_decimal_places(old_field)
-
-
-def _is_decimal(field: Field) -> bool:
-    return get_kind(field) == "decimal"
 
 
 def _get_decimal_places(field: Field) -> int:
@@ -164,31 +151,20 @@ def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violat
         old_field = get_field(model, operation.name)
         yield from _get_field_violations(old_field, operation.field, rows)
     elif isinstance(operation, AlterUniqueTogether):
-        yield from _get_unique_together_violations(operation, rows)
+        old_sets = rows.model._meta.unique_together
+        new_sets = set(operation.option_value or ())
+        for names in new_sets.difference(old_sets):
+            description = f"Duplicates of {', '.join(names)}"
+            yield Violation(description, find_duplicates(rows, names))
     elif isinstance(operation, AddConstraint):
-        yield from _get_constraint_violations(operation.constraint, rows)
-
-
-def _get_unique_together_violations(
-    operation: AlterUniqueTogether, rows: Rows
-) -> Iterator[Violation]:
-    old_sets = rows.model._meta.unique_together
-    new_sets = set(operation.option_value or ())
-    for names in new_sets.difference(old_sets):
-        description = f"Duplicates of {', '.join(names)}"
-        yield Violation(description, find_duplicates(rows, names))
-
-
-def _get_constraint_violations(
-    constraint: BaseConstraint, rows: Rows
-) -> Iterator[Violation]:
-    if isinstance(constraint, CheckConstraint):
-        description = f"Rows violating {constraint.name}"
-    elif isinstance(constraint, UniqueConstraint):
-        description = f"Duplicates violating {constraint.name}"
-    else:
-        return
-    yield Violation(description, find_violating_rows(rows, constraint))
+        constraint = operation.constraint
+        if isinstance(constraint, CheckConstraint):
+            description = f"Rows violating {constraint.name}"
+        elif isinstance(constraint, UniqueConstraint):
+            description = f"Duplicates violating {constraint.name}"
+        else:
+            return
+        yield Violation(description, find_violating_rows(rows, constraint))
 
 
 def _get_field_violations(

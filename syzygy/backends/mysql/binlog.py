@@ -27,9 +27,6 @@ class MySQLReplication(Replication):
             return str(self.backend.query_value("SELECT @@global.gtid_binlog_pos"))
         if self.backend.query_value("SELECT @@global.gtid_mode") == "ON":
             return str(self.backend.query_value("SELECT @@global.gtid_executed"))
-        return self._read_file_position()
-
-    def _read_file_position(self) -> FilePosition:
         if server.get_version(self.connection) >= (8, 2):
             status_sql = "SHOW BINARY LOG STATUS"
         else:

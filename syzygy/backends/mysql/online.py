@@ -111,20 +111,16 @@ def takes_algorithm(sql: str) -> bool:
 def checks_foreign_key(sql: str) -> bool:
     """Return whether the server copies a table to check a statement's foreign key."""
     adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
-    return adds_foreign_key and not _has_unchecked_key(sql)
+    return adds_foreign_key and find_marker(sql) != UNCHECKED_KEY
 
 
 def find_marker(sql: str) -> str:
     """Return the comment that tells :func:`session_for` what to set, or ""."""
-    if _has_unchecked_key(sql):
+    if _strip(sql).endswith(UNCHECKED_KEY):
         return UNCHECKED_KEY
     if NOT_STRICT in sql:
         return NOT_STRICT
     return ""
-
-
-def _has_unchecked_key(sql: str) -> bool:
-    return _strip(sql).endswith(UNCHECKED_KEY)
 
 
 def execute_online(

@@ -15,7 +15,6 @@ from syzygy.backends.editor import Editor, EditorSQL, Params
 from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.postgresql import partitions
 
-_MAX_NAME_LENGTH = 63
 # The parameters are the name of a constraint, and a table of its schema.
 _FIND_CONSTRAINT_IN_SCHEMA = """
     SELECT 1 FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace
@@ -179,7 +178,7 @@ class PostgreSQLEditor(Editor):
         forecast = self.syzygy_options.forecast
         if is_taken and forecast.changes(table):
             forecast.add_caveat(f"the name {name} may be free by then")
-        if is_taken or len(name) > _MAX_NAME_LENGTH:
+        if is_taken or len(name) > partitions.MAX_NAME_BYTES:
             statement = self.get_unique_statement(field)  # Django chooses a name.
         else:
             statement = self.get_unique_statement(field, name=name)

@@ -108,7 +108,7 @@ class Recipe(NamedTuple):
     ``finish`` has the SQL that the migration then runs instead of the statement.
     """
 
-    builds: list[Build]
+    build: Build
     finish: list[str]
 
 
@@ -246,10 +246,9 @@ def get_recipe(
     if recipe is None:
         return None
     # When the recipe is finished, each shadow column has the name of its original.
-    [build] = recipe.builds
-    name = _use_original_columns(build.name, shadow_columns)
+    name = _use_original_columns(recipe.build.name, shadow_columns)
     finish = [_use_original_columns(sql, shadow_columns) for sql in recipe.finish]
-    return Recipe([replace(build, name=name)], finish)
+    return Recipe(replace(recipe.build, name=name), finish)
 
 
 def _choose_recipe(
@@ -277,8 +276,11 @@ def _get_index_recipe(original: _Original) -> Recipe:
         name=original.name,
         validation=_concurrently(original.template % original.temporary_placeholders),
     )
-    index = _qualify(build.table, build.temporary_name)
-    return Recipe([build], [f"ALTER INDEX {index} RENAME TO {build.name}"])
+    schema, _ = split_identifier(build.table)
+    index = build.temporary_name
+    if schema:
+        index = f'"{schema}".{index}'
+    return Recipe(build, [f"ALTER INDEX {index} RENAME TO {build.name}"])
 
 
 def _get_unique_recipe(
@@ -297,7 +299,7 @@ def _get_unique_recipe(
         f"ALTER TABLE {build.table} ADD CONSTRAINT {build.name} "
         f"UNIQUE USING INDEX {build.temporary_name}{deferrable}"
     )
-    return Recipe([build], [add_constraint])
+    return Recipe(build, [add_constraint])
 
 
 def _get_constraint_recipe(original: _Original) -> Recipe:
@@ -313,7 +315,7 @@ def _get_constraint_recipe(original: _Original) -> Recipe:
         validation=get_validation_sql(table, temporary_name),
     )
     rename = f"ALTER TABLE {table} RENAME CONSTRAINT {temporary_name} TO {build.name}"
-    return Recipe([build], [rename])
+    return Recipe(build, [rename])
 
 
 def _get_not_null_recipe(
@@ -336,19 +338,11 @@ def _get_not_null_recipe(
         not_null_column=column,
     )
     drop_check = f"ALTER TABLE {table} DROP CONSTRAINT {temporary_name}"
-    return Recipe([build], [original.sql, drop_check])
+    return Recipe(build, [original.sql, drop_check])
 
 
 def _concurrently(create_index: str) -> str:
     return create_index.replace(" INDEX ", " INDEX CONCURRENTLY ", 1)
-
-
-def _qualify(table: str, index: str) -> str:
-    """Return the name of an index with the schema of its table."""
-    schema, _ = split_identifier(table)
-    if schema:
-        return f'"{schema}".{index}'
-    return index
 
 
 def _use_shadow_columns(

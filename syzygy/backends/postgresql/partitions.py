@@ -85,8 +85,7 @@ def validate_one_by_one(recipe: Recipe, partitions: Sequence[str]) -> Recipe:
 
     ``recipe`` is that of a check or of NOT NULL on the partitioned table.
     """
-    builds = [replace(build, partitions=partitions) for build in recipe.builds]
-    return Recipe(builds, recipe.finish)
+    return Recipe(replace(recipe.build, partitions=partitions), recipe.finish)
 
 
 def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -> bool:
@@ -109,12 +108,12 @@ def get_recipe(
     recipe = online.get_recipe(editor, on_partition, shadow_columns={})
     if recipe is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
-    [build] = recipe.builds
+    build = recipe.build
     if not build.is_index:
         # The foreign key of a partition has the same name as that of the table.
         return recipe
     if statement.template != editor.sql_create_unique:
-        return Recipe([build], finish=[])
+        return Recipe(build, finish=[])
     # A unique constraint takes over only an index that belongs to a constraint.
     name = build.temporary_name
     deferrable = statement.get_placeholder("deferrable")
@@ -122,7 +121,7 @@ def get_recipe(
         f"ALTER TABLE {partition} ADD CONSTRAINT {name} "
         f"UNIQUE USING INDEX {name}{deferrable}"
     )
-    return Recipe([build], finish=[add_constraint])
+    return Recipe(build, finish=[add_constraint])
 
 
 def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
@@ -172,13 +171,9 @@ def make_name(first: str, second: str, suffix: str) -> str:
     while True:
         words = [word for word in (first, second, suffix) if word]
         name = "_".join(words)
-        if _count_bytes(name) <= MAX_NAME_BYTES:
+        if len(name.encode()) <= MAX_NAME_BYTES:
             return name
-        if _count_bytes(first) > _count_bytes(second):
+        if len(first.encode()) > len(second.encode()):
             first = first[:-1]
         else:
             second = second[:-1]
-
-
-def _count_bytes(name: str) -> int:
-    return len(name.encode())

@@ -231,22 +231,22 @@ class _Trial:
         for statement in statements:
             if _drops_by_name(statement):
                 self._try_drop(statement)
-            elif self._is_on_table(statement):
+            elif statement.quoted_table == swap.table:
                 self._try_type_change(statement)
         # After the renaming, the catalog defines each index and check in terms of the
         # shadow columns.
         for shadow in swap.columns:
-            _rename_in_copy(backend, shadow)
+            alter = f"ALTER TABLE {probe.COPY}"
+            # An interrupted run may have added the shadow column to the real table.
+            backend.execute(f"{alter} DROP COLUMN IF EXISTS {shadow.name}")
+            backend.execute(f"{alter} RENAME {shadow.column} TO {shadow.name}")
         swap.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
-
-    def _is_on_table(self, statement: Statement) -> bool:
-        return statement.get_placeholder("table") == self.swap.table
 
     def _try_drop(self, statement: Statement) -> None:
         """Drop an index or a constraint from the copy, and note a late drop."""
         name = _get_name(statement)
         self.dropped_names.append(name)
-        if not self._is_on_table(statement):
+        if statement.quoted_table != self.swap.table:
             return
         _drop_from_copy(self.backend, name)
         follows_type_change = bool(self.swap.columns)
@@ -319,14 +319,6 @@ def _drop_from_copy(backend: Backend, name: str) -> None:
     backend.execute(f'DROP INDEX IF EXISTS pg_temp."{name}"')
 
 
-def _rename_in_copy(backend: Backend, shadow: ShadowColumn) -> None:
-    """Give a column of the copy the name of its shadow column."""
-    alter = f"ALTER TABLE {probe.COPY}"
-    # An interrupted run may have added the shadow column to the real table.
-    backend.execute(f"{alter} DROP COLUMN IF EXISTS {shadow.name}")
-    backend.execute(f"{alter} RENAME {shadow.column} TO {shadow.name}")
-
-
 def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
     """Return the definition of a column. It is empty if the column doesn't exist."""
     rows = backend.query_rows(_FIND_COLUMN, table, column)
@@ -343,8 +335,7 @@ def fits_current_type(
     ``backfill`` is Django's statement that replaces the column's NULLs. ``value`` and
     ``new_type`` are SQL.
     """
-    table = backfill.get_placeholder("table")
-    column = backfill.get_placeholder("column")
+    table, column = backfill.column_key
     old = _read_definition(backend, table, column)
     in_old_type = f"({value})::{old.type}"
     stored = f"({in_old_type})::{new_type}::text"
@@ -412,9 +403,9 @@ def _get_not_null_recipe(
         return None
     # When the recipe is finished, the shadow column has the name of its original.
     column = shadow.column
-    build = replace(recipe.builds[0], name=f"{column} IS NOT NULL")
+    build = replace(recipe.build, name=f"{column} IS NOT NULL")
     finish = [sql.replace(shadow.name, column) for sql in recipe.finish]
-    return Recipe([build], finish)
+    return Recipe(build, finish)
 
 
 def _get_copy_recipe(
@@ -439,14 +430,14 @@ def _get_copy_recipe(
 
 def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
     """Return a recipe that ends in a constraint, if the original index has one."""
-    [build] = recipe.builds
+    build = recipe.build
     table = build.table
     using_index = f" USING INDEX {build.temporary_name}"
     constraint = backend.query_value(_FIND_CONSTRAINT, using_index, table, name)
     if constraint is None:
         return recipe
     add_constraint = f'ALTER TABLE {table} ADD CONSTRAINT "{name}" {constraint}'
-    return Recipe([build], finish=[add_constraint])
+    return Recipe(build, finish=[add_constraint])
 
 
 def get_late_drop_sql(statement: Statement) -> str:
@@ -478,20 +469,10 @@ def get_swap_sql(
         # that constraint after its column.
         f"ALTER TABLE {table} RENAME COLUMN {shadow.name} TO {column}",
         *finish,
-        *_get_attributes_sql(backend, shadow, old),
     ]
-    return statements
-
-
-def _get_attributes_sql(
-    backend: Backend, shadow: ShadowColumn, old: _Definition
-) -> list[str]:
-    """Return the statements that restore a column's comment, default and identity."""
-    table = shadow.table
-    column = shadow.column
+    # Restore the column's comment, default and identity.
     default = shadow.new.default
     alter_column = f"ALTER TABLE {table} ALTER COLUMN {column}"
-    statements = []
     if old.comment:
         statements.append(f"COMMENT ON COLUMN {table}.{column} IS {old.comment}")
     if default:
@@ -504,7 +485,13 @@ def _get_attributes_sql(
 
 def _get_sequence_sql(backend: Backend, sequence: str) -> list[str]:
     """Return the statements that restore a sequence's position and privileges."""
-    position = _read_position(backend, sequence)
+    if backend.query_value("SELECT has_sequence_privilege(%s, 'SELECT')", sequence):
+        sql = f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}"
+        position = backend.query_value(sql)
+    else:
+        # A role that only prints the plan may not be allowed to read the sequence. The
+        # plan then shows this placeholder.
+        position = "its last value"
     statements = [f"SELECT setval('{sequence}', {position})"]
     roles = backend.query_values(_FIND_DEFAULT_GRANTEES, sequence)
     statements += [f"REVOKE ALL ON SEQUENCE {sequence} FROM {role}" for role in roles]
@@ -515,14 +502,3 @@ def _get_sequence_sql(backend: Backend, sequence: str) -> list[str]:
             grant += " WITH GRANT OPTION"
         statements.append(grant)
     return statements
-
-
-def _read_position(backend: Backend, sequence: str) -> str:
-    """Return the arguments of ``setval()`` that restore the position of a sequence."""
-    can_read_sql = "SELECT has_sequence_privilege(%s, 'SELECT')"
-    if not backend.query_value(can_read_sql, sequence):
-        # A role that only prints the plan may not be allowed to read the sequence. The
-        # plan then shows this placeholder.
-        return "its last value"
-    sql = f"SELECT concat_ws(', ', last_value, is_called::text) FROM {sequence}"
-    return str(backend.query_value(sql))

@@ -96,7 +96,10 @@ class SQLiteEditor(Editor):
             unknown_columns = self._find_unknown_columns(model)
         kept_objects = self._find_objects_to_keep(model, unknown_columns)
         if self.collect_sql:
-            kept_objects = self._without_dropped_triggers(kept_objects)
+            # The catalog still has the triggers that earlier steps would drop.
+            for name, still_exists in self.syzygy_options.forecast.triggers.items():
+                if not still_exists:
+                    kept_objects.pop(name, None)
             has_extras = bool(kept_objects or unknown_columns)
             self._note_uncertain_objects(table, has_extras=has_extras)
 
@@ -122,16 +125,6 @@ class SQLiteEditor(Editor):
             if is_kept:
                 kept_objects[name] = sql
         return kept_objects
-
-    def _without_dropped_triggers(self, objects: dict[str, str]) -> dict[str, str]:
-        """Return the objects without the triggers that the plan drops earlier."""
-        planned_triggers = self.syzygy_options.forecast.triggers
-        remaining = {}
-        for name, sql in objects.items():
-            still_exists = planned_triggers.get(name, True)
-            if still_exists:
-                remaining[name] = sql
-        return remaining
 
     def _note_uncertain_objects(self, table: str, *, has_extras: bool) -> None:
         """Add a caveat if planned statements may change which objects are restored.
@@ -171,7 +164,8 @@ class SQLiteEditor(Editor):
         """Return whether an index has to be restored after its table is copied."""
         if not self._keeps_undeclared_objects:
             return False
-        if name in _get_declared_names(model):
+        declarations = [*model._meta.indexes, *model._meta.constraints]
+        if name in {declaration.name for declaration in declarations}:
             return False  # Django creates the index itself.
         indexed_columns = self._backend.query_values(_FIND_INDEXED_COLUMNS, name)
         if any(field.db_column in indexed_columns for field in unknown_columns):
@@ -219,13 +213,6 @@ class SQLiteEditor(Editor):
             if schema_object.kind == "table":
                 return schema_object.sql
         return ""
-
-
-def _get_declared_names(model: type[Model]) -> set[str]:
-    """Return the names of the indexes and constraints in a model's ``Meta``."""
-    options = model._meta
-    declarations = [*options.indexes, *options.constraints]
-    return {declaration.name for declaration in declarations}
 
 
 @contextmanager

@@ -432,7 +432,11 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
                 plan = output.getvalue()
                 schemas_by_plan[plan].append(schema)
         if self.options["format"] == "json":
-            self.stdout.write(_join_json_plans(schemas_by_plan))
+            plans = []
+            for plan, members in schemas_by_plan.items():
+                names = [schema.name for schema in members]
+                plans.append({"schemas": names, **json.loads(plan)})
+            self.stdout.write(json.dumps({"plans": plans}, indent=2))
         elif schemas_by_plan or errors:
             for plan, members in schemas_by_plan.items():
                 heading = f"In {status.abbreviate(members)}:"
@@ -491,14 +495,6 @@ def _find_schema(name: str) -> Schema:
 
 def _has_table(connection: BaseDatabaseWrapper, table: str) -> bool:
     return get_backend(connection).has_table(table)
-
-
-def _join_json_plans(schemas_by_plan: dict[str, list[Schema]]) -> str:
-    plans = []
-    for plan, members in schemas_by_plan.items():
-        names = [schema.name for schema in members]
-        plans.append({"schemas": names, **json.loads(plan)})
-    return json.dumps({"plans": plans}, indent=2)
 
 
 def _raise_for(errors: dict[Schema, str], consequence: str) -> None:
