@@ -401,7 +401,8 @@ def _split_by_stage(
         # No migration can overtake a rename, so a safe rename isn't postponed with
         # other operations.
         is_post_deploy = verdict.stage is Stage.POST_DEPLOY
-        postpones_rename = is_post_deploy and _has_rename(judged_operations)
+        parts = get_parts(judged.description for judged in judged_operations)
+        postpones_rename = is_post_deploy and any(part.renamed for part in parts)
         indexes = [each for each in judged_operations if each.verdict.has(Trait.INDEX)]
         suits_indexes = all(each.verdict.stage is verdict.stage for each in indexes)
         if suits_indexes and not postpones_rename:
@@ -426,8 +427,3 @@ def _split_by_stage(
         else:
             post_deploy.append(judged)
     return [each for each in (pre_deploy, post_deploy) if each]
-
-
-def _has_rename(judged_operations: list[JudgedOperation]) -> bool:
-    parts = get_parts(judged.description for judged in judged_operations)
-    return any(part.renamed for part in parts)

@@ -178,6 +178,9 @@ class Reporter:
             "description": step.description,
             "table": step.table or None,
         }
+        title = step.description
+        if step.migration:
+            title = f"{step.migration}: {title}"
         log = _StatementLog()
         signals.pre_step.send_robust(self.sender, **arguments)
         start = time.monotonic()
@@ -197,7 +200,7 @@ class Reporter:
             }
             logger.info(
                 "%s %s %.3f s%s",
-                _get_title(step),
+                title,
                 "failed after" if failure else "took",
                 duration,
                 log.as_text(),
@@ -311,9 +314,3 @@ def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:
             and not operation.field.null
         ):
             yield FieldOrModel(part.model, operation.name)
-
-
-def _get_title(step: Step) -> str:
-    if step.migration:
-        return f"{step.migration}: {step.description}"
-    return step.description

@@ -24,7 +24,7 @@ from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, Rollout, Status
 from syzygy.journal.tables import HAS_REMOVED_KIND, TolerantJournal
 from syzygy.planning.guards import rewritten_history
-from syzygy.utils.output import format_database_options
+from syzygy.utils.output import format_database_options, pluralize
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
@@ -236,9 +236,7 @@ def _format_age(moment: datetime) -> str:
         count = seconds // unit_seconds
         if count >= 2:
             return f"{count} {unit}s"
-    if seconds == 1:
-        return "1 second"
-    return f"{seconds} seconds"
+    return pluralize(seconds, "second")
 
 
 def as_json(report: StatusReport) -> dict[str, Any]:

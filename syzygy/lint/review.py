@@ -183,27 +183,18 @@ class _Review:
             problems += find_destructive_sql(schedule)
             findings += list(report_problems(problems, findings, may_ignore=True))
         self.report.referenced_tables.update(find_referenced_tables(schedule))
-        self._add_migrations(rollout, schedule.verdicts, findings)
-        if any(finding.is_error for finding in findings):
-            schedule = schedule._replace(problems=problems)
-            acceptances = find_acceptances(self.loader, schedule, self.connection)
-            self.report.acceptances.extend(acceptances)
-
-    def _add_migrations(
-        self,
-        rollout: Sequence[JudgedMigration],
-        scheduled_verdicts: Mapping[MigrationKey, Verdict],
-        findings: Sequence[Finding],
-    ) -> None:
-        """Add the migrations of a rollout to the report, each with its findings."""
         findings_by_migration = group_by_migration(findings)
         for judged in rollout:
             verdict = judged.verdict
             if verdict.safe:
                 # The schedule may move a migration to another stage.
-                verdict = scheduled_verdicts[judged.key]
+                verdict = schedule.verdicts[judged.key]
             own_findings = findings_by_migration.get(str(judged.migration), [])
             self._add_migration(judged, verdict, own_findings)
+        if any(finding.is_error for finding in findings):
+            schedule = schedule._replace(problems=problems)
+            acceptances = find_acceptances(self.loader, schedule, self.connection)
+            self.report.acceptances.extend(acceptances)
 
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]

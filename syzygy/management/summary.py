@@ -18,7 +18,6 @@ from syzygy.backends.errors import Declined
 from syzygy.constants import Stage
 from syzygy.deployment.executor import Executor
 from syzygy.journal.records import Entry
-from syzygy.journal.tables import Journal
 from syzygy.management.next_commands import NextCommands
 from syzygy.planning.planner import Planner
 from syzygy.planning.undo import LAST, Undo
@@ -54,10 +53,6 @@ class Summary:
     @property
     def _schedule(self) -> Schedule:
         return self.planner.schedule
-
-    @property
-    def _journal(self) -> Journal:
-        return self.executor.journal
 
     @property
     def _is_pre_deploy(self) -> bool:
@@ -151,9 +146,6 @@ class Summary:
         except (CommandError, Declined, IrreversibleError) as error:
             return [], error
 
-    def _print_heading(self, text: str) -> None:
-        self.stdout.write(text, self.style.MIGRATE_HEADING)
-
     def _print_warning(self, text: str) -> None:
         self.stdout.write(text, self.style.WARNING)
 
@@ -183,7 +175,7 @@ class Summary:
         self.stdout.write(f"No migration of {rollouts} is applied.")
         if self._is_pre_deploy and undo.migrations:
             return
-        earlier = self._journal.get_last(before=first_id)
+        earlier = self.executor.journal.get_last(before=first_id)
         if earlier and undo.argument == LAST:
             began = format_time(earlier.began)
             self.stdout.write(
@@ -207,9 +199,10 @@ class Summary:
         is_backward = self._schedule.is_backward
         if is_backward:
             command = self._commands.format_second_stage()
-            self._print_heading(f'After the rollback, "{command}" will revert:')
+            heading = f'After the rollback, "{command}" will revert:'
         else:
-            self._print_heading('After the rollout, "migrate" will apply:')
+            heading = 'After the rollout, "migrate" will apply:'
+        self.stdout.write(heading, self.style.MIGRATE_HEADING)
         widths = [len(str(migration)) for migration in postponed]
         width = max(
             (each for each in widths if each <= _WIDEST_ALIGNED_NAME), default=0
@@ -279,7 +272,7 @@ class Summary:
         """Return what a newer release has temporarily changed in these models."""
         known = self.planner.loader.get_known()
         foreign = []
-        for entry in self._journal.get_entries():
+        for entry in self.executor.journal.get_entries():
             if entry.owner in known:
                 continue
             if locate(self.planner.state, entry.key):

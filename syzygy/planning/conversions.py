@@ -197,10 +197,10 @@ class Synchronizer:
         """
         unapplied = self.loader.get_unapplied()
         migrations = [*unapplied, *self.schedule.selected]
-        for app_label, operation in find_conversions(migrations):
-            strategy = _get_strategy(app_label, operation)
+        for located in find_conversions(migrations):
+            strategy = ConvertFieldsStrategy(located.operation, located.model)
             if not strategy.has_old_release_both_sides(rollout):
-                self._selected.append(operation)
+                self._selected.append(located.operation)
 
     def refuse_missing_privileges(self) -> None:
         """Raise ``CommandError`` unless the selected conversions can get triggers."""
@@ -353,7 +353,8 @@ class Synchronizer:
         """Return whether this command adds the new fields of a conversion."""
         if self.schedule.is_backward:
             return False
-        strategy = _get_strategy(app_label, operation)
+        model = app_label, operation.model_name_lower
+        strategy = ConvertFieldsStrategy(operation, model)
         return strategy.are_new_fields_added_by(self.schedule.running)
 
     def _follows_running(self, migration: Migration) -> bool:
@@ -376,8 +377,3 @@ def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> 
             "Ask an administrator for that, and run the command again. Or stop the "
             "release that is running, and run the command without --pre-deploy."
         )
-
-
-def _get_strategy(app_label: str, operation: ConvertFields) -> ConvertFieldsStrategy:
-    model = app_label, operation.model_name_lower
-    return ConvertFieldsStrategy(operation, model)

@@ -24,7 +24,8 @@ def create_tables(
     if schedule.migration_plan and not recorder.has_table():
         sql = database.backend.get_create_table_sql(recorder.Migration)
         yield _make_step("Create django_migrations", recorder.ensure_schema, sql)
-    if _needs_journal(database, schedule) and not journal.exists():
+    is_needed = database.is_rollout or database.backend.resumes_operations
+    if is_needed and _may_create_journal(database, schedule) and not journal.exists():
         sql = journal.get_create_sql()
         if _is_journal_optional(database, stage):
             create = partial(_try_to_create_journal, database, sql)
@@ -54,12 +55,6 @@ def _try_to_create_journal(database: Database, sql: Sequence[str]) -> None:
         database.lacks_journal = True
         reason = errors.get_reason(error)
         say(f"The journal can't be created, so --undo can't revert this run: {reason}")
-
-
-def _needs_journal(database: Database, schedule: Schedule) -> bool:
-    if not _may_create_journal(database, schedule):
-        return False
-    return database.is_rollout or database.backend.resumes_operations
 
 
 def _may_create_journal(database: Database, schedule: Schedule) -> bool:

@@ -309,19 +309,14 @@ class _StatisticsReader:
                 uses.append(use)
         return uses
 
-    def _get_listed_queries(self) -> list[str]:
-        """Return the queries in the last reading of each server."""
-        queries: list[str] = []
-        for reading in self.last_readings.values():
-            queries.extend(reading.calls)
-        return queries
-
     def _is_known_to_be_quiet(self) -> bool:
         """Return whether the statistics show no recent query that needs a removal."""
         if not self.backend.statistics.are_recent:
             return False
-        queries = self._get_listed_queries()
-        return not any(self._describe_use(query) for query in queries)
+        for reading in self.last_readings.values():
+            if any(self._describe_use(query) for query in reading.calls):
+                return False
+        return True
 
     def _describe_use(self, query: str, replica: str = "") -> str | None:
         """Return how a query relies on a removal, or ``None`` if it doesn't."""

@@ -19,16 +19,13 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines += [paragraph, ""]
     for note in rehearsal.notes:
         lines.append(f"WARNING: {note}" if note in rehearsal.warnings else note)
-    lines.append(_describe_total(rehearsal))
-    return "\n".join(lines)
-
-
-def _describe_total(rehearsal: Rehearsal) -> str:
     count = len(rehearsal.findings)
     problems = count_problems(count, len(rehearsal.warnings)).capitalize()
     if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
-        return f"{problems} found in the models that were tested."
-    return f"{problems} found."
+        lines.append(f"{problems} found in the models that were tested.")
+    else:
+        lines.append(f"{problems} found.")
+    return "\n".join(lines)
 
 
 def as_github(rehearsal: Rehearsal) -> str:

@@ -78,7 +78,8 @@ def value_for(field: Field, number: int) -> object:
     make_value = _MAKERS.get(label.lower())
     if make_value is not None:
         return make_value(field, number)
-    choices = _get_non_empty_choices(field)
+    # The choices of an array or of JSON may be unhashable.
+    choices = [value for value, _ in field.flatchoices if value not in (None, "")]
     if choices:
         return choices[number % len(choices)]
     field_class = type(field)
@@ -112,12 +113,6 @@ def fits(field: Field, value: object) -> bool:
     except ValidationError:
         return False
     return True
-
-
-def _get_non_empty_choices(field: Field) -> list[object]:
-    values = [value for value, _ in field.flatchoices]
-    # The choices of an array or of JSON may be unhashable.
-    return [value for value in values if value not in (None, "")]
 
 
 def _find_maker(field_class: type[Field]) -> ValueMaker | None:

@@ -34,6 +34,7 @@ from syzygy.analysis.description import Description, Effect, describe_parts
 from syzygy.analysis.fields import (
     find_field,
     find_model,
+    get_collation,
     get_column,
     is_automatic_timestamp,
 )
@@ -226,9 +227,7 @@ def _compares_equally(name: str, old: Field, current: Field | None) -> bool:
         return False
     if old.is_relation and current.is_relation:
         return True  # The column has the type of its target.
-    old_collation = getattr(old, "db_collation", None)
-    collation = getattr(current, "db_collation", None)
-    return old_collation == collation and can_store(current, old)
+    return get_collation(old) == get_collation(current) and can_store(current, old)
 
 
 def _is_null_if_omitted(field: Field) -> bool:

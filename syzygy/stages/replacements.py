@@ -158,20 +158,16 @@ def _pair_changes(
                     for each in additions
                     if not old.has_identity_of(each.constraint)
                 ]
-                for addition in _select_overlapping(additions, old):
-                    yield Replacement(removal, addition, adds_first=True)
+                for addition in additions:
+                    if old.overlaps(addition.constraint):
+                        yield Replacement(removal, addition, adds_first=True)
             for new in added:
                 addition = ConstraintChange(new, migration, position)
                 additions.append(addition)
-                for removal in _select_overlapping(removals, new):
-                    yield Replacement(removal, addition, adds_first=False)
+                for removal in removals:
+                    if new.overlaps(removal.constraint):
+                        yield Replacement(removal, addition, adds_first=False)
             description.operation.state_forwards(app_label, state)
-
-
-def _select_overlapping(
-    changes: Iterable[ConstraintChange], constraint: Constraint
-) -> list[ConstraintChange]:
-    return [change for change in changes if constraint.overlaps(change.constraint)]
 
 
 def _matters(

@@ -6,7 +6,6 @@ it is safe in both stages. It keeps its stage where nothing requires the other o
 """
 
 from collections.abc import Iterator, Sequence
-from typing import TypeAlias
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AddConstraint, Migration, RemoveConstraint
@@ -18,9 +17,6 @@ from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.states import ModelKey
 from syzygy.utils import internals
-
-# By their model and their name.
-_Constraints: TypeAlias = dict[tuple[ModelKey | None, str], BaseConstraint]
 
 _REASON = "This server gets no statement for the constraint."
 
@@ -34,27 +30,23 @@ def judge_for_server(
 
     ``state`` is the state before the migrations.
     """
-    constraints = _get_constraints(state)
     rollout = judge_migrations(migrations, state)
-    omitted = set(_find_omitted(rollout, constraints, connection))
+    omitted = set(_find_omitted(rollout, state, connection))
     return [_revise(judged, omitted) for judged in rollout]
-
-
-def _get_constraints(state: ProjectState) -> _Constraints:
-    return {
-        (model, constraint.name): constraint
-        for model, model_state in state.models.items()
-        for constraint in model_state.options.get("constraints", ())
-    }
 
 
 def _find_omitted(
     rollout: Sequence[JudgedMigration],
-    existing: _Constraints,
+    state: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Iterator[Description]:
     """Yield the operations that add or remove a constraint which Django omits."""
-    constraints = dict(existing)
+    # By their model and their name.
+    constraints: dict[tuple[ModelKey | None, str], BaseConstraint] = {
+        (model, constraint.name): constraint
+        for model, model_state in state.models.items()
+        for constraint in model_state.options.get("constraints", ())
+    }
     constraint: BaseConstraint | None
     for judged in rollout:
         for part in judged.parts:

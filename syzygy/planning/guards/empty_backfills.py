@@ -6,10 +6,10 @@ from itertools import chain
 from django.db.migrations import AddField, Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.utils import resolve_relation
-from django.db.models import NOT_PROVIDED, Field, ForeignKey
+from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.analysis.description import flatten
-from syzygy.analysis.fields import get_options, has_table
+from syzygy.analysis.fields import get_options, has_column, has_table
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
 from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
@@ -53,7 +53,7 @@ def _find_fix(backfill: Backfill, app_label: str, state: State) -> str | None:
     field = _find_field(model, backfill.name, state)
     if field is None:
         return None  # It may be inherited from an app that isn't loaded.
-    if not _has_writable_column(field):
+    if field.generated or not has_column(field):
         return f'The field has no column to write. For links, see "{EXPLAIN_RECIPES}".'
     if backfill.where is None and not field.null:
         return f"The field is NOT NULL. {_ONLY_NULLS}"
@@ -79,12 +79,6 @@ def _find_fix_for_default(
         if has_value and operation.model_name_lower == backfill.model_name.lower():
             return f"The rows get the default of the new field. {_ONLY_NULLS}"
     return None
-
-
-def _has_writable_column(field: Field) -> bool:
-    if field.is_relation:
-        return isinstance(field, ForeignKey)
-    return not field.generated
 
 
 def _find_field(model: ModelKey, name: str, state: State) -> Field | None:

@@ -190,7 +190,12 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     statements = _get_forgetting_sql(journal, {part.key for part in parts})
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
-    advice = _advise(loader, statements)
+    shell = name_shell(journal.connection.alias)
+    advice = (
+        "If the tables are right, and django_migrations agrees with them, correct the "
+        f"journal in {shell}, and run the command again:\n"
+        f"{journal.format_sql(statements)}"
+    )
     lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
     if lost:
         advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
@@ -202,15 +207,6 @@ def _format_message(problems: Iterable[str], advice: str) -> str:
     lines += [f"  {problem}" for problem in problems]
     lines += [_SAFEST_FIX, advice]
     return "\n".join(lines)
-
-
-def _advise(loader: Loader, statements: list[str]) -> str:
-    shell = name_shell(loader.journal.connection.alias)
-    return (
-        "If the tables are right, and django_migrations agrees with them, correct the "
-        f"journal in {shell}, and run the command again:\n"
-        f"{loader.journal.format_sql(statements)}"
-    )
 
 
 def _advise_on_partial(part: _DamagedPart) -> str:

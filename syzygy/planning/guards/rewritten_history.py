@@ -9,7 +9,7 @@ from datetime import datetime
 from django.db.migrations import AddField
 
 from syzygy.analysis.fields import find_field
-from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.graph import MigrationKey, find_squashes
 from syzygy.backends import get_backend
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Entry, EntryKind, Rollout, Status
@@ -215,8 +215,7 @@ def _has_recorded(
     # Applying a squashed migration records the migrations that it replaces.
     return any(
         _has_recorded(loader, rollout, squashed_key, time)
-        for squashed_key, squashed in loader.replacements.items()
-        if key in squashed.replaces
+        for squashed_key in find_squashes(loader, key)
     )
 
 

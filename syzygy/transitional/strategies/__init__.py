@@ -37,7 +37,6 @@ from syzygy.transitional.elements import Elements
 from syzygy.transitional.strategies.add_field import AddFieldStrategy
 from syzygy.transitional.strategies.alter_field import AlterFieldStrategy
 from syzygy.transitional.strategies.base import (
-    LocatedOperation,
     PlannedRollout,
     RelaxContext,
     Strategy,
@@ -136,7 +135,7 @@ def relax(
     located_operations = follow_renamed_models(operations, models)
     follow_renamed_fields(located_operations, models)
     # Conversions come last, so that no other operation overrides their fields.
-    located_operations.sort(key=_is_conversion)
+    located_operations.sort(key=lambda each: isinstance(each.operation, ConvertFields))
 
     context = RelaxContext(connection, models)
     model_keys = {located.model for located in located_operations}
@@ -150,7 +149,3 @@ def relax(
             relaxed_elements = strategy.relax(context)
             context.elements.update(relaxed_elements)
     return context.elements
-
-
-def _is_conversion(located: LocatedOperation) -> bool:
-    return isinstance(located.operation, ConvertFields)
