@@ -9,7 +9,15 @@ import pytest
 from django.core.management import CommandError
 
 from tests.support.books import Books, migrate, query
-from tests.support.recipes import PAGE, Deployment, Recipe, Release, Write, read_release
+from tests.support.recipes import (
+    PAGE,
+    Client,
+    Deployment,
+    Recipe,
+    Release,
+    Write,
+    read_release,
+)
 from tests.support.sources import check_migrations
 
 OLD = Release()
@@ -260,7 +268,7 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
 ) -> None:
     recipe = RECIPES["move in three releases"]
     deployment = Deployment(books, recipe, turns)
-    rollouts = []
+    rollouts: list[tuple[str, Client, Client]] = []
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
