@@ -31,7 +31,7 @@ REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 SEEDS = ["1,18,84,255,1252", "39,61,94,305,2", "6,28,91,3877", "16,68,70,989"]
 
 
-def simulate(*arguments: str) -> None:
+def simulate(*arguments: str, max_impossible: int = 2) -> None:
     """Run the simulator, which sets up Django in its own way, and expect no fault."""
     command = [sys.executable, "-m", "tests.simulator", *arguments]
     process = subprocess.run(
@@ -39,7 +39,9 @@ def simulate(*arguments: str) -> None:
     )
     assert process.returncode == 0, process.stdout + process.stderr
     # A history that plain Django can't play proves little.
-    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= 2, process.stdout
+    assert process.stdout.count(Outcome.IMPOSSIBLE.name) <= max_impossible, (
+        process.stdout
+    )
 
 
 def get_entries(history: History) -> list[Change]:
@@ -55,8 +57,11 @@ def get_entries(history: History) -> list[Change]:
 @pytest.mark.parametrize(
     "seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
-def test_fixed_seeds_have_no_fault(seeds: str) -> None:
-    simulate("--seeds", seeds)
+def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
+    if pytestconfig.getoption("all_seeds"):
+        simulate("--seeds", seeds)
+    else:
+        simulate("--seeds", seeds.partition(",")[0], max_impossible=0)
 
 
 @pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")

@@ -79,6 +79,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="K/N",
         help="Run only sample K of N, such as 1/2. Each sample has tests of each file.",
     )
+    parser.addoption(
+        "--all-seeds",
+        action="store_true",
+        default=VENDOR != "sqlite",
+        help="Play all fixed seeds of the simulator and the workday, also on SQLite.",
+    )
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -126,6 +132,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {others})"
     if terminalreporter.config.getoption("sample"):
         line += ", those outside of the sample (omit --sample)"
+    if not terminalreporter.config.getoption("all_seeds"):
+        line += ", most random histories (add --all-seeds)"
     if missing:
         names = ", ".join(sorted(set(missing)))
         line += f", and {len(missing)} that need more software (install {names})"

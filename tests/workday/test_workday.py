@@ -3,14 +3,17 @@
 import subprocess
 import sys
 
+import pytest
+
 from tests.support import ROOT
 
 
-def test_day_is_the_same_with_and_without_syzygy() -> None:
-    command = [sys.executable, "-m", "tests.workday", "--seeds", "0,3"]
+def test_day_is_the_same_with_and_without_syzygy(pytestconfig: pytest.Config) -> None:
+    seeds = ["0", "3"] if pytestconfig.getoption("all_seeds") else ["0"]
+    command = [sys.executable, "-m", "tests.workday", "--seeds", ",".join(seeds)]
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert process.returncode == 0, process.stdout + process.stderr
     # A day that plain Django can't finish proves little.
-    assert process.stdout.endswith(": 2 ok\n"), process.stdout
+    assert process.stdout.endswith(f": {len(seeds)} ok\n"), process.stdout
