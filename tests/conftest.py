@@ -56,9 +56,13 @@ def project(
     settings: Any,
     monkeypatch: pytest.MonkeyPatch,
     processes: ForkServer,
-) -> Project:
+) -> Iterator[Project]:
     monkeypatch.syspath_prepend(tmp_path)
-    return Project(tmp_path, settings, processes)
+    # Without it, argparse asks the terminal once for each option of each command.
+    monkeypatch.setenv("COLUMNS", "80")
+    project = Project(tmp_path, settings, processes)
+    yield project
+    project.close()
 
 
 @pytest.fixture

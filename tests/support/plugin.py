@@ -31,7 +31,7 @@ pytest.register_assert_rewrite(
 )
 # Each command makes model classes, which only the garbage collector frees. By default,
 # it runs so often that it looks at each of them several times.
-gc.set_threshold(50_000)
+gc.set_threshold(10_000)
 # The tests start hundreds of processes, and each would compile what it imports.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 

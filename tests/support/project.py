@@ -50,6 +50,15 @@ class Project:
         for path in self.folder.glob(f"*/__pycache__/{name}.*"):
             path.unlink()
 
+    def close(self) -> None:
+        """Forget the imports, which would slow down all later tests."""
+        packages = set(self.packages.values())
+        for name in list(sys.modules):
+            if name.partition(".")[0] in packages:
+                del sys.modules[name]
+        for folder in [self.folder, *(self.folder / name for name in packages)]:
+            sys.path_importer_cache.pop(str(folder), None)
+
     def accept_gaps(self) -> None:
         """Let the migrations of "shop" replace a constraint with a gap."""
         for path in self.path("shop", "").parent.glob("0*.py"):

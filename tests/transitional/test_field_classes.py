@@ -24,6 +24,11 @@ from tests.support.rollout import Rollout, migrate
 pytestmark = pytest.mark.usefixtures("database")
 
 
+@pytest.fixture(autouse=True)
+def _few_apps(settings: Any) -> None:
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+
+
 @dataclass(frozen=True)
 class Sample:
     """A field class, with a valid value and the arguments that it requires."""
