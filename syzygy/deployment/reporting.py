@@ -308,9 +308,6 @@ class _StatementLog:
 def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:
     for part in describe_parts(migration):
         operation = part.operation
-        if (
-            part.model
-            and isinstance(operation, AlterField)
-            and not operation.field.null
-        ):
-            yield FieldOrModel(part.model, operation.name)
+        if isinstance(operation, AlterField) and not operation.field.null:
+            model = migration.app_label, operation.model_name_lower
+            yield FieldOrModel(model, operation.name)

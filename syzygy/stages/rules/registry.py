@@ -177,7 +177,7 @@ def has_project_rule(operation: Operation) -> bool:
 def _apply_rule(operation: Operation, context: Context) -> list[Verdict]:
     """Return the verdicts of an operation's rule."""
     function = _get_rule(operation)
-    result = function(operation, context)
+    result: object = function(operation, context)
     if isinstance(result, Verdict):
         return [result]
     verdicts = list(result) if isinstance(result, Iterable) else []
