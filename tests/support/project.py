@@ -52,7 +52,7 @@ class Project:
 
     def close(self) -> None:
         """Forget the imports, which would slow down all later tests."""
-        packages = set(self.packages.values())
+        packages = {package for package in self.packages.values() if package}
         for name in list(sys.modules):
             if name.partition(".")[0] in packages:
                 del sys.modules[name]
