@@ -81,6 +81,10 @@ class _ColumnProperty:
     removed: Verdict
 
 
+def _has_index(field: Field) -> bool:
+    return has_db_index(field) or field.unique
+
+
 def _get_db_default(field: Field) -> list[object]:
     """Return the ``db_default`` in a list, so that 0 and "" are true values."""
     if field.has_db_default():
@@ -112,7 +116,7 @@ _COLUMN_PROPERTIES = [
         ),
     ),
     _ColumnProperty(
-        get_value=lambda field: has_db_index(field) or field.unique,
+        get_value=_has_index,
         added=either(
             "add-index",
             Stage.PRE_DEPLOY,
@@ -279,26 +283,36 @@ def _rename_field(operation: ops.RenameField, context: Context) -> Verdict:
     field = context.find_field(operation.old_name) or Field()
     if field.db_column or has_through_model(field):
         return NO_EFFECT
-    models = context.state.models
     if field.many_to_many:
-        if getattr(field, "db_table", None):
-            return NO_EFFECT
-        table = get_join_table(operation.old_name, field, context.model, models)
-        reason = TABLE_IS_RENAMED
-        fix = (
-            f'Keep the join table: add db_table="{table}" to {operation.new_name}, '
-            "and run makemigrations again."
-        )
-    else:
-        table = get_table(context.model, models)
-        column = get_column(operation.old_name, field)
-        reason = _COLUMN_IS_RENAMED
-        fix = (
-            f'Keep the column: add db_column="{column}" to {operation.new_name}, '
-            "and run makemigrations again.\n"
-            'To rename the column as well, see "Rename a field" in the documentation.'
-        )
-    return with_renamed_tables(unsafe("rename-field", reason, fix), table)
+        return _rename_join_table(operation, field, context)
+    return _rename_column(operation, field, context)
+
+
+def _rename_join_table(
+    operation: ops.RenameField, field: Field, context: Context
+) -> Verdict:
+    if getattr(field, "db_table", None):
+        return NO_EFFECT
+    models = context.state.models
+    table = get_join_table(operation.old_name, field, context.model, models)
+    fix = (
+        f'Keep the join table: add db_table="{table}" to {operation.new_name}, '
+        "and run makemigrations again."
+    )
+    return with_renamed_tables(unsafe("rename-field", TABLE_IS_RENAMED, fix), table)
+
+
+def _rename_column(
+    operation: ops.RenameField, field: Field, context: Context
+) -> Verdict:
+    table = get_table(context.model, context.state.models)
+    column = get_column(operation.old_name, field)
+    fix = (
+        f'Keep the column: add db_column="{column}" to {operation.new_name}, '
+        "and run makemigrations again.\n"
+        'To rename the column as well, see "Rename a field" in the documentation.'
+    )
+    return with_renamed_tables(unsafe("rename-field", _COLUMN_IS_RENAMED, fix), table)
 
 
 @rule(ops.AlterField)
