@@ -170,10 +170,10 @@ def _find_uses(
             if is_converted and not _names_addition(mentions, other.judged):
                 continue  # The conversion moves the values, which this may prepare.
             models = {**other.judged.models, **subject.judged.models}
-            is_in_app = other.migration.app_label in app_labels
+            may_hide = other is not subject and other.migration.app_label in app_labels
             if mentions.has_drop(target, models):
                 yield Use(other)
-            elif is_in_app and mentions.may_hide_use(target.model, models):
+            elif may_hide and mentions.may_hide_use(target.model, models):
                 yield Use(other, mentions.obstacle)
 
 

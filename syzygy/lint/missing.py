@@ -46,7 +46,7 @@ def find_missing_migrations() -> Iterator[Finding]:
     """
     loader = MigrationLoader(None)
     state = loader.project_state()
-    for app_label, migrations in _detect_changes(loader, state.clone()).items():
+    for app_label, migrations in _detect_changes(loader).items():
         app_config = apps.app_configs.get(app_label)
         if app_config is None or app_config.models_module is None:
             continue
@@ -58,9 +58,7 @@ def find_missing_migrations() -> Iterator[Finding]:
                     yield from _report(operation, app_config)
 
 
-def _detect_changes(
-    loader: MigrationLoader, from_state: ProjectState
-) -> dict[str, list[Migration]]:
+def _detect_changes(loader: MigrationLoader) -> dict[str, list[Migration]]:
     # Projects and third-party apps can give makemigrations an autodetector of their
     # own.
     app_name = get_commands()["makemigrations"]
@@ -68,6 +66,7 @@ def _detect_changes(
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
     # Like makemigrations, turn translation off, so that a lazy text isn't a change.
     with translation.override(None):
+        from_state = loader.project_state()
         to_state = ProjectState.from_apps(apps)
         autodetector = autodetector_class(from_state, to_state)
         return autodetector.changes(graph=loader.graph)

@@ -233,7 +233,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
 ) -> None:
     make_large(books, settings, x=old)
-    books.add(alter(new))
+    books.add(alter(new), comment="# syzygy: ignore[alter-type]")
     advice = 'add db_column="x_new" to the field, and run makemigrations again'
     if advised:
         assert "or a BigIntegerField" in migrate("--plan")
@@ -306,7 +306,7 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
     announced = re.findall(r"This can lock (\w+)", check_migrations("--all"))
     assert sorted(announced) == ["shop_book", "shop_shelf", "shop_shelf_books"]
     migrate()
-    books.add(m.RenameModel("Book", "Volume"))
+    books.add(m.RenameModel("Book", "Volume"), comment="# syzygy: ignore[rename-model]")
     assert "to check a foreign key to shop_book again" in check_migrations("--all")
 
 

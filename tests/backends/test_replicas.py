@@ -211,7 +211,12 @@ def test_a_test_run_has_no_replicas(
 )
 def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> None:
     site.add_backfill()
-    site.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
+    site.project.add(
+        "shop",
+        "0003_remove",
+        [m.RemoveField("Book", "code")],
+        comment="# syzygy: ignore[copy-then-drop]",
+    )
     with socket.create_server((HOST, 0)) as silent:  # It never accepts a connection.
         port = silent.getsockname()[1] if failure == "hangs" else free_port()
         site.configure(f"{IMPATIENT}; replicas.ANSWER_SECONDS = 0.2", PORT=port)

@@ -306,9 +306,7 @@ def test_check_without_a_database_agrees_with_the_plan(
     books.add(*(case.create_model(f"t{n}") for n, case in enumerate(cases)))
     migrate()
     for number, case in enumerate(cases):
-        # A migration with an error gets no warning of its locks.
-        comment = "# syzygy: ignore[add-unique-field, alter-type]"
-        books.add(case.make_operation(f"t{number}"), comment=comment)
+        books.add(case.make_operation(f"t{number}"))
     # Even an empty table counts as large.
     monkeypatch.setattr(base, "LARGE_TABLE_BYTES", -1)
 
@@ -322,23 +320,30 @@ def test_check_without_a_database_agrees_with_the_plan(
     assert_agreement(cases, settings, monkeypatch)
 
 
+def read_findings(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, Any]]:
+    """Yield each finding that needs no database, with the name of its migration."""
+    with refusing_connections(monkeypatch):
+        findings = json.loads(check_migrations("--all", "--format", "gitlab"))
+    for finding in findings:
+        yield f"shop.{Path(finding['location']['path']).stem}", finding
+
+
 def assert_agreement(
     cases: list[Case], settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Compare the findings on the migrations of these cases with their plans."""
     settings.MIGRATION_STAGES_OVERRIDE = {}
-    with refusing_connections(monkeypatch):
-        findings = json.loads(check_migrations("--all", "--format", "gitlab"))
-    announced = {}
-    unsafe = {}
-    for finding in findings:
-        name = f"shop.{Path(finding['location']['path']).stem}"
-        if finding["check_name"] == "long-lock":
-            announced[name] = finding["description"]
-        elif finding["severity"] == "critical":
-            unsafe[name] = "post_deploy"
-    # Otherwise "migrate --pre-deploy" has no plan.
-    settings.MIGRATION_STAGES_OVERRIDE = unsafe
+    # Otherwise "migrate --pre-deploy" has no plan, and the check omits their locks.
+    settings.MIGRATION_STAGES_OVERRIDE = {
+        name: "post_deploy"
+        for name, finding in read_findings(monkeypatch)
+        if finding["severity"] == "critical"
+    }
+    announced = {
+        name: finding["description"]
+        for name, finding in read_findings(monkeypatch)
+        if finding["check_name"] == "long-lock"
+    }
     locking_steps = {}
     for step in [*read_plan(), *read_plan("--pre-deploy")]:
         if step["warnings"]:

@@ -119,7 +119,9 @@ class LoadedProject:
         name = f"{len(self.migration_names) + 1:04}_change"
         self.migration_names.append(name)
         is_atomic = not isinstance(operations[0], Backfill)
-        self.files.add(APP_LABEL, name, operations, atomic=is_atomic)
+        # The file has the path of a Backfill's function, so Syzygy can't read that.
+        comment = "" if is_atomic else "# syzygy: ignore[copy-then-drop]"
+        self.files.add(APP_LABEL, name, operations, atomic=is_atomic, comment=comment)
 
     def run(self, command: str) -> None:
         """Run a command of ``manage.py``. Raise ``Fault`` if it fails."""
