@@ -12,7 +12,6 @@ from django.db.migrations.questioner import (
     NonInteractiveMigrationQuestioner,
 )
 from django.db.migrations.state import ProjectState
-from django.db.models import TextField
 
 from syzygy import operations
 from syzygy.analysis.description import Description, get_parts
@@ -373,19 +372,24 @@ def _place_constraint(
 
 def _place_index(judged: JudgedOperation, whole: JudgedMigration) -> JudgedOperation:
     """Keep the removal of an index with a pre-deploy operation that may need it."""
-    operations = whole.migration.operations
-    names = {each.index.name for each in operations if isinstance(each, AddIndex)}
-    # MySQL can't index a text column.
-    becomes_text = any(
-        isinstance(each.operation, AlterField)
-        and isinstance(each.operation.field, TextField)
-        and each.description.model == judged.description.model
-        and each.verdict.needs is Stage.PRE_DEPLOY
-        for each in whole.operations
-    )
-    removal = judged.operation
-    if isinstance(removal, RemoveIndex) and (removal.name in names or becomes_text):
-        return judged._replace(verdict=judged.verdict._replace(stage=Stage.PRE_DEPLOY))
+    removal, model = judged.operation, judged.description.model
+    if not isinstance(removal, RemoveIndex) or model is None:
+        return judged
+    indexes = whole.models[model].options["indexes"]
+    old = next((each for each in indexes if each.name == removal.name), None)
+    for other in whole.operations:
+        operation = other.operation
+        is_needed = False
+        if isinstance(operation, AddIndex):
+            is_needed = operation.index.name == removal.name
+        elif isinstance(operation, AlterField) and other.description.model == model:
+            # MySQL can't index a long text.
+            is_longer = any(each.code == "lengthen" for each in other.verdict.changes)
+            names = dict(old.fields_orders) if old else {}
+            is_needed = is_longer and (not names or operation.name in names)
+        if is_needed:
+            verdict = judged.verdict._replace(stage=Stage.PRE_DEPLOY)
+            return judged._replace(verdict=verdict)
     return judged
 
 

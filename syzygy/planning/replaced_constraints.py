@@ -157,8 +157,8 @@ def check_rows(
             has_code = replacement.is_in_one_file and find_reversed_code(migration)
             if not (is_atomic and has_code):
                 raise CommandError(
-                    f"{migration} stays applied, or {old.table} would be left without "
-                    f"a constraint. {error}\nCorrect them, and run the command again."
+                    f"{migration} stays applied, so that {old.table} keeps a "
+                    f"constraint. {error}\nCorrect the rows, and run the command again."
                 ) from error
             say(f"Reverting {migration} fails unless it corrects the rows. {error}")
         except CannotCheck:
@@ -188,7 +188,7 @@ def require_restored(
         except IntegrityError as error:
             raise CommandError(
                 f"The migrations are reverted, but {old.table} has neither constraint. "
-                f"{error}\nCorrect them, and run the command again."
+                f"{error}\nCorrect the rows, and run the command again."
             ) from error
 
 

@@ -20,6 +20,7 @@ from django.db.models import (
     CheckConstraint,
     F,
     Field,
+    Func,
     Q,
 )
 
@@ -214,6 +215,8 @@ def _exempts(old: Constraint, new: Constraint, fields: dict[str, Field]) -> bool
         is_key = get_column(name, field) in new.sources - old.sources
         if is_key and is_null and new.options.get("nulls_distinct") is not False:
             return True
+        if is_key and isinstance(default, Func):
+            return True  # Each row may get another value, as with Now().
         harmless = [(name, None if is_null else default), (f"{name}__isnull", is_null)]
         other_terms = [term for term in new.terms if term not in harmless + old.terms]
         if name in Q(*other_terms).referenced_base_fields:

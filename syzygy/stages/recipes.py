@@ -28,7 +28,7 @@ Whatever a release's save() has to do, its update() and bulk_create() have to do
 Give a RunPython the reverse RunPython.noop, unless its recipe has one.
 
 Seed: create rows.
-  1. A RunPython with get_or_create(), by a field that clients don't change, and
+  1. A RunPython with get_or_create(), by a field that clients don't change. Declare:
       stage = Stage.PRE_DEPLOY
 
 Mark: flag the old release's rows.
@@ -81,13 +81,13 @@ Move in three releases: any other move. Finish each rollout with "migrate".
 
 Move unchanging data, such as settings. What clients write during the rollout is lost.
   1. The new field or model.
-  2. The copy, with a reverse that copies back, or else a rollback loses the values, and
+  2. The copy, with a reverse that copies back, or a rollback loses the values. Declare:
       stage = Stage.PRE_DEPLOY
       # syzygy: ignore[copy-then-drop]
   3. The removal.
 
 Clean up: correct rows for a constraint.
-  1. The RunPython or RunSQL, and
+  1. The RunPython or RunSQL. Declare:
       stage = Stage.POST_DEPLOY
   2. The constraint.
   The new release obeys the constraint, even when it saves a row that it has loaded.

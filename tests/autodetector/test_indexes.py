@@ -25,8 +25,19 @@ def indexes(**fields: str) -> dict[str, Any]:
         ({"Book.c": char(), "Book.e": char(null=True)}, "abc"),
         ({"Book": indexes(i="d")}, "bcd"),
         ({"Book": indexes(j="b"), "Book.a": TextField()}, "bc"),
+        ({"Book": indexes(j="b"), "Book.a": char(2000)}, "bc"),
+        ({"Book": indexes(j="b"), "Book.d": char(2000)}, "abc"),
     ],
-    ids=["meta", "db_index", "removed-field", "new-field", "one-name", "text"],
+    ids=[
+        "meta",
+        "db_index",
+        "removed-field",
+        "new-field",
+        "one-name",
+        "text",
+        "longer",
+        "other-field",
+    ],
 )
 def test_indexed_columns_during_the_rollout(
     books: Books, step: dict[str, Any], expected: str

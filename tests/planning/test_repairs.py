@@ -116,6 +116,20 @@ def test_clean_up_may_precede_an_overtaken_constraint(
     books.assert_same_as_django()
 
 
+def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
+    books: Books,
+) -> None:
+    fail_after_overtaking(books, HELP_TEXT)
+    insert_before(books, 2)
+    migrate("--pre-deploy")
+    migrate("--wait=0")
+    with pytest.raises(CommandError, match="pass that id"):
+        migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--undo", "1")
+    migrate("--undo", "1", "--wait=0")
+    assert applied() == ["0001"]
+
+
 def test_repair_may_fail_and_be_undone(books: Books) -> None:
     before = schema()
     fail_after_overtaking(books, f"{HELP_TEXT}, {ADD_SIZE}")

@@ -21,6 +21,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     CheckConstraint,
+    DateTimeField,
     ExpressionWrapper,
     F,
     Func,
@@ -31,7 +32,7 @@ from django.db.models import (
     UniqueConstraint,
     Value,
 )
-from django.db.models.functions import Abs, Lower, Upper
+from django.db.models.functions import Abs, Lower, Now, Upper
 from django.test.utils import CaptureQueriesContext
 
 from syzygy import conf
@@ -754,3 +755,10 @@ def test_looser_constraint_beside_a_conversion(
     for options in ["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]:
         assert "constraint-gap" not in migrate(*options)
         assert not accepts(ROW)
+
+
+def test_new_key_with_a_computed_default_needs_a_decision(books: Books) -> None:
+    deploy(books, meta(unique("code")))
+    books.add(m.AddField("book", "added", DateTimeField(db_default=Now())))
+    books.add(REMOVE, add("code", "added"))
+    assert "constraint-gap" in refuse()

@@ -112,7 +112,8 @@ def refuse_undo_of_dependency(
             if not may_overtake(dependent, migration, loader.graph):
                 raise CommandError(
                     f"{dependent} depends on {migration}, but isn't in "
-                    f"{undo.describe()}. Nothing was undone."
+                    f"{undo.describe()}. Nothing was undone.\nIf an earlier rollout "
+                    "has it, pass that id to --undo, which then reverts both rollouts."
                 )
 
 
