@@ -15,6 +15,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import operations
 from syzygy.analysis.description import Description, get_parts
+from syzygy.analysis.fields import get_options
 from syzygy.analysis.graph import MigrationKey
 from syzygy.autodetector.conversions import add_conversions
 from syzygy.autodetector.renames import RenameDetector, keep_tables
@@ -152,7 +153,9 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             _place_constraint(judged, is_replacement=position in replacing)
             for position, judged in enumerate(judged_operations)
         ]
-        judged_operations = [_place_index(each, whole) for each in judged_operations]
+        judged_operations = [
+            _place_index(each, whole, self.from_state) for each in judged_operations
+        ]
         files = _split_by_stage(judged_operations)
         if files is None:
             self._refuse_order(judged_operations, app_label)
@@ -370,12 +373,14 @@ def _place_constraint(
     )
 
 
-def _place_index(judged: JudgedOperation, whole: JudgedMigration) -> JudgedOperation:
+def _place_index(
+    judged: JudgedOperation, whole: JudgedMigration, before: ProjectState
+) -> JudgedOperation:
     """Keep the removal of an index with a pre-deploy operation that may need it."""
     removal, model = judged.operation, judged.description.model
     if not isinstance(removal, RemoveIndex) or model is None:
         return judged
-    indexes = whole.models[model].options["indexes"]
+    indexes = get_options(model, before.models).get("indexes", [])
     old = next((each for each in indexes if each.name == removal.name), None)
     for other in whole.operations:
         operation = other.operation

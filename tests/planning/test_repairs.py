@@ -119,7 +119,7 @@ def test_clean_up_may_precede_an_overtaken_constraint(
 def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
     books: Books,
 ) -> None:
-    fail_after_overtaking(books, HELP_TEXT)
+    fail_after_overtaking(books, ADD_SIZE)
     insert_before(books, 2)
     migrate("--pre-deploy")
     migrate("--wait=0")
