@@ -233,7 +233,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
 ) -> None:
     make_large(books, settings, x=old)
-    books.add(alter(new), comment="# syzygy: ignore[alter-type]")
+    books.add(alter(new), comment="# syzygy: ignore[alter-type, ambiguous-stage]")
     advice = 'add db_column="x_new" to the field, and run makemigrations again'
     if advised:
         assert "or a BigIntegerField" in migrate("--plan")

@@ -148,7 +148,10 @@ class Product(models.Model):
 """
 
 
-def test_example_of_a_test_passes(releases: Releases) -> None:
+def test_example_of_a_test_passes(
+    releases: Releases, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # It has options of this suite.
     new = releases.new
     new.write("shop/models.py", PRODUCT)
     succeed(new, "makemigrations --name cents")
