@@ -34,7 +34,7 @@ def beside_writer() -> Iterator[None]:
             client.execute("BEGIN IMMEDIATE")
         except sqlite3.OperationalError:  # The command has the lock.
             return execute(sql, *arguments)
-        release = Timer(0.02, client.rollback)
+        release = Timer(0.005, client.rollback)
         release.start()
         try:
             return execute(sql, *arguments)

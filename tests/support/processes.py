@@ -135,18 +135,16 @@ class ForkServer:
 @contextmanager
 def fork_server() -> Iterator[ForkServer]:
     python = os.environ.get("SYZYGY_TEST_PYTHON", sys.executable)
+    modules = [
+        f"{DATABASES['default']['ENGINE']}.base",
+        f"syzygy.backends.{VENDOR}.backend",
+    ]
+    if python == sys.executable:  # Another environment may lack the extra "test".
+        modules.append("redis")
     with (
         tempfile.TemporaryDirectory() as codes,
         subprocess.Popen(
-            [
-                python,
-                "-P",
-                "-c",
-                PROGRAM,
-                codes,
-                f"{DATABASES['default']['ENGINE']}.base",
-                f"syzygy.backends.{VENDOR}.backend",
-            ],
+            [python, "-P", "-c", PROGRAM, codes, *modules],
             env={
                 key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
             },

@@ -33,7 +33,6 @@ from tests import settings
 HOST = "127.0.0.1"
 USER = "syzygy"
 PASSWORD = "syzygy"
-MEMORY = "/dev/shm"
 STARTUP_TIMEOUT = 120  # seconds
 
 # The data is thrown away, so the servers don't wait for the disk. The tests of "migrate
@@ -383,10 +382,8 @@ def unprivileged(directory: Path) -> dict[str, Any]:
 @contextmanager
 def server_directory() -> Iterator[Path]:
     """Yield a temporary directory that an ``unprivileged`` program can write to."""
-    # Servers create and drop tables faster in memory. Containers often have little of
-    # it.
-    is_roomy = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > 8 * 2**30
-    parent = MEMORY if is_roomy else None
+    # Servers create and drop tables faster in memory.
+    parent = settings.MEMORY if settings.has_memory_for(gigabytes=8) else None
     with tempfile.TemporaryDirectory(prefix="syzygy-server-", dir=parent) as name:
         if os.geteuid() == 0:
             shutil.chown(name, user="nobody")
