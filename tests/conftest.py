@@ -1,6 +1,8 @@
 from __future__ import annotations
 
+import argparse
 import functools
+import gettext
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +16,7 @@ from tests.support.clusters import Clusters
 from tests.support.databases import create_database, drop_database, empty_database
 from tests.support.processes import ForkServer, fork_server
 from tests.support.project import Project
+from tests.support.sampling import Examples
 
 if TYPE_CHECKING:
     from tests.support.books import Books
@@ -22,6 +25,8 @@ if TYPE_CHECKING:
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # On SQLite, Django parses the definition of a table each time that it looks at it.
 sqlparse.parse = functools.cache(sqlparse.parse)
+# For each command, argparse searches the disk for translations of its own texts.
+vars(argparse)["_"] = functools.cache(gettext.gettext)
 
 
 @pytest.fixture(scope="session")
@@ -44,6 +49,14 @@ def database(_databases: None, django_db_blocker: Any) -> Iterator[None]:
         connections.close_all()
 
 
+@pytest.fixture
+def examples(request: pytest.FixtureRequest) -> Examples:
+    """A test gets the same random examples in each run, or all of them."""
+    if request.config.getoption("all_examples"):
+        return Examples()
+    return Examples(seed=request.node.name)
+
+
 @pytest.fixture(scope="session")
 def processes() -> Iterator[ForkServer]:
     with fork_server() as server:
@@ -58,11 +71,19 @@ def project(
     processes: ForkServer,
 ) -> Iterator[Project]:
     monkeypatch.syspath_prepend(tmp_path)
-    # Without it, argparse asks the terminal once for each option of each command.
+    # Without both, argparse asks the terminal once for each option of each command.
     monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setenv("LINES", "24")
     project = Project(tmp_path, settings, processes)
     yield project
     project.close()
+
+
+@pytest.fixture
+def without_auth(settings: Any) -> None:
+    """The twelve migrations of "auth" take longer than those of a test."""
+    apps = settings.INSTALLED_APPS
+    settings.INSTALLED_APPS = [app for app in apps if app != "django.contrib.auth"]
 
 
 @pytest.fixture

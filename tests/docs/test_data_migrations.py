@@ -18,6 +18,7 @@ from tests.support.recipes import (
     Write,
     read_release,
 )
+from tests.support.sampling import Examples
 from tests.support.sources import check_migrations
 
 OLD = Release()
@@ -173,8 +174,10 @@ def turns(request: pytest.FixtureRequest) -> int:
     return int(request.config.getoption("turns"))
 
 
-def deploy_with_rollback(books: Books, recipe: Recipe, turns: int) -> Deployment:
-    deployment = Deployment(books, recipe, turns)
+def deploy_with_rollback(
+    books: Books, recipe: Recipe, turns: int, examples: Examples
+) -> Deployment:
+    deployment = Deployment(books, recipe, turns, examples)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
@@ -185,16 +188,18 @@ def deploy_with_rollback(books: Books, recipe: Recipe, turns: int) -> Deployment
 
 
 @pytest.mark.parametrize("name", RECIPES)
-def test_recipe_keeps_every_write(books: Books, name: str, turns: int) -> None:
-    assert not deploy_with_rollback(books, RECIPES[name], turns).wrong_rows
+def test_recipe_keeps_every_write(
+    books: Books, name: str, turns: int, examples: Examples
+) -> None:
+    assert not deploy_with_rollback(books, RECIPES[name], turns, examples).wrong_rows
 
 
 @pytest.mark.parametrize("name", RECIPES)
 def test_recipe_keeps_every_write_if_commands_are_called_off(
-    books: Books, name: str, turns: int
+    books: Books, name: str, turns: int, examples: Examples
 ) -> None:
     recipe = RECIPES[name]
-    deployment = Deployment(books, recipe, turns - 1)
+    deployment = Deployment(books, recipe, turns - 1, examples)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.begin_rollout()
@@ -218,12 +223,13 @@ def test_wrong_form_has_a_wrong_row(books: Books, name: str) -> None:
 
 @pytest.mark.parametrize(("call", "count"), [("get_or_create", 1), ("create", 2)])
 def test_seed_exists_once_unless_it_uses_create(
-    books: Books, call: str, count: int, turns: int
+    books: Books, call: str, count: int, turns: int, examples: Examples
 ) -> None:
     seed = SEED
     if call == "create":
         seed = SEED.edited("get_or_", "").edited("defaults=", "**")
-    assert not deploy_with_rollback(books, Recipe([OLD, seed]), turns).wrong_rows
+    deployment = deploy_with_rollback(books, Recipe([OLD, seed]), turns, examples)
+    assert not deployment.wrong_rows
     assert query("SELECT price FROM shop_product WHERE name != ''") == [(10,)] * count
 
 
@@ -264,10 +270,10 @@ def test_stale_key_deletes_a_product_only_with_cascade(
 
 
 def test_move_in_three_releases_is_rolled_back_all_the_way(
-    books: Books, turns: int
+    books: Books, turns: int, examples: Examples
 ) -> None:
     recipe = RECIPES["move in three releases"]
-    deployment = Deployment(books, recipe, turns)
+    deployment = Deployment(books, recipe, turns, examples)
     rollouts: list[tuple[str, Client, Client]] = []
     for release in recipe.releases[1:]:
         deployment.develop(release)

@@ -34,6 +34,8 @@ from tests.support.resuming import Refusal
 from tests.support.rollout import migrate
 from tests.support.schema import snapshot
 
+pytestmark = pytest.mark.usefixtures("without_auth")
+
 OLD = BASE | {
     "Product.note": char(null=True),
     "Product.old": char(),

@@ -33,6 +33,8 @@ from syzygy import Stage
 from tests.support.fields import char
 from tests.support.project import Project
 
+pytestmark = pytest.mark.usefixtures("without_auth")
+
 PRE = "--pre-deploy"
 
 

@@ -27,8 +27,9 @@ from tests.support import ROOT
 
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change.
-# The last seed of each batch changes keys that other tables depend on.
-SEEDS = ["1,18,84,255,1252", "39,61,94,305,2", "6,28,91,3877", "16,68,70,989"]
+# The first seed of each batch is a quick one, and the last one changes keys that other
+# tables depend on.
+SEEDS = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,3877", "68,16,70,989"]
 
 
 def simulate(*arguments: str, max_impossible: int = 2) -> None:
@@ -58,7 +59,7 @@ def get_entries(history: History) -> list[Change]:
     "seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
 def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> None:
-    if pytestconfig.getoption("all_seeds"):
+    if pytestconfig.getoption("all_examples"):
         simulate("--seeds", seeds)
     else:
         simulate("--seeds", seeds.partition(",")[0], max_impossible=0)

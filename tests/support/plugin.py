@@ -7,12 +7,16 @@ A test is left out for one of three reasons:
 - It needs a program or a package that isn't installed. Call ``require_program`` or
   ``require_module``; the test is skipped, but in CI it fails.
 - It isn't in the sample that ``--sample`` selects. See ``tests.support.sampling``.
+
+On SQLite, the slowest tests get only some of their examples, unless ``--all-examples``
+is given. See the fixture ``examples``.
 """
 
 from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Generator
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
@@ -31,7 +35,7 @@ pytest.register_assert_rewrite(
 )
 # Each command makes model classes, which only the garbage collector frees. By default,
 # it runs so often that it looks at each of them several times.
-gc.set_threshold(10_000)
+gc.set_threshold(50_000)
 # The tests start hundreds of processes, and each would compile what it imports.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
@@ -80,11 +84,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         help="Run only sample K of N, such as 1/2. Each sample has tests of each file.",
     )
     parser.addoption(
-        "--all-seeds",
+        "--all-examples",
         action="store_true",
         default=VENDOR != "sqlite",
-        help="Play all fixed seeds of the simulator and the workday, also on SQLite.",
+        help="Also on SQLite, give each test all its examples instead of a random few: "
+        "the fixed seeds, the field classes, and the sequences of writes.",
     )
+
+
+@pytest.hookimpl(wrapper=True, optionalhook=True)
+def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
+    """Without a server, add a worker for the time that tests wait, as for a quorum."""
+    cores = yield
+    return cores + 1 if VENDOR == "sqlite" else cores
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -132,8 +144,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     line = f"Left out: tests for other databases (set SYZYGY_TEST_DB to {others})"
     if terminalreporter.config.getoption("sample"):
         line += ", those outside of the sample (omit --sample)"
-    if not terminalreporter.config.getoption("all_seeds"):
-        line += ", most random histories (add --all-seeds)"
+    if not terminalreporter.config.getoption("all_examples"):
+        line += ", most random examples (add --all-examples)"
     if missing:
         names = ", ".join(sorted(set(missing)))
         line += f", and {len(missing)} that need more software (install {names})"

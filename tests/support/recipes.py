@@ -19,6 +19,7 @@ from django.db.models import Model
 from tests.support import ROOT
 from tests.support.books import Books, migrate
 from tests.support.example_shop import find_blocks
+from tests.support.sampling import Examples
 from tests.support.sources import check_migrations
 
 PAGE = (ROOT / "docs" / "data-migrations.rst").read_text()
@@ -153,10 +154,13 @@ class Client:
 class Deployment:
     """Runs the commands of a recipe's rollouts, and the writes in between."""
 
-    def __init__(self, books: Books, recipe: Recipe, turns: int) -> None:
+    def __init__(
+        self, books: Books, recipe: Recipe, turns: int, examples: Examples | None = None
+    ) -> None:
         self.project = books.project
         self.recipe = recipe
         self.turns = turns
+        self.examples = examples or Examples()
         self.names: list[str] = []
         self.ledger: dict[int, object] = {}
         self.latest_keys = range(100)  # On PostgreSQL, a seed gets one of these.
@@ -203,6 +207,7 @@ class Deployment:
         """Let one release write before a command, and both in turns after it."""
         turns = self.turns if self.recipe.has_writes_during_rollout else 0
         sequences = list(make_sequences(1 + turns, self.recipe.values))
+        sequences = self.examples.choose(sequences, count=10)
         start = self.latest_keys.stop + 1  # A seed may have taken the next key.
         keys = self.latest_keys = range(start, start + len(sequences))
         writes = [

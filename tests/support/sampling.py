@@ -1,9 +1,9 @@
-"""``pytest --sample K/N``, for runs that have a time limit.
+"""Samples of the tests and of their examples, for runs that have a time limit.
 
-The tests of each file are dealt out to N samples in turn, so on SQLite the samples are
-together the whole suite. On a server, so are the tests that are written for that
-server. The other tests take several times as long there as on SQLite, and find little
-more, so a sample has fewer of them.
+``pytest --sample K/N`` deals the tests of each file out to N samples in turn, so on
+SQLite the samples are together the whole suite. On a server, so are the tests that are
+written for that server. The other tests take several times as long there as on SQLite,
+and find little more, so a sample has fewer of them.
 """
 
 import re
@@ -11,6 +11,8 @@ from argparse import ArgumentTypeError
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
+from random import Random
+from typing import TypeVar
 
 import pytest
 
@@ -18,6 +20,8 @@ from tests.settings import VENDOR
 
 # On a server, a sample keeps one in so many of its tests that run on any database.
 THINNING = 1 if VENDOR == "sqlite" else 6
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -49,3 +53,17 @@ def read_sample(text: str) -> Sample:
     if match and 1 <= int(match[1]) <= int(match[2]):
         return Sample(number=int(match[1]), count=int(match[2]))
     raise ArgumentTypeError(f"{text} isn't a sample such as 1/2 or 2/2.")
+
+
+class Examples:
+    """Chooses the examples of a test. Without a ``seed``, the test gets all of them."""
+
+    def __init__(self, seed: str | None = None) -> None:
+        self._random = None if seed is None else Random(seed)
+
+    def choose(self, examples: Sequence[T], count: int) -> list[T]:
+        """Return ``count`` random examples, or all of them, in their order."""
+        if self._random is None or len(examples) <= count:
+            return list(examples)
+        positions = self._random.sample(range(len(examples)), count)
+        return [examples[position] for position in sorted(positions)]

@@ -20,6 +20,7 @@ from tests.settings import VENDOR
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollout import Rollout, migrate
+from tests.support.sampling import Examples
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -228,8 +229,12 @@ def test_each_class_has_a_sample() -> None:
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_pre_deploy_leaves_nothing_to_do(project: Project, change: str) -> None:
+def test_pre_deploy_leaves_nothing_to_do(
+    project: Project, examples: Examples, change: str
+) -> None:
     samples, make_old, make_new = CHANGES[change]
+    # On SQLite, the time grows with the square of the number of fields.
+    samples = examples.choose(samples, count=6)
     old_fields = {sample.name: make_old(sample) for sample in samples}
     rollout = Rollout(project, old_fields, rows=[])
     rollout.develop(*get_operations(samples, make_old, make_new))

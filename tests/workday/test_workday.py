@@ -9,8 +9,12 @@ from tests.support import ROOT
 
 
 def test_day_is_the_same_with_and_without_syzygy(pytestconfig: pytest.Config) -> None:
-    seeds = ["0", "3"] if pytestconfig.getoption("all_seeds") else ["0"]
-    command = [sys.executable, "-m", "tests.workday", "--seeds", ",".join(seeds)]
+    command = [sys.executable, "-m", "tests.workday"]
+    seeds = ["0", "3"]
+    if not pytestconfig.getoption("all_examples"):
+        seeds = ["0"]
+        command += ["--activities", "6"]
+    command += ["--seeds", ",".join(seeds)]
     process = subprocess.run(
         command, cwd=ROOT, capture_output=True, text=True, check=False
     )
