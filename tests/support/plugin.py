@@ -87,7 +87,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--all-examples",
         action="store_true",
         default=VENDOR != "sqlite",
-        help="Also on SQLite, give each test all its examples instead of a random few: "
+        help="Also on SQLite, give each test all its examples instead of a fixed few: "
         "the fixed seeds, the field classes, and the sequences of writes.",
     )
 
@@ -96,7 +96,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_xdist_auto_num_workers() -> Generator[None, int, int]:
     """Without a server, add a worker for the time that tests wait, as for a quorum."""
     cores = yield
-    return cores + 1 if VENDOR == "sqlite" else cores
+    if VENDOR != "sqlite" or "PYTEST_XDIST_AUTO_NUM_WORKERS" in os.environ:
+        return cores
+    return cores + 1
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -145,7 +147,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     if terminalreporter.config.getoption("sample"):
         line += ", those outside of the sample (omit --sample)"
     if not terminalreporter.config.getoption("all_examples"):
-        line += ", most random examples (add --all-examples)"
+        line += ", most examples of the slowest tests (add --all-examples)"
     if missing:
         names = ", ".join(sorted(set(missing)))
         line += f", and {len(missing)} that need more software (install {names})"
