@@ -16,10 +16,11 @@ from textwrap import dedent
 from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import cast
 
+from django.conf import settings
 from django.db.migrations import RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState
-from django.db.models import Model, Q
+from django.db.models import Field, Model, Q
 from django.db.models.expressions import Combinable
 
 from syzygy import conf
@@ -29,6 +30,7 @@ from syzygy.analysis.dynamic_code import Explanation, Reach
 from syzygy.analysis.fields import (
     get_column,
     get_join_table,
+    get_options,
     get_related_model,
     get_table,
 )
@@ -81,20 +83,23 @@ class Mentions:
         column = get_column(drop.name, drop.field)
         names = [drop.name, column, f"get_{drop.name}_display"]
         if drop.field.remote_field:
-            reverse_names = _get_reverse_names(drop.model, drop.field.remote_field)
+            reverse_names = _get_reverse_names(drop.model, drop.field, models)
             target = get_related_model(drop.field, drop.model)
-            if self._has_word(*reverse_names) and self._names_model(target, models):
+            if self._has_word(*reverse_names) and self.has_model(target, models):
                 return True
         return self._has_word(*names) and self.has_model(drop.model, models)
 
     def has_model(self, model: ModelKey, models: Models) -> bool:
         """Return whether a model is named, or is reached from a model that is named."""
-        if self._names_model(model, models):
-            return True
-        return any(
-            self._names_model(origin, models)
-            for origin in self._find_origins(model, models)
-        )
+        visited = set()
+        pending = {model}
+        while pending:
+            current = pending.pop()
+            if self._names_model(current, models):
+                return True
+            visited.add(current)
+            pending |= set(self._find_origins(current, models)) - visited
+        return False
 
     def may_hide_use(self, model: ModelKey, models: Models) -> bool:
         """Return whether the code may use a model's fields without mentioning them."""
@@ -133,9 +138,10 @@ class Mentions:
                 target = get_related_model(relation, owner)
                 if target == model and self._has_word(name):
                     yield owner
-                reverse_names = _get_reverse_names(owner, relation.remote_field)
-                if owner == model and self._has_word(*reverse_names):
-                    yield target
+                if owner == model:
+                    reverse_names = _get_reverse_names(owner, relation, models)
+                    if self._has_word(*reverse_names):
+                        yield target
 
     def _names_model(self, model: ModelKey, models: Models) -> bool:
         app_label, name = model
@@ -187,13 +193,16 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
                 yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
 
 
-def _get_reverse_names(owner: ModelKey, relation: object) -> list[str]:
+def _get_reverse_names(owner: ModelKey, relation: Field, models: Models) -> list[str]:
     """Return the names by which a relation of ``owner`` is followed backwards."""
-    _, model_name = owner
-    related_name = getattr(relation, "related_name", None)
-    if related_name:
-        return [related_name]
-    return [f"{model_name}_set", model_name]
+    app_label, model_name = owner
+    default = get_options(owner, models).get("default_related_name")
+    related_name = getattr(relation.remote_field, "related_name", None) or default
+    names = [related_name] if related_name else [f"{model_name}_set", model_name]
+    if query_name := getattr(relation.remote_field, "related_query_name", None):
+        names.append(query_name)
+    values = {"app_label": app_label, "class": model_name, "model_name": model_name}
+    return [name % values for name in names]
 
 
 def read_mentions(
@@ -347,6 +356,7 @@ class _Reader:
         for code in _get_code_objects(function.__code__):
             self.mentions.add_names(code.co_names)
             yield [value for value in code.co_consts if value != function.__doc__]
+            yield from _get_settings(code)
             for name in code.co_names:
                 value = function.__globals__.get(name)
                 if type(value) is not ModuleType:
@@ -361,6 +371,15 @@ def _get_code_objects(code: CodeType) -> Iterator[CodeType]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _get_code_objects(constant)
+
+
+def _get_settings(code: CodeType) -> Iterator[str]:
+    """Yield the texts of the settings that code names, such as ``AUTH_USER_MODEL``."""
+    for name in [*code.co_names, *code.co_consts]:
+        if isinstance(name, str) and name.isupper():
+            value = getattr(settings, name, None)
+            if isinstance(value, str):
+                yield value
 
 
 def _get_closure(function: FunctionType) -> Iterator[object]:

@@ -281,6 +281,74 @@ def test_drop_after_a_copy_through_a_relation_is_refused(
     assert "shop.0003_step uses shop." in refusal()
 
 
+KEY = '("id", models.BigAutoField(primary_key=True))'
+CREATE_TAG = f'm.CreateModel("Tag", [{KEY}])'
+CREATE_LABEL = """m.CreateModel("Label", [
+    {key},
+    ("tag", models.ForeignKey("shop.tag", models.CASCADE, {names})),
+    ("work", models.ForeignKey("shop.book", models.CASCADE, related_name="+")),
+    ("size", models.IntegerField(null=True)),
+], {options})"""
+DROP_SIZE = "m.RemoveField('label', 'size')"
+
+
+@pytest.mark.parametrize(
+    ("path", "drop", "names", "options"),
+    [
+        ("label__work__pages", DROP, "", {}),
+        ("label__work__notes", "m.RemoveField('note', 'item')", "", {}),
+        ("label__work__notes__size", "m.DeleteModel('Note')", "", {}),
+        (
+            "label__size",
+            "m.RemoveField('label', 'tag'), m.DeleteModel('Label')",
+            "",
+            {},
+        ),
+        ("labels__size", DROP_SIZE, "", {"default_related_name": "labels"}),
+        ("shop_labels__size", DROP_SIZE, "related_name='%(app_label)s_%(class)ss'", {}),
+        ("sticker__size", DROP_SIZE, "related_query_name='sticker'", {}),
+    ],
+    ids=[
+        "two-relations",
+        "relation-of-a-related-model",
+        "model-behind-three-relations",
+        "relation-removed-before-its-model",
+        "default-related-name",
+        "placeholders",
+        "query-name",
+    ],
+)
+def test_copy_is_found_on_each_path_from_the_named_model(
+    shop: Books, path: str, drop: str, names: str, options: dict[str, str]
+) -> None:
+    create_label = CREATE_LABEL.format(key=KEY, names=names, options=options)
+    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}")
+    migrate()
+    write(shop, 3, READ.format("Tag", path), PRE)
+    write(shop, 4, drop)
+    assert "shop.0003_step uses shop." in refusal()
+    migrate()  # Django accepts the path.
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [
+        "apps.get_model(settings.BOOK_MODEL).objects.values('pages')",
+        "apps.get_model(*settings.BOOK_MODEL.split('.')).objects.values('pages')",
+        "apps.get_model(getattr(settings, 'BOOK_MODEL')).objects.values('pages')",
+        "apps.get_model('shop.Book').objects.values(settings.SOURCE_FIELD)",
+    ],
+)
+def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> None:
+    """The usual one is ``AUTH_USER_MODEL``."""
+    settings.BOOK_MODEL = "shop.Book"
+    settings.SOURCE_FIELD = "pages"
+    head = "from django.conf import settings"
+    write(shop, 2, f"m.RunPython(lambda apps, _: {rows})", PRE, head)
+    write(shop, 3, DROP)
+    assert "shop.0002_step uses shop.book.pages" in refusal()
+
+
 @pytest.mark.parametrize(
     "operation",
     [
@@ -475,7 +543,6 @@ def seed(apps, editor, name="Tag"):
     for row in [{{}}]:
         print(f"Created {{apps.get_model('shop', {}).objects.create(**row)}}")
 """
-CREATE_TAG = 'm.CreateModel("Tag", [("id", models.BigAutoField(primary_key=True))])'
 
 
 @pytest.mark.parametrize(
