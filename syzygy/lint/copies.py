@@ -1,9 +1,10 @@
 """Find the data migrations that miss or overwrite what a release writes."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from django.db.migrations import AlterField
+from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.description import FieldOrModel, Rename
 from syzygy.analysis.fields import find_model
@@ -17,6 +18,7 @@ from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.references import Mentions, read_mentions
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.states import ModelKey
+from syzygy.transitional.strategies.models import is_moved
 
 COPY_THEN_DROP = "copy-then-drop"
 WAYS_TO_MOVE = (
@@ -44,14 +46,32 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
 
     Neither stage suits such a copy. Those with an ignore comment are left out.
     """
+    if _is_moved(subject, drop):
+        return []
+    # The drop needn't depend on a copy in another app, and is postponed in any case.
+    later = [
+        other
+        for other in subject.rollout[len(subject.earlier) :]
+        if other.is_data_migration
+        and other.migration.app_label != subject.migration.app_label
+    ]
     uses = [
         use
-        for use in _find_uses(subject, drop)
+        for use in _find_uses(subject, drop, later)
         if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
     ]
     certain = [use for use in uses if not use.obstacle]
     # Otherwise each of them needs a decision.
     return certain[:1] or uses
+
+
+def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
+    """Return whether a model leaves the state only because another app takes it."""
+    written = subject.judged.operations[subject.position].description
+    if drop.field or not written.is_separate:
+        return False
+    migrations = {other.migration for other in subject.rollout}
+    return is_moved(drop.model, ProjectState(dict(subject.judged.models)), migrations)
 
 
 def describe_lost_copies(subject: LintedOperation) -> Iterator[str]:
@@ -143,16 +163,22 @@ def _find_unrepeated(
 
 
 def _find_uses(
-    subject: LintedOperation, target: Drop, *, only_copies: bool = True
+    subject: LintedOperation,
+    target: Drop,
+    later: Sequence[LintedOperation] = (),
+    *,
+    only_copies: bool = True,
 ) -> Iterator[Use]:
     """Yield the data migrations that may use a field or a model, the latest first.
 
-    One that Syzygy can't read may use all that it can reach in its app.
+    Of those that follow ``subject``, only ``later`` count. One that Syzygy can't read
+    may use all that it can reach in its app, and the models that it mentions.
     """
     app_label, _ = target.model
     app_labels = {app_label, subject.migration.app_label}
+    old_release = subject.judged.new_release.old_release
     is_converted = False
-    for other in _look_back(subject):
+    for other in [*reversed(later), *_look_back(subject)]:
         conversion = other.description.conversion
         if other.description.renamed:
             target = _before_rename(target, other.description.renamed)
@@ -170,8 +196,10 @@ def _find_uses(
             if is_converted and not _names_addition(mentions, other.judged):
                 continue  # The conversion moves the values, which this may prepare.
             models = {**other.judged.models, **subject.judged.models}
-            may_hide = other is not subject and other.migration.app_label in app_labels
-            if mentions.has_drop(target, models):
+            is_in_app = other.migration.app_label in app_labels
+            is_in_reach = is_in_app or mentions.has_model(target.model, models)
+            may_hide = other is not subject and is_in_reach
+            if mentions.has_source(target, models, old_release):
                 yield Use(other)
             elif may_hide and mentions.may_hide_use(target.model, models):
                 yield Use(other, mentions.obstacle)

@@ -30,6 +30,8 @@ class LintedOperation:
     backend: Backend
     # The operations that precede this one in the same rollout.
     earlier: "Sequence[LintedOperation]"
+    # All operations of that rollout, in order.
+    rollout: "Sequence[LintedOperation]"
     # The index of the operation, or of the one that contains it, in its migration.
     position: int
     # The stage in which the operation runs, given the other migrations of the rollout.
@@ -126,6 +128,7 @@ def get_subjects(
                     judged=judged,
                     backend=backend,
                     earlier=tuple(subjects),
+                    rollout=subjects,
                     position=position,
                     stage=_get_stage(judged, position, scheduled),
                     drops=item.drops if is_last else (),

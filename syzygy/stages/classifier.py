@@ -165,9 +165,6 @@ def _judge_and_apply(
         models_before = dict(state.models)
         descriptions = describe(migration.operations, migration.app_label)
         deleted_models = _get_deleted_models(descriptions)
-        # Django may remove their relations first, which changes a state in place.
-        for model in deleted_models & models_before.keys():
-            models_before[model] = models_before[model].clone()
         converted_fields = _get_converted_fields(descriptions)
         operations = []
         for description in descriptions:

@@ -50,7 +50,7 @@ def find_drops(
 
 def _find_all(description: Description, state: ProjectState) -> Iterator[Drop]:
     if description.is_separate:
-        removals = _get_removed_fields(description)
+        removals = _get_removals(description)
         for nested in [*description.database_operations, *removals]:
             yield from _find_all(nested, state)
     elif description.sql_drops:
@@ -62,12 +62,14 @@ def _find_all(description: Description, state: ProjectState) -> Iterator[Drop]:
             yield from _find_by_name(description.dropped, state)
 
 
-def _get_removed_fields(separate: Description) -> list[Description]:
-    """Return the operations that remove a field from the state, for a later drop."""
+def _get_removals(separate: Description) -> list[Description]:
+    """Return the operations that remove a field or a model, for a later drop."""
     nested = separate.state_operations
     if any(other.added and other.added.name for other in nested):
         return []  # The new field takes over the column.
-    return [other for other in nested if other.dropped and other.dropped.name]
+    if any(other.added for other in nested):  # A new model takes over the table.
+        return [other for other in nested if other.dropped and other.dropped.name]
+    return [other for other in nested if other.dropped]
 
 
 def _find_by_name(dropped: FieldOrModel, state: ProjectState) -> Iterator[Drop]:

@@ -76,7 +76,12 @@ class OldRelease:
         # migration, so that most models need no copy.
         self._models: dict[ModelKey, ModelState] = {}
         self._constraints: dict[ModelKey, list[Constraint]] = {}
+        # The models that lose a field or are deleted, as the old release has them.
+        self.shrinking_models: dict[ModelKey, ModelState] = {}
         if state is not None:
+            shrinking = {part.dropped.model for part in self._parts if part.dropped}
+            for model in shrinking & state.models.keys():
+                self.shrinking_models[model] = state.models[model].clone()
             for model in self._find_restricted_models(state):
                 if model in state.models:
                     self._models[model] = state.models[model].clone()

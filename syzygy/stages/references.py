@@ -20,6 +20,7 @@ from django.conf import settings
 from django.db.migrations import RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState
+from django.db.migrations.utils import resolve_relation
 from django.db.models import Field, Model, Q
 from django.db.models.expressions import Combinable
 
@@ -37,6 +38,7 @@ from syzygy.analysis.fields import (
 from syzygy.sql.text import parse
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
+from syzygy.stages.old_release import OldRelease
 from syzygy.states import ModelKey
 from syzygy.utils.provenance import get_package
 
@@ -83,11 +85,17 @@ class Mentions:
         column = get_column(drop.name, drop.field)
         names = [drop.name, column, f"get_{drop.name}_display"]
         if drop.field.remote_field:
+            names.append(f"{drop.name}_id")
             reverse_names = _get_reverse_names(drop.model, drop.field, models)
             target = get_related_model(drop.field, drop.model)
             if self._has_word(*reverse_names) and self.has_model(target, models):
                 return True
         return self._has_word(*names) and self.has_model(drop.model, models)
+
+    def has_source(self, drop: Drop, models: Models, old_release: OldRelease) -> bool:
+        """Return whether a drop is mentioned, also by way of a removed relation."""
+        old_models = {**models, **old_release.shrinking_models}
+        return self.has_drop(drop, models) or self.has_drop(drop, old_models)
 
     def has_model(self, model: ModelKey, models: Models) -> bool:
         """Return whether a model is named, or is reached from a model that is named."""
@@ -128,17 +136,25 @@ class Mentions:
         return {name.lower() for name in names}
 
     def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
-        """Yield a model's subclasses, and the other ends of its mentioned relations."""
+        """Yield the models from which the code may get to the rows of a model.
+
+        These are its subclasses, the base of a proxy, and the other ends of the
+        mentioned relations. A many-to-many field also leads to its ``through`` model.
+        """
+        is_proxy = get_options(model, models).get("proxy")
+        proxied = models[model].bases if is_proxy else ()
         for owner, model_state in models.items():
-            if ".".join(model) in model_state.bases:
+            if ".".join(model) in model_state.bases or ".".join(owner) in proxied:
                 yield owner
             for name, relation in model_state.fields.items():
                 if not relation.remote_field:
                     continue
                 target = get_related_model(relation, owner)
-                if target == model and self._has_word(name):
+                through = getattr(relation.remote_field, "through", None)
+                is_through = through and resolve_relation(through, *owner) == model
+                if (target == model or is_through) and self._has_word(name):
                     yield owner
-                if owner == model:
+                if owner == model or is_through:
                     reverse_names = _get_reverse_names(owner, relation, models)
                     if self._has_word(*reverse_names):
                         yield target
@@ -235,7 +251,7 @@ def read_mentions(
     if cls is not RunPython:
         reader.read(cls.database_backwards if is_backward else cls.database_forwards)
         reader.read(operation)
-    explanation = reader.explain_unreadable(_get_field_names(judged))
+    explanation = reader.explain_unreadable(judged)
     # A Backfill may have the path of its function.
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
@@ -275,16 +291,21 @@ class _Reader:
         # By id(). The values are kept, so that no id is used again.
         self._seen: dict[int, object] = {}
 
-    def explain_unreadable(self, field_names: set[str]) -> Explanation:
+    def explain_unreadable(self, judged: JudgedMigration) -> Explanation:
         """Return why the project's code that was read may use more than it mentions."""
         codes: list[CodeType] = []
         for value in self._seen.values():
             if type(value) is FunctionType and self._is_own(value.__module__):
                 codes += _get_code_objects(value.__code__)
         used_names = {name for code in codes for name in code.co_names}
-        for value in self._seen.values():
+        values = list(self._seen.values())
+        for model, model_state in judged.models.items():
+            if model_state.managers and self.mentions.has_model(model, judged.models):
+                values += [manager for _, manager in model_state.managers]
+        for value in values:
             for name in self._find_unread(value, used_names):
                 return Explanation(f"it uses {name}, which Syzygy doesn't read")
+        field_names = _get_field_names(judged)
         return dynamic_code.explain_python(codes, self._is_own, field_names)
 
     def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
@@ -299,7 +320,7 @@ class _Reader:
             if self._is_own(value.__wrapped__.__module__):
                 yield value.__wrapped__.__name__
         else:
-            # The methods of models, of operations, and of the base classes of helpers.
+            # The methods of models, managers, operations, and the bases of helpers.
             cls = cast("type", value) if issubclass(kind, type) else kind
             for base in cls.__mro__:
                 for name in used_names.intersection(vars(base)):

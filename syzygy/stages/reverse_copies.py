@@ -63,7 +63,9 @@ def find_refills(
         mentions = read_mentions(part, judged, only_copies=True, is_backward=True)
         if not part.is_sql and mentions.names.isdisjoint(_WRITING_METHODS):
             continue
-        yield from (drop for drop in restored if mentions.has_drop(drop, judged.models))
+        for drop in restored:
+            if mentions.has_source(drop, judged.models, judged.new_release.old_release):
+                yield drop
         yield from _find_copied_fields(mentions, judged)
 
 

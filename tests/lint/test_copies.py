@@ -330,6 +330,113 @@ def test_copy_is_found_on_each_path_from_the_named_model(
     migrate()  # Django accepts the path.
 
 
+THROUGH = (
+    "m.AddField('tag', 'works', models.ManyToManyField("
+    "'shop.book', related_name='marks', through='shop.Label'))"
+)
+DROP_THROUGH = "m.RemoveField('tag', 'works'), m.DeleteModel('Label')"
+PROXY = """
+    m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)),
+    m.AddField("note", "novel", models.ForeignKey(
+        "shop.novel", models.CASCADE, null=True, related_name="reviews", db_column="n"
+    )),
+"""
+
+
+@pytest.mark.parametrize(
+    ("model", "path", "drop"),
+    [
+        ("Tag", "works", DROP_THROUGH),
+        ("Book", "marks", DROP_THROUGH),
+        ("Book", "reviews__size", "m.RemoveField('note', 'size')"),
+        ("Note", "novel_id", "m.RemoveField('note', 'novel')"),
+        ("Note", "size", "m.SeparateDatabaseAndState([], [m.DeleteModel('Note')])"),
+    ],
+    ids=["through", "through-backwards", "proxy", "attname", "only-in-the-state"],
+)
+def test_copy_is_found_behind_other_names(
+    shop: Books, model: str, path: str, drop: str
+) -> None:
+    create_label = CREATE_LABEL.format(key=KEY, names="", options={})
+    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}, {THROUGH}, {PROXY}")
+    migrate()
+    write(shop, 3, READ.format(model, path), PRE)
+    write(shop, 4, drop, POST)
+    assert "shop.0003_step uses shop." in refusal()
+    migrate()  # Django accepts the path.
+
+
+IN_PRESS = """\
+from django.db import migrations as m, models
+from syzygy import Stage
+class Migration(m.Migration):
+    stage = Stage.{stage}
+    dependencies = [("shop", "0001_step"), *{dependencies}]
+    operations = [{operations}]
+"""
+
+
+def write_in_press(
+    books: Books, number: int, operations: str, stage: str = "PRE_DEPLOY"
+) -> None:
+    dependencies = [("press", f"{earlier:04}_step") for earlier in range(1, number)]
+    text = IN_PRESS.format(
+        stage=stage, dependencies=dependencies, operations=operations
+    )
+    books.project.write("press", f"{number:04}_step", text)
+
+
+@pytest.mark.parametrize("name", ["'pages'", "'pag%s' % editor.ending"])
+@pytest.mark.parametrize("source", ["press", "shop"])
+def test_copy_from_another_app_is_refused_without_a_dependency(
+    shop: Books, source: str, name: str
+) -> None:
+    """Django orders such migrations by the names of their apps."""
+    write_in_press(shop, 1, CREATE_NOTE.replace("size", "pages"))
+    migrate()
+    model = "Note" if source == "press" else "Book"
+    rows = f"apps.get_model('{source}.{model}').objects.values({name})"
+    copy = f"m.RunPython(lambda apps, editor: {rows})"
+    drop = f"m.RemoveField('{model}', 'pages')"
+    if source == "press":
+        write(shop, 2, copy, PRE)
+        write_in_press(shop, 2, drop, "POST_DEPLOY")
+    else:
+        write_in_press(shop, 2, copy)
+        write(shop, 2, drop)
+    for message in (check_migrations(), refusal()):
+        assert "error[copy-then-drop]" in message
+
+
+def test_model_that_moves_to_another_app_is_not_dropped(shop: Books) -> None:
+    write(shop, 2, READ.format("Book", "pages"), PRE)
+    write(shop, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
+    create = f"m.CreateModel('Book', [{KEY}], {{'db_table': 'shop_book'}})"
+    write_in_press(shop, 1, f"m.SeparateDatabaseAndState([], [{create}])")
+    assert "copy-then-drop" not in check_migrations()
+
+
+MANAGER = """
+class Manager(models.Manager):
+    use_in_migrations = True
+
+    def move(self):
+        self.update(total=models.F("pages"))
+"""
+
+
+@pytest.mark.parametrize(("method", "may_copy"), [("move", True), ("count", False)])
+def test_method_of_a_manager_is_unreadable(
+    shop: Books, method: str, may_copy: bool
+) -> None:
+    alter = "m.AlterModelManagers('book', [('objects', Manager())])"
+    write(shop, 2, f"{ADD}, {alter}", head=MANAGER)
+    call = f"apps.get_model('shop.Book').objects.{method}()"
+    write(shop, 3, f"m.RunPython(lambda apps, _: {call})", PRE)
+    write(shop, 4, DROP)
+    assert ("it uses Manager.move" in check_migrations()) == may_copy
+
+
 @pytest.mark.parametrize(
     "rows",
     [

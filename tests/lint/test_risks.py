@@ -147,6 +147,22 @@ def test_restored_column_is_refilled_before_the_old_release_starts(
     assert column("pages") == [7]
 
 
+def test_restored_model_is_refilled_although_its_relation_was_removed_first(
+    shop: Books,
+) -> None:
+    key = "models.ForeignKey('shop.book', models.CASCADE, related_name='places')"
+    write(shop, 2, f"{CREATE}, m.AddField('shelf', 'book', {key})")
+    migrate()
+    places = "apps.get_model('shop.Book').objects.get().places"
+    refill = f"m.RunPython(m.RunPython.noop, lambda apps, _: {places}.create())"
+    write(shop, 3, refill, "stage = Stage.PRE_DEPLOY")
+    write(shop, 4, "m.RemoveField('shelf', 'book'), m.DeleteModel('Shelf')")
+    migrate("--pre-deploy")
+    migrate()
+    migrate("--pre-deploy", "--undo")
+    assert query("SELECT book_id FROM shop_shelf") == [(1,)]
+
+
 def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None:
     write(shop, 2, ADD)
     write(shop, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")

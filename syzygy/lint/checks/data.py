@@ -152,11 +152,11 @@ def check_copy_then_drop(subject: LintedOperation) -> Iterator[Finding]:
     at either operation.
 
     The check reads the text of the SQL, or of the function and its helpers. A data
-    migration that Syzygy can't read counts as using all that its app drops. That is the
-    case if it imports the project's code inside a function, computes SQL, selects whole
-    rows, calls a procedure, or has a ``DO`` block with more than SQL statements. If it
-    only computes the names of fields, it counts as using the models that it mentions,
-    and those that are directly related to them.
+    migration that Syzygy can't read counts as using all that its app drops, and the
+    models that it mentions. That is the case if it imports the project's code inside a
+    function, computes SQL, selects whole rows, calls a procedure, or has a ``DO`` block
+    with more than SQL statements. If it only computes the names of fields, it counts as
+    using the models that it mentions, and those of its app that are directly related.
 
     Bad::
 
