@@ -20,6 +20,11 @@ _FIND_CONSTRAINT_IN_SCHEMA = """
     SELECT 1 FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace
     WHERE conname = %s AND c.oid = to_regclass(%s)
 """
+# The same for an index or another relation. Those of other schemas don't count.
+_FIND_RELATION_IN_SCHEMA = """
+    SELECT 1 FROM pg_class other JOIN pg_class c USING (relnamespace)
+    WHERE other.relname = %s AND c.oid = to_regclass(%s)
+"""
 
 
 class PostgreSQLEditor(Editor):
@@ -173,9 +178,9 @@ class PostgreSQLEditor(Editor):
         _, unqualified_table = split_identifier(table)
         name = f"{unqualified_table}_{field.column}_key"
         backend = Backend(self.connection)
-        quoted_name = self.quote_name(name)
-        is_taken = backend.query_value("SELECT to_regclass(%s)", quoted_name)
         forecast = self.syzygy_options.forecast
+        quoted_table = self.quote_name(forecast.get_current_name(table))
+        is_taken = backend.query_rows(_FIND_RELATION_IN_SCHEMA, name, quoted_table)
         if is_taken and forecast.changes(table):
             forecast.add_caveat(f"the name {name} may be free by then")
         if is_taken or len(name) > partitions.MAX_NAME_BYTES:

@@ -1,0 +1,40 @@
+"""A new column's unique constraint gets the name that PostgreSQL would give it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from django.db import migrations as m
+
+from tests.support.books import Books, execute, only_postgresql, query
+from tests.support.fields import char
+from tests.support.planned import migrate_as_planned
+
+pytestmark = only_postgresql
+
+
+@pytest.fixture
+def shop(books: Books) -> Iterator[Books]:
+    """The search path has a second schema, as that of a tenant has."""
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(m.AddField("Book", "code", char(null=True, unique=True)))
+    execute("CREATE SCHEMA shared; SET search_path = public, shared")
+    yield books
+    execute("DROP SCHEMA shared CASCADE")
+
+
+def test_name_in_another_schema_is_not_taken(shop: Books) -> None:
+    execute("CREATE TABLE shared.shop_book (code text UNIQUE)")
+    migrate_as_planned()
+    shop.assert_same_as_django()
+
+
+def test_name_in_the_same_schema_is_taken(shop: Books) -> None:
+    execute("CREATE SEQUENCE shop_book_code_key")
+    migrate_as_planned()
+    assert query(
+        "SELECT 1 FROM pg_constraint "
+        "WHERE conrelid = 'shop_book'::regclass AND contype = 'u'"
+    )
