@@ -94,8 +94,12 @@ class Process:
                 self._path.unlink()
         return bool(self._code)
 
-    def end(self, seconds: float = 600) -> int:
-        """Wait for its end, and return the exit code."""
+    def end(self, seconds: float = 1800) -> int:
+        """Wait for its end, and return the exit code.
+
+        On a busy machine, killing a command at each of MySQL's statements takes more
+        than ten minutes.
+        """
         wait_until(self.is_over, seconds)
         return int(self._code)
 
