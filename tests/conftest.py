@@ -1,8 +1,6 @@
 from __future__ import annotations
 
-import argparse
 import functools
-import gettext
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,8 +23,6 @@ if TYPE_CHECKING:
 signal.signal(signal.SIGINT, signal.default_int_handler)
 # On SQLite, Django parses the definition of a table each time that it looks at it.
 sqlparse.parse = functools.cache(sqlparse.parse)
-# For each command, argparse searches the disk for translations of its own texts.
-vars(argparse)["_"] = functools.cache(gettext.gettext)
 
 
 @pytest.fixture(scope="session")
