@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
@@ -26,12 +27,14 @@ from syzygy.sql.actions import (
     find_ddl_actions,
 )
 from syzygy.sql.locks import locks_table
-from syzygy.sql.text import SQL
+from syzygy.sql.text import SQL, parse
 from syzygy.states import ModelKey, model_key
 from syzygy.utils import provenance
 
 # What is meant as a stage, even if it is spelled otherwise than the values of Stage.
 _LIKE_A_STAGE = re.compile(r"pre|post|.*deploy.*", re.IGNORECASE)
+# A SELECT can call a function that writes.
+_ABOUT_ROWS = r"^(CALL|DELETE|DO|INSERT|MERGE|REPLACE|SELECT|UPDATE|WITH)\b"
 
 
 class Effect(Enum):
@@ -76,6 +79,10 @@ class BaseConversion(Operation):
     def is_schema_only(self) -> bool:
         """Whether the operation only runs statements that are safe to repeat."""
         raise NotImplementedError
+
+
+class BaseStop(ops.RunSQL):
+    """What the stages know of ``RequiredStop``, which belongs to a higher layer."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -200,11 +207,18 @@ class Description:
             return False
         return self.operation.code is ops.RunPython.noop
 
+    @property
+    def is_stop(self) -> bool:
+        """Whether the operation is a ``RequiredStop``."""
+        return isinstance(self.operation, BaseStop)
+
     # What it does to rows.
 
     @cached_property
     def effect(self) -> Effect:
         """Whether the operation runs Python or SQL, and what that may do."""
+        if self.is_stop:
+            return Effect.KNOWN
         if self.is_sql:
             if self.state_operations or locks_table(self.sql):
                 return Effect.UNKNOWN
@@ -238,6 +252,21 @@ class Description:
     def may_write_rows(self) -> bool:
         """Whether the operation runs Python or SQL, which may read and write rows."""
         return self.effect is not Effect.KNOWN
+
+    @property
+    def is_about_rows(self) -> bool:
+        """Whether the operation runs Python or SQL that is more than a schema change.
+
+        Unlike :attr:`may_write_rows`, this is too narrow for a guard. It only decides
+        whether a message speaks of rows.
+        """
+        if self.is_sql:
+            return any(statement.search(_ABOUT_ROWS) for statement in parse(self.sql))
+        if self.is_noop or self.conversion:
+            return False
+        if self.is_custom and isinstance(self.operation, FieldOperation):
+            return not provenance.are_djangos(self.operation, "database_forwards")
+        return self.effect is Effect.DATA_ONLY
 
     @property
     def conversion(self) -> BaseConversion | None:

@@ -6,6 +6,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
+from syzygy.analysis.description import Effect
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.lint.checks.backfills import ATOMIC_BACKFILL
@@ -15,9 +16,11 @@ from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.ordering import find_blockers
-from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
+from syzygy.stages.recipes import ROWS_ARE_MISSED
+from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_whole_key
+from syzygy.stages.stops import has_stop
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
@@ -46,9 +49,16 @@ def find_acceptances(
     """Return all stages, comments and settings that accept the errors of a schedule.
 
     The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause.
+    That includes the errors which only these stages cause. Return nothing if that
+    would pass a required stop, or advance a post-deploy migration that only changes
+    rows: the price would be wrong rows, and not failing requests.
     """
+    if any(has_stop(problem.error.migration) for problem in schedule.problems):
+        return []
     pre_deploy = _find_migrations_to_declare(schedule)
+    declared = [judged for judged in schedule.judged if judged.key in pre_deploy]
+    if any(map(_only_changes_rows_after_rollout, declared)):
+        return []
     own_migrations = []
     for judged in select_own(loader, schedule.judged):
         if judged.key in pre_deploy:
@@ -76,13 +86,16 @@ def find_acceptances(
         if needs_override:
             codes &= {COPY_THEN_DROP}
         if codes or is_declared:
+            risks = _find_risks(judged, verdicts[judged.key].stage, ignored)
+            if is_declared and any(part.is_about_rows for part in judged.parts):
+                risks[ROWS_ARE_MISSED] = []
             acceptance = Acceptance(
                 migration=str(migration),
                 path=get_path(migration.__module__),
                 codes=sorted(codes),
                 needs_stage=is_declared and is_editable,
                 needs_override=needs_override,
-                risks=_find_risks(judged, verdicts[judged.key].stage, ignored),
+                risks=risks,
             )
             acceptances.append(acceptance)
     return acceptances
@@ -105,6 +118,17 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
             if verdicts[blocker].needs is Stage.POST_DEPLOY:
                 pre_deploy.add(blocker)
     return pre_deploy
+
+
+def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
+    """Return whether a migration is post-deploy, and doesn't change the schema."""
+    if judged.verdict.stage is not Stage.POST_DEPLOY:
+        return False
+    return all(
+        item.description.effect is Effect.DATA_ONLY
+        for item in judged.operations
+        if item.verdict.code != NO_EFFECT.code
+    )
 
 
 def _find_risks(

@@ -8,8 +8,9 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.description import FieldOrModel, Rename
 from syzygy.analysis.fields import find_model
+from syzygy.backends.base import Backend
 from syzygy.constants import Stage
-from syzygy.lint.operation import LintedOperation
+from syzygy.lint.operation import LintedOperation, get_subjects
 from syzygy.lint.source import is_ignored
 from syzygy.sql.actions import find_unique_indexes
 from syzygy.stages.classifier import JudgedMigration
@@ -17,15 +18,19 @@ from syzygy.stages.drops import Drop
 from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.references import Mentions, read_mentions
 from syzygy.stages.rules.verdicts import Trait
+from syzygy.stages.schedule import Schedule
 from syzygy.states import ModelKey
 from syzygy.transitional.strategies.models import is_moved
 
 COPY_THEN_DROP = "copy-then-drop"
 WAYS_TO_MOVE = (
-    "There are three ways to move the values:\n"
+    "Postponing only the drop to a later release loses the same writes. Nothing is "
+    'lost if the old release is stopped first, and "migrate" runs before the new one '
+    "starts. Without downtime, there are three ways to move the values:\n"
     "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
     "for both directions. It can't move a relation.\n"
-    "  - Any move works in three releases, of which the first two write both forms.\n"
+    "  - Any move works in three releases, of which the first two write both forms. "
+    "A RequiredStop keeps them apart.\n"
     "  - If nobody changes the data during a rollout, copy it before the rollout, with "
     f'"# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
     f'"{EXPLAIN_RECIPES}" has their steps and conditions. If nothing is copied, the '
@@ -89,6 +94,52 @@ def describe_lost_copies(subject: LintedOperation) -> Iterator[str]:
                 f"{fact}\nA copy before the rollout misses what the old release writes "
                 "later. A copy after it overwrites what the new release has written."
             )
+
+
+def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
+    """Yield one line if a rollout has both a data migration and a drop.
+
+    A copy that :func:`find_lost_copies` can't trace is easy to write, so its silence
+    must not read as approval. Operations with an ignore comment are left out.
+    """
+    if schedule.is_backward:
+        return
+    migrations = set()
+    drops = set()
+    for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
+        is_data_migration = subject.description.is_about_rows
+        dropped = _name_unreported_drops(subject)
+        if not (is_data_migration or dropped):
+            continue
+        if not is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            drops.update(dropped)
+            if is_data_migration:
+                migrations.add(str(subject.migration))
+    if migrations and drops:
+        yield (
+            f"This rollout has both a data migration ({', '.join(sorted(migrations))}) "
+            f"and a drop ({', '.join(sorted(drops))}). A copy of the dropped data "
+            f"would lose what is written during the rollout. [{COPY_THEN_DROP}]"
+        )
+
+
+def _name_unreported_drops(subject: LintedOperation) -> list[str]:
+    """Return what an operation drops, unless it is converted, moved or reported."""
+    if not subject.drops:
+        # SQL may drop what has left the models earlier.
+        actions = [action for action in subject.ddl_actions if action.is_drop]
+        return [f"{each.table}.{each.column}".removesuffix(".") for each in actions]
+    converted = set()
+    for other in subject.earlier:
+        if conversion := other.description.conversion:
+            converted |= {(other.model, name) for name in conversion.backwards}
+    return [
+        str(drop)
+        for drop in subject.drops
+        if (drop.model, drop.name) not in converted
+        and not _is_moved(subject, drop)
+        and not find_lost_copies(subject, drop)
+    ]
 
 
 def describe_missed_rows(subject: LintedOperation) -> str | None:

@@ -84,6 +84,8 @@ class Report:
     acceptances: list[Acceptance] = field(default_factory=list)
     # The old release's tables to which new foreign keys refer.
     referenced_tables: set[str] = field(default_factory=set)
+    # A line for the rollout, if it has both a data migration and a drop.
+    possible_copies: list[str] = field(default_factory=list)
 
     @property
     def errors(self) -> list[Finding]:

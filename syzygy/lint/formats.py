@@ -16,6 +16,7 @@ def as_text(report: Report) -> str:
     paragraphs = list(describe_by_cause(report.findings))
     if report.acceptances:
         paragraphs.append(describe_acceptances(report.acceptances))
+    paragraphs += report.possible_copies
     if report.referenced_tables:
         paragraphs.append(
             f"{describe_failing_deletions(report.referenced_tables)}. If that matters, "

@@ -18,6 +18,7 @@ from syzygy.exceptions import StageError
 from syzygy.lint import locks
 from syzygy.lint.accepting import find_acceptances
 from syzygy.lint.checks.backfills import report_empty_backfills
+from syzygy.lint.copies import describe_possible_copies
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.lint.foreign_keys import find_referenced_tables
@@ -195,6 +196,9 @@ class _Review:
             schedule = schedule._replace(problems=problems)
             acceptances = find_acceptances(self.loader, schedule, self.connection)
             self.report.acceptances.extend(acceptances)
+        elif self.has_old_release:
+            copies = describe_possible_copies(schedule, get_backend(self.connection))
+            self.report.possible_copies.extend(copies)
 
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]

@@ -18,6 +18,7 @@ from syzygy.lint.copies import (
     COPY_THEN_DROP,
     describe_lost_copies,
     describe_missed_rows,
+    describe_possible_copies,
 )
 from syzygy.lint.foreign_keys import (
     NEW_FOREIGN_KEY,
@@ -29,6 +30,7 @@ from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.operation import LintedOperation, get_subjects
 from syzygy.lint.source import is_ignored
 from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
@@ -50,7 +52,8 @@ def describe_risks(schedule: Schedule, connection: BaseDatabaseWrapper) -> list[
         Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
         for risk in find_risks(schedule, connection)
     )
-    return [*warnings, *_describe_new_keys(schedule)]
+    copies = describe_possible_copies(schedule, get_backend(connection))
+    return [*warnings, *copies, *_describe_new_keys(schedule)]
 
 
 def _describe_new_keys(schedule: Schedule) -> Iterator[str]:
@@ -175,6 +178,8 @@ def _describe_breaks(subject: LintedOperation, *, is_backward: bool) -> Iterator
     if subject.stage is Stage.POST_DEPLOY:
         end = "it is replaced" if is_backward else '"migrate" has run'
         failure = f"The new release may fail until {end}."
+    elif subject.description.is_python and not is_backward:
+        failure = ROWS_ARE_MISSED
     else:
         end = "the undo is finished" if is_backward else "it is replaced"
         failure = f"The old release may fail until {end}."

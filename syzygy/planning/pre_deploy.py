@@ -1,6 +1,6 @@
 """The steps of ``migrate --pre-deploy``, which make the transitional schema."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -13,6 +13,7 @@ from syzygy.constants import Stage
 from syzygy.operations import find_conversions
 from syzygy.planning import replaced_constraints, temporary
 from syzygy.planning.guards import refusals
+from syzygy.planning.guards.newer_release import describe_missing_undo
 from syzygy.planning.planner import Planner
 from syzygy.planning.selection import divide_by_stage
 from syzygy.stages.destructive_sql import find_destructive_sql
@@ -55,6 +56,14 @@ class PreDeployPlanner(Planner):
         for key in schedule.verdicts:
             if is_applied(key, applied):
                 applied[key] = schedule.graph.nodes[key]
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        yield from super().find_warnings()
+        if not (self.schedule.is_backward or self.selection.undo):
+            warning = describe_missing_undo(self.loader)
+            if warning:
+                yield warning
 
     def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
         """Yield the steps of the command. The last one waits for the replicas."""

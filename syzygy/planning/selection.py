@@ -144,7 +144,9 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     if not is_backward:
         postponed = loader.journal.get_postponed_by_deployed()
         judged = [_keep_postponed(item, postponed) for item in judged]
-    schedule = make_schedule(loader.graph, judged, is_backward=is_backward)
+    schedule = make_schedule(
+        loader.graph, judged, is_backward=is_backward, applied=loader.applied_migrations
+    )
     if not selection.applies_migrations:
         return schedule
     squashes = find_early_squashes(schedule, loader.disk_migrations, get_state)

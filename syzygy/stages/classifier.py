@@ -48,6 +48,7 @@ from syzygy.stages.rules.verdicts import (
     combine,
     unsafe,
 )
+from syzygy.stages.stops import refuse_postponed_stop
 from syzygy.states import ModelKey, State, copy_models
 
 # For a file that the project can edit, lint/splits.py replaces this with the details.
@@ -121,7 +122,9 @@ class JudgedMigration(NamedTuple):
         """Each reason why no stage is safe. ``verdict`` is the first of them."""
         if self.verdict.safe:
             return []
-        if find_declared(self.migration):  # The declared stage doesn't exist.
+        if find_declared(self.migration):  # The declared stage is invalid.
+            return [self.verdict]
+        if self.verdict == refuse_postponed_stop(self.migration):
             return [self.verdict]
         return list(_explain_refusals(self.migration, self.operations))
 
@@ -337,7 +340,25 @@ def _is_post_deploy_restriction(verdict: Verdict) -> bool:
 def _decide(
     migration: Migration, operations: list[JudgedOperation]
 ) -> tuple[Verdict, list[int]]:
-    """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`.
+    """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`."""
+    verdict, first_part = _choose_stage(migration, operations)
+    for position, item in enumerate(operations):
+        if not any(part.is_stop for part in item.description.parts):
+            continue
+        if first_part:
+            is_postponed = position not in first_part
+        else:
+            is_postponed = verdict.stage is Stage.POST_DEPLOY
+        earlier_stages = {other.verdict.needs for other in operations[:position]}
+        if is_postponed or Stage.POST_DEPLOY in earlier_stages:
+            return refuse_postponed_stop(migration), []
+    return verdict, first_part
+
+
+def _choose_stage(
+    migration: Migration, operations: list[JudgedOperation]
+) -> tuple[Verdict, list[int]]:
+    """Return the verdict on a migration, and the positions of its first part.
 
     A migration that needs both stages runs in two parts if it converts fields, or if it
     belongs to a third-party app, whose files the project can't change.

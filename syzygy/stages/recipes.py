@@ -9,7 +9,17 @@ EXPLAIN_RECIPES = "check_migrations --explain recipes"
 CHOOSE_RECIPE = f'Choose the recipe for its purpose from "{EXPLAIN_RECIPES}".'
 EFFECTS_OF_STAGES = (
     "Before the rollout, a data migration misses what the old release writes later. "
-    "After the rollout, it also meets what the new release has written."
+    "After the rollout, it can overwrite what the new release has written."
+)
+# The price of running a post-deploy data migration before the rollout.
+ROWS_ARE_MISSED = (
+    "The data migration misses what the old release writes later. Those rows stay NULL "
+    "or stale."
+)
+# It belongs to any advice that spans releases, unless a refusal enforces the order.
+KEEP_RELEASES_APART = (
+    "Nothing enforces that order, unless you add a RequiredStop: see "
+    f'"{EXPLAIN_RECIPES}".'
 )
 # It belongs to any advice that takes a data migration out of a schema change's lock.
 RISK_WITHOUT_LOCK = (
@@ -20,16 +30,29 @@ RISK_WITHOUT_LOCK = (
 RECIPES = """\
 Recipes for data migrations. The conditions are part of each recipe.
 
-Each number is a file. Import Stage from syzygy, and Backfill and ConvertFields from
-syzygy.operations. A Backfill runs after the rollout, and its file needs atomic = False.
+Each number is a file. Import Stage from syzygy, and Backfill, ConvertFields and
+RequiredStop from syzygy.operations.
+A Backfill runs after the rollout, and its file needs atomic = False.
 It takes an expression on one row, or from_row=function. It has to be idempotent, and
 can't keep a counter in memory, which would start again after an interruption.
 Whatever a release's save() has to do, its update() and bulk_create() have to do too.
 Give a RunPython the reverse RunPython.noop, unless its recipe has one.
 
-Seed: create rows.
+Seed: create a fixed set of rows. It isn't for a row for each existing row.
   1. A RunPython with get_or_create(), by a field that clients don't change. Declare:
       stage = Stage.PRE_DEPLOY
+
+A row for each row: give each existing row a related one, such as a user's profile.
+  1. The new model, with a OneToOneField.
+  2. A RunPython with atomic = False and Stage.POST_DEPLOY:
+      no_key = schema_editor.connection.vendor == "postgresql"
+      locking = Product.objects.select_for_update(no_key=no_key)
+      for pk in Product.objects.values_list("pk", flat=True):
+          with transaction.atomic():
+              for product in locking.filter(pk=pk):
+                  Stock.objects.get_or_create(product=product)
+  The new release calls get_or_create() whenever it saves a product or uses its stock.
+  Until "migrate" has run, its joins miss the products that have no stock yet.
 
 Mark: flag the old release's rows.
   1.  AddField("product", "is_old", BooleanField(default=True))
@@ -43,6 +66,7 @@ Initialize: give a first value to a new field, which then lives on its own.
   3.  AlterField("product", "position", IntegerField())
   The AddField has no default. The new release never means NULL as a value, copes with
   None, and fills it in save().
+  auto_now and auto_now_add act as a default, so only the AlterField has them.
 
 Derive: compute a field from others that stay. A third file may require it.
   1.  AddField("product", "cents", IntegerField(null=True))
@@ -55,7 +79,8 @@ Derive: compute a field from others that stay. A third file may require it.
 Rewrite: replace values, such as a choice. Another unit or meaning is a move.
   1.  Backfill("product", "status", "open", where=Q(status="draft"))
   An AlterField for the choices belongs in an earlier file.
-  Both releases read both forms, so deploy the code that reads them one release earlier.
+  Both releases read both forms, so deploy the code that reads them one release earlier,
+  and put a required stop between the two.
   The new release's save() writes the new form, even if it has loaded the old one.
 
 Move: copy values, and drop their source. If SQL on one row computes both directions:
@@ -68,9 +93,14 @@ Move in three releases: any other move. Finish each rollout with "migrate".
   Release 1 uses the old field, and adds and derives the new one, as in "Derive".
   Release 2 uses the new field, and derives the old one from it. An old foreign key gets
   null=True and SET_NULL, or it would cascade from a stale value in the next rollout.
+  1.  RequiredStop()
+  2.  RunSQL("", "UPDATE shop_product SET price = cents / 100")
+      stage = Stage.POST_DEPLOY
+  The next stop waits for file 2, so keep that file even without an operation. Without
+  a reverse that copies back, rolling back from release 3 to 1 loses all values.
   Release 3 removes the old field. Until then, write only values that both can hold.
-  Rolling back from there to release 1 loses all values, unless release 2 has a
-  post-deploy migration that does nothing, and whose reverse copies them back.
+  1.  RequiredStop()
+  2.  RemoveField("product", "price")
   For another model or a many-to-many field, the save() of release 1 loads the saved row
   in its transaction, and calls update_or_create() or set(), never get_or_create() or
   add(). The Backfill becomes a RunPython with atomic = False and Stage.POST_DEPLOY:
@@ -91,6 +121,13 @@ Clean up: correct rows for a constraint.
       stage = Stage.POST_DEPLOY
   2. The constraint.
   The new release obeys the constraint, even when it saves a row that it has loaded.
+
+Required stop: keep a pipeline from skipping a release, or its "migrate".
+  The earlier release ends with a post-deploy migration, if need be an empty one with:
+      stage = Stage.POST_DEPLOY
+  The later release begins with a file that depends on it, and has only:
+      operations = [RequiredStop()]
+  "migrate --pre-deploy" refuses the later release until that migration is applied.
 
 To roll back after "migrate", always run "migrate --pre-deploy --undo". Otherwise the
 next rollout doesn't repeat the data migration.

@@ -19,6 +19,7 @@ from syzygy.stages.declarations import find_declared
 from syzygy.stages.rules.verdicts import DECLARED, PREPARE
 from syzygy.stages.schedule import Problem, Schedule
 from syzygy.stages.split import get_key
+from syzygy.stages.stops import DEPLOY_IN_TURN, has_stop
 
 
 def find_early_squashes(
@@ -77,6 +78,8 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
     is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
     if not is_post_deploy and not original.first_part:
         return False
+    if has_stop(squashed.migration):
+        return True  # The optimizer may have removed what the stop waits for.
     # The operations of the squashed migration don't show these reasons for a stage.
     if is_post_deploy and original.has_chosen_stage:
         return True
@@ -102,6 +105,8 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
         "replaces are deployed. A migration that depends on it has to depend on the "
         "last of those instead."
     )
-    if conf.is_third_party(squashed.app_label):
+    if has_stop(squashed):
+        fix = DEPLOY_IN_TURN
+    elif conf.is_third_party(squashed.app_label):
         fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
     return AmbiguousStage(squashed, reason, fix)

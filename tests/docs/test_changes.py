@@ -15,7 +15,7 @@ from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
 from tests.support.processes import ForkServer
-from tests.support.recipes import MIGRATION, read_release
+from tests.support.recipes import read_release
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 
@@ -148,21 +148,29 @@ class Product(models.Model):
 """
 
 
-def test_example_of_a_test_passes(
-    releases: Releases, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    "mistake",
+    [None, (", where=Q()", ""), (', "cents"}', "}"), ("def save", "def unused")],
+    ids=["right", "no where", "no update_fields", "no save"],
+)
+def test_example_of_a_test_passes_only_the_right_form(
+    releases: Releases, monkeypatch: pytest.MonkeyPatch, mistake: tuple[str, str] | None
 ) -> None:
     monkeypatch.delenv("PYTEST_ADDOPTS", raising=False)  # It has options of this suite.
     new = releases.new
-    new.write("shop/models.py", PRODUCT)
-    succeed(new, "makemigrations --name cents")
-    _, body = read_release("Derive").files
-    backfill = MIGRATION.format(
-        dependencies=[("shop", "0002_cents")], body=indent(body, "    ")
-    )
-    new.write("shop/migrations/0003_data.py", backfill)
+    model = PRODUCT + indent(read_release("Derive").methods, "    ")
+    backfill = read_page("How to read the examples\n", "The other examples")
+    if mistake:
+        model, backfill = model.replace(*mistake), backfill.replace(*mistake)
+    new.write("shop/models.py", model)
+    succeed(new, "makemigrations")
+    follow_story(new, backfill)
     follow_story(new, PAGE[PAGE.index("Test a data migration\n") :])
     command = [sys.executable, "-m", "pytest", "--ds=config.settings"]
-    subprocess.run(command, cwd=new.folder, check=True)
+    result = subprocess.run(
+        command, cwd=new.folder, check=False, capture_output=True, text=True
+    )
+    assert ("AssertionError" if mistake else "1 passed") in result.stdout
 
 
 def test_renamed_model_shares_its_join_table(releases: Releases) -> None:
@@ -206,3 +214,11 @@ def test_removed_unique_field_keeps_its_data(releases: Releases) -> None:
     succeed(new, "migrate")
     evaluate(new, "[Customer.objects.create(name=name) for name in 'cd']")
     assert evaluate(old, "Customer.objects.filter(phone__isnull=False).count()") == "2"
+
+
+def test_kept_column_is_not_dropped_by_the_same_rollout(releases: Releases) -> None:
+    follow_story(releases.new, read_page(".. _keeping-data:"))
+    follow_story(releases.new, read_page("In a later release, drop the column"))
+    output, code = releases.new.run(PRE_DEPLOY)
+    assert code == 1
+    assert "waits for the post-deploy migration shop.0003_forget_phone" in output

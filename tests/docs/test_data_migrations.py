@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from datetime import UTC, datetime
 
 import pytest
 from django.core.management import CommandError
 
 from tests.support.books import Books, migrate, query
 from tests.support.recipes import (
+    EARLIER_REQUEST,
+    LATER_REQUEST,
     PAGE,
     Client,
     Deployment,
@@ -19,7 +22,7 @@ from tests.support.recipes import (
     read_release,
 )
 from tests.support.sampling import Examples
-from tests.support.sources import check_migrations
+from tests.support.sources import check_migrations, refusal
 
 OLD = Release()
 UNAWARE = Release(read="", write="row.save()")
@@ -43,6 +46,12 @@ def mark(new: Release) -> Recipe:
 
 def initialize(new: Release) -> Recipe:
     return Recipe([UNAWARE, new], values=NOT_NULL, initial=lambda key: key)
+
+
+def add_rows(new: Release) -> Recipe:
+    return Recipe(
+        [UNAWARE, new], values=NOT_NULL, initial=lambda key: 0, has_new_foreign_key=True
+    )
 
 
 def derive(new: Release) -> Recipe:
@@ -97,8 +106,9 @@ def move_to_links(method: str) -> Recipe:
         write="row.save(); row.tags.set({value} - {None})",
     )
     key = 'ForeignKey("shop.Tag", SET_NULL, null=True, related_name="+")'
+    stop, empty = read_release("Move to another model", block=1).files
     second = Release(
-        files=[f'operations = [AlterField("product", "tag", {key})]'],
+        files=[stop, f'operations = [AlterField("product", "tag", {key})]', empty],
         read=third.read,
         write=f"row.tag_id = value; {third.write}",
     )
@@ -106,6 +116,11 @@ def move_to_links(method: str) -> Recipe:
 
 
 SEED = read_release("Seed")
+ADD_STOCK = read_release(
+    "A row for each row",
+    read="row.stock.count if hasattr(row, 'stock') else None",
+    write="row.save(); assign(row.get_stock(), 'count', value)",
+)
 MARK = read_release("Mark", read="row.is_old", write="row.is_old = value; row.save()")
 INITIALIZE = read_release(
     "Initialize", read="row.position", write="row.position = value; row.save()"
@@ -126,6 +141,7 @@ DERIVE_OFFER = read_release("Move to another model")
 CLEAN_UP = read_release("Clean up")
 
 RECIPES = {
+    "a row for each row": add_rows(ADD_STOCK),
     "mark": mark(MARK),
     "initialize": initialize(INITIALIZE),
     "initialize at once": initialize(at_once(INITIALIZE)),
@@ -144,6 +160,7 @@ MARK_ALL = (
 )
 # By the words that follow "Wrong:" on the page.
 WRONG_FORMS = {
+    "creating the rows before the rollout": add_rows(ADD_STOCK.edited("POST_", "PRE_")),
     "a backfill": mark(replace(MARK, files=[*MARK.files, MARK_ALL])),
     "backfilling a default": initialize(
         INITIALIZE.edited("null=True", "default=0").edited(
@@ -163,7 +180,7 @@ WRONG_FORMS = {
     "a second copy of the NULLs": Recipe(
         [OLD, replace(COPY, files=[*COPY.files[:2], *COPY_OF_NULLS.files[1:]])]
     ),
-    "skipping release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
+    "writing no release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
     "``get_or_create()``": move_to_model(DERIVE_OFFER.edited("update_or", "get_or")),
     "``add()``": move_to_links("add(*"),
 }
@@ -285,10 +302,99 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
     assert not deployment.wrong_rows
 
 
+MOVES = ["move in three releases", "move to another model", "move to many-to-many"]
+
+
+def check_out(deployment: Deployment, number: int) -> Client:
+    """Return a release, and leave only its files, with other pull requests."""
+    releases = deployment.recipe.releases[: number + 1]
+    files = [file for release in releases for file in release.files]
+    files.insert(len(releases[1].files), LATER_REQUEST)
+    deployment.check_out([EARLIER_REQUEST, *files])
+    return Client(releases[-1])
+
+
+@pytest.mark.parametrize("name", MOVES)
+@pytest.mark.parametrize("disturbed", [1, 2])
+@pytest.mark.parametrize("fate", ["skipped", "withdrawn", "unfinished"])
+def test_move_is_refused_until_its_releases_are_deployed_in_turn(
+    books: Books, name: str, disturbed: int, fate: str, examples: Examples
+) -> None:
+    deployment = Deployment(books, RECIPES[name], turns=2, examples=examples)
+    live = deployment.old
+    for number in (1, 2, 3):
+        new = check_out(deployment, number)
+        if number == disturbed:
+            if fate == "withdrawn":
+                deployment.take_turns(live, live, "--pre-deploy")
+            elif fate == "unfinished":
+                deployment.take_turns(live, new, "--pre-deploy")
+                live = new
+            for later in range(number + 1, 4):
+                check_out(deployment, later)
+                assert "is a required stop" in refusal()
+            deployment.compare(live)
+            check_out(deployment, number)
+        deployment.take_turns(live, new, "--pre-deploy")
+        deployment.finish(new)
+        live = new
+    assert not deployment.wrong_rows
+
+
+def test_move_without_stops_loses_values_if_a_release_is_skipped(books: Books) -> None:
+    second = DERIVE_PRICE.edited("RequiredStop()", "")
+    deployment = Deployment(books, Recipe([OLD, DERIVE, second]), turns=2)
+    deployment.new = check_out(deployment, 2)
+    deployment.roll_out()
+    assert deployment.wrong_rows
+
+
+def test_rewrite_waits_for_the_release_that_reads_both_forms(
+    books: Books, examples: Examples
+) -> None:
+    deployment = Deployment(books, rewrite(REWRITE), turns=2, examples=examples)
+    [empty], [stop] = (read_release("Required stops", block).files for block in (0, 1))
+    deployment.check_out([empty, stop, *REWRITE.files])
+    assert "is a required stop" in refusal()
+    deployment.check_out([empty])
+    deployment.begin_rollout()
+    migrate()
+    deployment.develop(replace(REWRITE, files=[stop, *REWRITE.files]))
+    deployment.roll_out()
+    assert not deployment.wrong_rows
+
+
+@pytest.mark.parametrize("option", ["auto_now", "auto_now_add"])
+def test_automatic_timestamp_is_initialized(books: Books, option: str) -> None:
+    release = read_release("Initialize", block=1).edited("auto_now_add", option)
+    deployment = Deployment(books, Recipe([OLD, release]), turns=0)
+    source = 'operations = [AddField("product", "published_at", DateTimeField())]'
+    deployment.write_files([source])
+    migrate()
+    old = Client(OLD).model.objects
+    deployment.write_files([EARLIER_REQUEST])
+    deployment.develop(release)
+    new = deployment.new.model.objects
+    published = datetime(2020, 1, 1, tzinfo=UTC)
+
+    old.create(name="before", published_at=published)
+    migrate("--pre-deploy")
+    old.create(name="during", published_at=published)
+    old.create(name="saved", published_at=published)
+    new.create(name="new", published_at=published)
+    loaded = new.get(name="saved")
+    migrate()
+    loaded.save()
+
+    current = {row.name for row in new.exclude(created_at=published)}
+    assert current == ({"new", "saved"} if option == "auto_now" else {"new"})
+
+
 def test_each_wrong_form_of_the_page_is_tested() -> None:
     tested = {
         *WRONG_FORMS,
         "``create()``",
+        "omitting the stops",
         "keeping ``CASCADE``",
         "cleaning up before the rollout",
     }

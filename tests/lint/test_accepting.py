@@ -113,3 +113,38 @@ def test_check_passes_after_a_maintenance_window(shop: Books) -> None:
     write(shop, 2, RENAME, lines.strip())
     check()
     assert "0 errors" in check_migrations("--all")
+
+
+SEED = "m.RunSQL(\"INSERT INTO shop_book (title) VALUES ('gift')\", '')"
+BACKFILL = 'Backfill("book", "pages", 7)'
+CLEAN_UP = 'm.RunSQL("UPDATE shop_book SET pages = 0 WHERE pages IS NULL", "")'
+POST_DEPLOY = "stage = Stage.POST_DEPLOY"
+
+
+@pytest.mark.parametrize("later", [SEED, RENAME], ids=["seed", "unsafe"])
+@pytest.mark.parametrize(
+    "file",
+    [
+        (BACKFILL, "atomic = False"),
+        (f"{ALLOW_NULL}, {BACKFILL}", "atomic = False"),
+        (CLEAN_UP, POST_DEPLOY),
+    ],
+    ids=["backfill", "no other effect", "sql"],
+)
+def test_post_deploy_data_migration_is_not_offered_before_the_rollout(
+    shop: Books, file: tuple[str, str], later: str
+) -> None:
+    write(shop, 2, *file)
+    write(shop, 3, later)
+    assert "To accept" not in refusal() + check_migrations()
+
+
+def test_offer_for_a_file_with_data_and_schema_names_the_rows(shop: Books) -> None:
+    write(shop, 2, f"{CLEAN_UP}, {REQUIRE}", POST_DEPLOY)
+    write(shop, 3, SEED)
+    assert "Those rows stay NULL or stale.\n    shop.0002_step" in refusal()
+
+
+def test_warning_about_an_early_backfill_names_the_rows(shop: Books) -> None:
+    write(shop, 2, BACKFILL, "atomic = False; stage = Stage.PRE_DEPLOY")
+    assert "Those rows stay NULL or stale." in migrate("--pre-deploy")

@@ -413,7 +413,7 @@ def test_model_that_moves_to_another_app_is_not_dropped(shop: Books) -> None:
     write(shop, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
     create = f"m.CreateModel('Book', [{KEY}], {{'db_table': 'shop_book'}})"
     write_in_press(shop, 1, f"m.SeparateDatabaseAndState([], [{create}])")
-    assert "copy-then-drop" not in check_migrations()
+    assert "error[copy-then-drop]" not in check_migrations()
 
 
 MANAGER = """
@@ -502,13 +502,13 @@ def test_plain_do_block_is_read(shop: Books) -> None:
     block = "DO $$ BEGIN UPDATE shop_book SET title = title; END $$"
     write(shop, 2, f"m.RunSQL({block!r}, '')", PRE)
     write(shop, 3, DROP)
-    assert "copy-then-drop" not in check_migrations()
+    assert "error[copy-then-drop]" not in check_migrations()
 
 
 def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
     shop.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
     write(shop, 2, DROP)
-    assert "copy-then-drop" not in check_migrations()
+    assert "error[copy-then-drop]" not in check_migrations()
 
 
 @pytest.mark.parametrize("app_label", ["shop", "press"])
@@ -662,7 +662,7 @@ def test_computed_names_count_only_for_the_models_in_reach(
     write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}")
     write(shop, 3, "m.RunPython(seed)", PRE, SEED.format(model))
     write(shop, 4, DROP)
-    assert ("copy-then-drop" in check_migrations()) == reaches_books
+    assert ("error[copy-then-drop]" in check_migrations()) == reaches_books
 
 
 @pytest.mark.parametrize(

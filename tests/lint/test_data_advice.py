@@ -55,7 +55,7 @@ def test_undeclared_stage_gets_both_facts_and_no_guess(
     report = check_migrations()
     assert "warning[undeclared-stage]" in report
     assert "misses what the old release writes" in report
-    assert "meets what the new release has written" in report
+    assert "can overwrite what the new release has written" in report
     assert POINTER in report
     assert not re.search("Backfill|where|_DEPLOY", report)
 

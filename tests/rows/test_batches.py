@@ -514,3 +514,36 @@ def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
     books.add(Backfill("Book", "n", 7), atomic=False)
     with pytest.raises(CommandError, match="The rows get the default"):
         migrate("--pre-deploy")
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_files_between_a_default_and_its_backfill(
+    books: Books, is_deployed: bool
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(default=0, null=True)))
+    books.add(m.RenameField("Book", "size", "n"))
+    books.add(m.AddField("Book", "other", IntegerField(null=True)))
+    books.add(Backfill("Book", "other", 1), atomic=False)
+    if is_deployed:
+        migrate()
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    if not is_deployed:
+        with pytest.raises(CommandError, match="The rows get the default"):
+            migrate("--pre-deploy")
+        books.correct(Backfill("Book", "n", 7, where=Q(n=None)), atomic=False)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', NULL)")
+    migrate()
+    assert column("n") == [0, 7]
+
+
+def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -> None:
+    books.project.add("press", "0001_initial", [])
+    books.deploy()
+    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add()
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    call_command("check", tags=["syzygy"])
+    migrate("shop", "zero")
+    migrate()

@@ -23,16 +23,18 @@ from tests.support.sampling import Examples
 from tests.support.sources import check_migrations
 
 PAGE = (ROOT / "docs" / "data-migrations.rst").read_text()
-MIGRATION = """\
-from django.db import migrations, transaction
-from django.db.migrations import *
-from django.db.models import *
-from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields
+[IMPORTS] = [code for _, _, code in find_blocks(PAGE) if "import Stage" in code]
+MIGRATION = (
+    IMPORTS
+    + """\
+from django.db.models import (
+    SET_NULL, BigAutoField, CharField, ForeignKey, ManyToManyField,
+)
 class Migration(migrations.Migration):
     dependencies = {dependencies}
 {body}
 """
+)
 INITIAL = """
 operations = [
     CreateModel("Tag", [("id", IntegerField(primary_key=True))]),
@@ -141,7 +143,9 @@ class Client:
         self.write = self.names["write"]
 
     def load(self, first_key: int = 0) -> dict[int, Any]:
-        related = [name for name in ("offer", "tags") if name in self.release.read]
+        related = [
+            name for name in ("offer", "stock", "tags") if name in self.release.read
+        ]
         rows = self.model.objects.filter(name="", pk__gte=first_key)
         rows = rows.prefetch_related(*related)
         return {row.pk: row for row in rows.iterator(chunk_size=500)}
@@ -187,6 +191,14 @@ class Deployment:
         self.old, self.new = self.new, Client(release)
         report = check_migrations()
         assert "0 errors, 0 warnings" in report, report
+
+    def check_out(self, bodies: Sequence[str]) -> None:
+        """Keep only the first migration, and write these after it."""
+        while len(self.names) > 1:
+            name = self.names.pop()
+            self.project.path("shop", name).unlink()
+            self.project.forget("shop", name)
+        self.write_files(bodies)
 
     def begin_rollout(self) -> None:
         self.take_turns(self.old, self.new, "--pre-deploy")

@@ -14,7 +14,7 @@ from tests.support.splits import read_files
 SOURCE = """\
 from django.db import migrations as m, models
 from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields
+from syzygy.operations import Backfill, ConvertFields, RequiredStop
 {head}
 class Migration(m.Migration):
     {attributes}
@@ -33,6 +33,12 @@ def write(
     )
     books.project.write("shop", name, source)
     books.project.forget("shop", name)
+
+
+def remove(books: Books, *numbers: int) -> None:
+    """Delete the migrations of these numbers, as checking out an older commit does."""
+    for number in numbers:
+        books.project.path("shop", f"{number:04}_step").unlink()
 
 
 def check_migrations(*arguments: str) -> str:

@@ -13,14 +13,18 @@ from typing import Any
 import django
 import pytest
 from django.db import migrations, models
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.utils import timezone
 
+from syzygy.operations import Backfill
 from tests.settings import VENDOR
+from tests.support.books import Books, execute
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollout import Rollout, migrate
 from tests.support.sampling import Examples
+from tests.support.sources import check_migrations, refusal
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -284,3 +288,37 @@ def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
     rollout.develop(migrations.AlterField("product", "slug", longer))
     rollout.begin()
     rollout.end_undo()
+
+
+def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
+    books.deploy("'before'")
+    key = {"to": "shop.Book", "related_name": "+", "on_delete": models.CASCADE}
+    keys = [Sample(each.field_class, models.F("id"), key) for each in FOREIGN_KEYS]
+    samples = [*VALUES, *keys]
+    fields = {each.name: each.make(null=True, blank=True) for each in samples}
+    books.add(*(migrations.AddField("Book", *item) for item in fields.items()))
+    books.add(*(Backfill("Book", s.name, s.value) for s in samples), atomic=False)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('during')")
+    rows = MigrationLoader(None).project_state().apps.get_model("shop.Book").objects
+    assert rows.filter(**{f"{name}__isnull": True for name in fields}).count() == 2
+    migrate()
+    assert rows.filter(**{f"{name}__isnull": False for name in fields}).count() == 2
+
+
+def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
+    books.deploy("'a'")
+    fields = [
+        *(sample.make(null=True) for sample in TIMESTAMPS),
+        *(sample.make(null=True, default=sample.value) for sample in VALUES),
+        *(sample.make(null=True, db_default=sample.value) for sample in VALUES),
+        *(sample.make(blank=True) for sample in TEXTS),
+    ]
+    by_name = {f"field_{number}": each for number, each in enumerate(fields)}
+    books.add(*(migrations.AddField("Book", *item) for item in by_name.items()))
+    books.add()
+    books.add(*(Backfill("Book", name, None) for name in by_name), atomic=False)
+    assert "The rows get the current time." in refusal()
+    report = check_migrations()
+    for name in by_name:
+        assert f"{name} on Book can select no row" in report

@@ -45,9 +45,11 @@ def report_empty_backfills(
 ) -> Iterator[Finding]:
     """A ``Backfill`` can select no row, so ``migrate`` refuses it.
 
-    Without ``where``, it fills only NULLs, which a NOT NULL field or a new one with a
-    default doesn't have: see ``check_migrations --explain recipes``. The field also
-    needs a column, and the model can't be a proxy or unmanaged.
+    Without ``where``, it fills only NULLs, which a NOT NULL field doesn't have. Nor
+    does a new field with a default, ``auto_now`` or ``auto_now_add``: see
+    ``check_migrations --explain recipes``. A field is new if the same rollout or the
+    previous file adds it. The field also needs a column, and the model can't be a proxy
+    or unmanaged.
     """
     for error in find_empty_backfills(graph, [judged.key for judged in rollout]):
         finding = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
@@ -152,7 +154,8 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
 
     The new release relies on the default, so the column has it during the rollout. The
     rows that the old release inserts then get the default instead of NULL, and the
-    backfill skips them. Add the ``db_default`` in a later rollout.
+    backfill skips them. Add the ``db_default`` in a later rollout, after a
+    ``RequiredStop``.
 
     The same happens to a ``RunPython`` or a ``RunSQL`` that fills the NULLs, but the
     check doesn't find these.
@@ -211,7 +214,7 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
                 ),
                 fix=(
                     f"Remove the db_default of {name} from this operation and from the "
-                    "model, and add it in a later rollout."
+                    "model, and add it in a later rollout, after a RequiredStop."
                 ),
                 is_error=True,
             )

@@ -34,7 +34,7 @@ def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
     """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
 
     By default, it runs before the rollout, and misses the old release's later writes.
-    After the rollout, it would also meet what the new release has written. Choose the
+    After the rollout, it can overwrite what the new release has written. Choose the
     recipe for its purpose from ``check_migrations --explain recipes``.
 
     The finding is an error if the next migration is post-deploy, and changes a model or
@@ -42,12 +42,16 @@ def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
 
     Bad::
 
-        operations = [migrations.RunSQL("UPDATE shop_product SET name = 'x'", "")]
+        operations = [
+            migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+        ]
 
-    Good::
+    Good, as in the recipe "Clean up", if the new release writes no negative stock::
 
         stage = Stage.POST_DEPLOY
-        operations = [migrations.RunSQL("UPDATE shop_product SET name = 'x'", "")]
+        operations = [
+            migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+        ]
     """
     yield from _check_own_stage(subject)
     yield from _check_stage_of_previous_migration(subject)
@@ -158,6 +162,9 @@ def check_copy_then_drop(subject: LintedOperation) -> Iterator[Finding]:
     with more than SQL statements. If it only computes the names of fields, it counts as
     using the models that it mentions, and those of its app that are directly related.
 
+    The check can't trace every copy. So if it finds none in a rollout that has both a
+    data migration and a drop, one line names both. The same comment removes that line.
+
     Bad::
 
         stage = Stage.PRE_DEPLOY
@@ -228,13 +235,15 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
 
     Bad::
 
-        operations = [migrations.RunSQL("UPDATE shop_product SET stock = 0")]
+        operations = [migrations.RunSQL("DELETE FROM shop_product WHERE stock < 0")]
 
     Good::
 
         stage = Stage.POST_DEPLOY
         operations = [
-            migrations.RunSQL("UPDATE shop_product SET stock = 0", reverse_sql=""),
+            migrations.RunSQL(
+                "DELETE FROM shop_product WHERE stock < 0", reverse_sql=""
+            ),
         ]
     """
     if subject.description.is_sql:

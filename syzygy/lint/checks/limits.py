@@ -12,6 +12,7 @@ from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.operation import LintedOperation
 from syzygy.lint.registry import check
+from syzygy.stages.recipes import KEEP_RELEASES_APART
 
 
 @check("rename-content-type")
@@ -48,7 +49,8 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
     """A required foreign key is removed, so it is NULL in the new release's rows.
 
     If the old release follows the key of such a row, it gets ``DoesNotExist``, and
-    ``select_related()`` omits the row.
+    ``select_related()`` omits the row. First deploy a release that only writes the key.
+    Nothing enforces that order, unless you add a ``RequiredStop``.
 
     Bad, while the old release follows the key::
 
@@ -68,7 +70,10 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
         if subject.stage is Stage.POST_DEPLOY and not is_deleted:
             yield Finding(
                 reason=f"The old release can't follow {drop} in new rows: it is NULL.",
-                fix="If it reads the key, first deploy a release that only writes it.",
+                fix=(
+                    "If it reads the key, first deploy a release that only writes it.\n"
+                    f"{KEEP_RELEASES_APART}"
+                ),
             )
 
 
@@ -77,7 +82,8 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
     """The items of an ``ArrayField`` get longer, and the old release truncates them.
 
     When it saves a row, Django casts the array to the old type, such as
-    ``varchar(10)[]``. That also rounds decimals.
+    ``varchar(10)[]``. That also rounds decimals. Write longer items only from the next
+    release on. Nothing enforces that order, unless you add a ``RequiredStop``.
 
     Bad::
 
@@ -99,5 +105,8 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
         if is_longer or may_round(old, new):
             yield Finding(
                 reason="The old release truncates longer items when it saves a row.",
-                fix="Write longer items only from the next release on.",
+                fix=(
+                    "Write longer items only from the next release on.\n"
+                    f"{KEEP_RELEASES_APART}"
+                ),
             )

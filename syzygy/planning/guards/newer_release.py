@@ -1,8 +1,10 @@
 """Notices that the code was rolled back without ``migrate --undo``.
 
 The database then has migrations of a newer release, which may have made a table
-unusable for this release.
+unusable for this release, or may rely on values that this release doesn't maintain.
 """
+
+from datetime import datetime
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
@@ -10,8 +12,11 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.db.models import Model
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend
+from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
+from syzygy.utils.output import format_database_options, format_migration
 
 
 def describe_unusable_table(loader: Loader, models: ProjectState) -> str | None:
@@ -82,3 +87,58 @@ def _find_column_problem(
     if omitted:
         return f"the column {min(omitted)} is required"
     return None
+
+
+def describe_missing_undo(loader: Loader) -> str | None:
+    """Return a warning if a newer rollout has applied a post-deploy migration."""
+    newer = _find_later_records(loader)
+    if not newer:
+        return None
+    journal = loader.journal
+    for rollout in reversed(journal.get_open_since(min(newer.values()))):
+        names = [
+            format_migration(key)
+            for key, recorded in rollout.migrations.items()
+            if key in newer and recorded.stage is Stage.POST_DEPLOY
+        ]
+        if not names:
+            continue
+        target = f"--undo {rollout.id}"
+        caution = ""
+        if loader.get_known().intersection(rollout.migrations):
+            target = "APP NAME"
+            caution = (
+                " NAME is the last migration that this release has of the app: --undo "
+                "would revert too much."
+            )
+        target += format_database_options(journal.connection.alias)
+        return (
+            f"Rollout {rollout.id} has applied post-deploy migrations that this "
+            f"release doesn't have: {', '.join(names)}. Unless they are reverted, the "
+            "next deployment skips them, and may lose what this release writes.\n"
+            f'To roll back, run "migrate --pre-deploy {target}" before this release '
+            f'starts, and "migrate {target}" when the newer one has stopped, both with '
+            f"the code of the newer release.{caution}"
+        )
+    return None
+
+
+def _find_later_records(loader: Loader) -> dict[MigrationKey, datetime]:
+    """Return what was applied after all migrations of this release, and when.
+
+    A squashed migration is recorded after those that it replaces, so they don't count.
+    """
+    known = loader.get_known()
+    if known.issuperset(loader.applied_migrations):
+        return {}
+    records = MigrationRecorder(loader.journal.connection).applied_migrations()
+    last_id = max((records[key].pk for key in known.intersection(records)), default=0)
+    earlier_apps = {record.app for record in records.values() if record.pk <= last_id}
+    removed_apps = earlier_apps - loader.migrated_apps
+    # A pending migration may be a renamed file.
+    pending_apps = {migration.app_label for migration in loader.get_unapplied()}
+    return {
+        key: record.applied
+        for key, record in records.items()
+        if record.pk > last_id and record.app not in removed_apps | pending_apps
+    }

@@ -273,7 +273,7 @@ def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> Non
 def refuse_empty_backfill(loader: Loader, selection: Selection) -> None:
     """Refuse to apply a ``Backfill`` that can select no row."""
     if not selection.schedule.is_backward:
-        keys = map(get_graph_key, selection.migrations)
+        keys = [get_graph_key(migration) for migration in selection.migrations]
         for error in find_empty_backfills(loader.graph, keys):
             raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
 

@@ -1,0 +1,51 @@
+"""What ``migrate --pre-deploy`` says if a ``RequiredStop`` can't run.
+
+``classifier.py`` finds a stop that its own file would postpone, and ``schedule.py`` a
+stop that depends on a postponed migration. No message may lead around a stop: with the
+code of the refused release, a plain ``migrate`` loses what the old release writes.
+"""
+
+from django.db.migrations import Migration
+
+from syzygy.analysis.description import describe_parts
+from syzygy.exceptions import AmbiguousPlan
+from syzygy.stages.rules.verdicts import AMBIGUOUS, Trait, Verdict, unsafe
+
+DEPLOY_IN_TURN = (
+    "First deploy the earlier commit, which doesn't have the stop yet, with both "
+    'commands: "migrate --pre-deploy" before its rollout, and "migrate" after it. Then '
+    "deploy this release."
+)
+
+
+def has_stop(migration: Migration) -> bool:
+    """Return whether a migration contains a ``RequiredStop``."""
+    return any(part.is_stop for part in describe_parts(migration))
+
+
+def refuse_postponed_stop(migration: Migration) -> Verdict:
+    """Return the verdict on a migration whose stop can't run before the rollout."""
+    reason = "A RequiredStop runs before the rollout, but its file would postpone it."
+    fix = "Give the stop a file of its own, and declare no stage for that file."
+    if migration.replaces:
+        fix = DEPLOY_IN_TURN
+    return unsafe(AMBIGUOUS, reason, fix, traits=Trait.FIXED_IN_FILE)
+
+
+def make_stop_error(
+    stop: Migration, awaited: Migration, *, is_backward: bool
+) -> AmbiguousPlan:
+    """Return the error for a stop and a post-deploy dependency in one command."""
+    if is_backward:
+        reason = f"{stop} is a required stop, so it can't be reverted with {awaited}."
+        fix = (
+            "Nothing was undone. Roll back one release at a time, each with both "
+            "commands. If one rollout has applied both migrations, stop the new "
+            "release, and omit --pre-deploy."
+        )
+        return AmbiguousPlan(stop, reason, fix)
+    reason = (
+        f"{stop} is a required stop. It waits for the post-deploy migration {awaited}, "
+        "which isn't applied."
+    )
+    return AmbiguousPlan(stop, reason, DEPLOY_IN_TURN)

@@ -1,0 +1,91 @@
+"""An older release warns if a newer rollout's post-deploy migration is applied."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from django.db.models import IntegerField
+
+from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.sources import remove, write
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DERIVE = 'Backfill("book", "total", models.F("pages"), where=models.Q())'
+
+
+def write_newer_release(books: Books) -> None:
+    write(books, 2, ADD)
+    write(books, 3, DERIVE, "atomic = False")
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", pages=IntegerField())
+    write_newer_release(books)
+    migrate("--pre-deploy")
+    return books
+
+
+@pytest.mark.parametrize(("missing", "kept"), [([2, 3], "0001"), ([3], "0002")])
+def test_older_release_names_the_undo(
+    shop: Books, missing: list[int], kept: str
+) -> None:
+    migrate()
+    migrate("--pre-deploy")  # A release without migrations.
+    remove(shop, *missing)
+    output = migrate("--pre-deploy")
+    assert "doesn't have: shop.0003_step" in output
+    assert "WARNING" not in migrate()
+
+    write_newer_release(shop)
+    advice = output.replace("APP NAME", f"shop {kept}")
+    for arguments in re.findall(r'"migrate (.+?)"', advice):
+        migrate(*arguments.split())
+        execute("UPDATE shop_book SET pages = pages + 1")
+    assert applied()[-1] == kept
+    remove(shop, *missing)
+    assert "WARNING" not in migrate("--pre-deploy")
+
+    write_newer_release(shop)
+    migrate("--pre-deploy")
+    migrate()
+    assert column("total") == [3]
+
+
+def test_withdrawn_release_is_no_reason(shop: Books) -> None:
+    remove(shop, 2, 3)
+    assert "WARNING" not in migrate("--pre-deploy")
+
+
+def test_squash_is_no_reason(shop: Books) -> None:
+    migrate()
+    remove(shop, 3)
+    for replaces in ([("shop", "0002_step"), ("shop", "0003_step")], []):
+        write(shop, 2, ADD, f"replaces = {replaces}")
+        rename(shop, "0002_step", "0002_squashed")
+        assert "WARNING" not in migrate("--pre-deploy")
+
+
+def test_renamed_file_is_no_reason(shop: Books) -> None:
+    migrate()
+    rename(shop, "0003_step", "0003_renamed")
+    for _ in range(2):
+        assert "WARNING" not in migrate("--pre-deploy")
+        migrate("--fake")
+
+
+def test_removed_app_is_no_reason(shop: Books, settings: Any) -> None:
+    shop.project.add("press", "0001_initial", [])
+    migrate("--pre-deploy")
+    migrate()
+    settings.INSTALLED_APPS = ["syzygy", "tests.press"]
+    assert "WARNING" not in migrate("--pre-deploy")
+
+
+def rename(books: Books, old: str, new: str) -> None:
+    path = books.project.path("shop", old)
+    books.project.write("shop", new, path.read_text())
+    books.project.forget("shop", new)
+    path.unlink()

@@ -1,0 +1,214 @@
+"""A ``RequiredStop`` keeps a release back until the previous one is deployed."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import migrations as m
+from django.db.models import Index, IntegerField
+
+from syzygy.operations import RequiredStop
+from tests.support.books import Books, applied, migrate
+from tests.support.sources import check_migrations, refusal, remove, write
+
+STOP = "RequiredStop()"
+POST_DEPLOY = "stage = Stage.POST_DEPLOY"
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+BACKFILL = 'Backfill("book", "pages", 7)'
+UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
+UNIQUE = 'm.AddConstraint("book", models.UniqueConstraint(fields=["title"], name="u"))'
+CONVERT = (
+    'ConvertFields("book", {"total": models.F("pages")}, {"pages": models.F("total")})'
+)
+# The operations and the attributes of a post-deploy migration.
+AWAITED = {
+    "backfill": (BACKFILL, "atomic = False"),
+    "constraint": (UNIQUE, ""),
+    "conversion": (f"{ADD}, {CONVERT}, {DROP}", ""),
+    "drop": (DROP, ""),
+    "empty": ("", POST_DEPLOY),
+    "not null": ('m.AlterField("book", "pages", models.IntegerField())', ""),
+}
+WAITS = "waits for the post-deploy migration shop.0002_step"
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    options = {"indexes": [Index(fields=["title"], name="by_title")]}
+    books.deploy("'a', 1", options=options, pages=IntegerField(null=True))
+    return books
+
+
+@pytest.fixture(params=[None, "pre_deploy", "post_deploy"])
+def _third_party(
+    request: pytest.FixtureRequest, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = request.param
+
+
+def deploy() -> None:
+    migrate("--pre-deploy")
+    migrate()
+
+
+@pytest.mark.parametrize("name", AWAITED)
+def test_stop_waits_for_both_commands_of_the_earlier_release(
+    shop: Books, name: str
+) -> None:
+    write(shop, 2, *AWAITED[name])
+    for command in (["--pre-deploy"], []):
+        write(shop, 3, STOP)
+        for message in (refusal(), check_migrations()):
+            assert message.count("error[") == 1
+            assert WAITS in message
+            assert "First deploy the earlier commit" in message
+            assert "To accept" not in message
+        with pytest.raises(CommandError, match=WAITS):
+            migrate("--pre-deploy", "--check")
+        remove(shop, 3)
+        migrate(*command)
+
+    write(shop, 3, STOP)
+    call_command("check", tags=["syzygy"], fail_level="WARNING")
+    assert check_migrations() == "1 migration checked.\n0 errors, 0 warnings.\n"
+    assert "WARNING" not in migrate("--pre-deploy")
+    assert applied() == ["0001", "0002", "0003"]
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_stop_waits_for_a_constraint_that_an_earlier_command_has_postponed(
+    shop: Books,
+) -> None:
+    write(shop, 2, UNIQUE)
+    write(shop, 3, UNIQUE.replace('"u"', '"v"'), "stage = Stage.PRE_DEPLOY")
+    migrate("--pre-deploy")
+    write(shop, 4, STOP)
+    assert WAITS in refusal()
+
+
+def test_stop_waits_through_other_files_and_apps(shop: Books) -> None:
+    write(shop, 2, "", POST_DEPLOY)
+    write(shop, 3, ADD)
+    dependencies = [("shop", "0003_step")]
+    shop.project.add("press", "0001_stop", [RequiredStop()], dependencies=dependencies)
+    assert WAITS in refusal()
+
+
+def test_stop_passes_other_pull_requests(shop: Books) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, 'm.RemoveIndex("book", "by_title")')
+    write(shop, 4, STOP)
+    write(shop, 5, DROP)
+    shop.project.add("press", "0009_late", [m.RunSQL("", "")], stage="post_deploy")
+    for _ in range(2):
+        assert "WARNING" not in migrate("--pre-deploy")
+        assert applied() == ["0001", "0002", "0004"]
+    migrate()
+    migrate("--pre-deploy", "--undo")
+    migrate("--undo")
+    assert applied() == ["0001"]
+
+
+@pytest.mark.usefixtures("_third_party")
+@pytest.mark.parametrize(
+    "files",
+    [
+        [BACKFILL, STOP],
+        [BACKFILL, UPDATE, STOP],
+        [f"{ADD}, {DROP}", STOP],
+        [f"{BACKFILL}, {UPDATE}", STOP],
+        [f"{UNIQUE}, {STOP}"],
+    ],
+    ids=["plain", "advanced", "split", "mixed", "same file"],
+)
+def test_no_fallback_passes_a_stop(shop: Books, files: list[str]) -> None:
+    for number, operations in enumerate(files, start=2):
+        write(shop, number, operations, "atomic = False")
+    message = refusal()
+    assert WAITS in message or "its file would postpone it" in message
+    assert "OVERRIDE" not in message
+
+
+@pytest.mark.parametrize(
+    "file", [(STOP, POST_DEPLOY), (f"{DROP}, {STOP}", ""), (f"{STOP}, {DROP}", "")]
+)
+def test_stop_in_a_postponed_file_is_an_error(
+    shop: Books, settings: Any, file: tuple[str, str]
+) -> None:
+    settings.MIGRATION_STAGES_FALLBACK = {"shop": "post_deploy"}
+    write(shop, 2, *file)
+    with pytest.raises(CommandError) as error:
+        call_command("check", tags=["syzygy"])
+    for message in (str(error.value), check_migrations(), refusal()):
+        assert "Give the stop a file of its own" in message
+        assert "To accept" not in message
+
+
+def test_new_database_and_plain_migrate_pass_a_stop(shop: Books) -> None:
+    write(shop, 2, "", POST_DEPLOY)
+    write(shop, 3, STOP)
+    migrate()
+    with pytest.raises(CommandError, match="omit --pre-deploy"):
+        migrate("--pre-deploy", "--undo")
+    migrate("shop", "zero")
+    migrate("--pre-deploy")
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_releases_are_rolled_back_one_at_a_time(shop: Books) -> None:
+    write(shop, 2, "", POST_DEPLOY)
+    deploy()
+    write(shop, 3, STOP)
+    deploy()
+    with pytest.raises(CommandError, match="one release at a time"):
+        migrate("--pre-deploy", "--undo", "1")
+    for rollout in "21":
+        migrate("--pre-deploy", "--undo", rollout)
+        migrate("--undo", rollout)
+    assert applied() == ["0001"]
+    assert WAITS in refusal()
+
+
+def test_stop_of_a_withdrawn_release_still_holds(shop: Books) -> None:
+    write(shop, 2, "", POST_DEPLOY)
+    deploy()
+    write(shop, 3, STOP)
+    migrate("--pre-deploy")
+    remove(shop, 3)
+    migrate("--undo", "1")
+    assert applied() == ["0001", "0003"]
+    write(shop, 3, STOP)
+    assert WAITS in refusal()
+
+
+@pytest.mark.parametrize("start", ["0002", "0003"])
+@pytest.mark.parametrize(
+    "file",
+    [(UNIQUE, ""), ("", POST_DEPLOY), (BACKFILL.replace(")", ", elidable=True)"), "")],
+    ids=["constraint", "empty", "elided"],
+)
+def test_stop_survives_a_squash(shop: Books, start: str, file: tuple[str, str]) -> None:
+    operations, stage = file
+    write(shop, 2, operations, f"atomic = False; {stage}")
+    write(shop, 3, STOP)
+    write(shop, 4, ADD)
+    arguments = "shop", start, "0004", "--squashed-name=all", "--noinput", "-v0"
+    call_command("squashmigrations", *arguments)
+    text = shop.project.path("shop", f"{start}_all").read_text()
+    message = refusal()
+    assert "First deploy the earlier commit" in message
+    assert "To accept" not in message
+
+    shop.project.path("shop", f"{start}_all").unlink()
+    remove(shop, 3, 4)
+    deploy()
+    write(shop, 3, STOP)
+    write(shop, 4, ADD)
+    shop.project.write("shop", f"{start}_all", text)
+    deploy()
+    shop.assert_same_as_django()
