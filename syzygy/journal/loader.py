@@ -182,15 +182,40 @@ class Loader(MigrationLoader):
         applied = self.applied_migrations
         for key in self.graph.nodes.keys() - applied.keys():
             pending = self.get_node(key)
-            for later_key in self.graph.backwards_plan(key):
-                if later_key not in applied:
-                    continue
+            descendants = self.graph.backwards_plan(key)
+            overtaking = [each for each in descendants if each in applied]
+            if overtaking and self._may_be_renamed(key):
+                return True
+            for later_key in overtaking:
                 later = self.get_node(later_key)
                 if may_overtake(later, pending, self.graph):
                     continue
                 if not self._is_clean_up(key, later_key):
                     return True
         return False
+
+    def _may_be_renamed(self, key: MigrationKey) -> bool:
+        """Return whether a pending data migration may have run under another name.
+
+        That takes a record without a file, from the time of its dependencies or later.
+        Older ones are usually what remains of a squash.
+        """
+        app_label, _ = key
+        unknown = self.applied_migrations.keys() - self.get_known()
+        orphans = {(app, name) for app, name in unknown if app == app_label}
+        parts = describe_parts(self.get_node(key))
+        if not orphans or not any(part.may_write_rows for part in parts):
+            return False
+        records = MigrationRecorder(self.journal.connection).applied_migrations()
+        ancestors = set(self.graph.forwards_plan(key)) - self.replacements.keys()
+        times = {each: record.applied for each, record in records.items()}
+        ancestor_times = [times[each] for each in ancestors if each in times]
+        since = max(ancestor_times, default=min(times.values()))
+        recent = {each for each, time in times.items() if time >= since}
+        # Within a rollout, the migration may have overtaken its dependencies.
+        for rollout in self.journal.get_open_since(since):
+            recent.update(rollout.migrations)
+        return key not in recent and not orphans.isdisjoint(recent)
 
     def _is_clean_up(self, key: MigrationKey, later_key: MigrationKey) -> bool:
         """Return whether only a data migration was added before an overtaken migration.

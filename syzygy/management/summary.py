@@ -20,7 +20,7 @@ from syzygy.deployment.executor import Executor
 from syzygy.journal.records import Entry
 from syzygy.management.next_commands import NextCommands
 from syzygy.planning.planner import Planner
-from syzygy.planning.undo import LAST, Undo
+from syzygy.planning.undo import LAST, Undo, find_staying_clean_ups
 from syzygy.preview import reports
 from syzygy.preview.dry_run import PlannedStep, find_destructive_operations
 from syzygy.preview.long_locks import describe_postponed_locks, find_postponed_locks
@@ -104,7 +104,10 @@ class Summary:
         if undo:
             if is_preview:
                 self._print_selected_rollouts(undo)
-            if not self._schedule.selected:
+            staying = find_staying_clean_ups(undo, self.planner.loader)
+            for name in sorted(map(format_migration, staying)):
+                self.stdout.write(f"{name} stays applied: an earlier rollout needs it.")
+            if not (self._schedule.selected or staying):
                 self._explain_empty_undo(undo)
         # The plan includes the skipped operations.
         if not is_preview:

@@ -1,5 +1,6 @@
 """Selects the migrations that ``migrate --undo`` reverts."""
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 
@@ -9,7 +10,8 @@ from django.db.migrations import Migration
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
-from syzygy.analysis.graph import MigrationKey, find_squashes
+from syzygy.analysis.description import Effect, describe_parts
+from syzygy.analysis.graph import MigrationKey, find_squashes, get_ancestry
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Rollout, RolloutMigration, Status
 from syzygy.journal.tables import Journal
@@ -134,11 +136,56 @@ def plan_undo(undo: Undo, history: History) -> MigrationPlan:
         replacement = find_replacement(loader, key)
         if replacement:
             reverted.add(replacement)
+    reverted |= _find_left_clean_ups(undo, loader, reverted)
+    reverted -= find_staying_clean_ups(undo, loader)
     return [
         (migration, True)
         for migration in reversed(history.get_all_in_order())
         if get_graph_key(migration) in reverted
     ]
+
+
+def find_staying_clean_ups(undo: Undo, loader: Loader) -> set[MigrationKey]:
+    """Return the data migrations that stay applied, as an earlier rollout needs them.
+
+    Such a migration was put before a constraint of that rollout, which had failed.
+    """
+    keys = [key for rollout in undo.rollouts for key in rollout.migrations]
+    candidates = _find_applied_data_migrations(loader, keys)
+    if not candidates:
+        return set()
+    overlapping = loader.journal.get_open_since(undo.rollouts[0].began)
+    earlier = {key for rollout in overlapping for key in rollout.migrations}
+    earlier.difference_update(keys)
+    staying = [
+        key
+        for key in loader.graph.nodes
+        if key in loader.applied_migrations and get_whole_key(key) in earlier
+    ]
+    return candidates.intersection(get_ancestry(loader.graph, staying))
+
+
+def _find_left_clean_ups(
+    undo: Undo, loader: Loader, reverted: Iterable[MigrationKey]
+) -> set[MigrationKey]:
+    """Return the clean-ups that an earlier undo has left for the ``reverted`` ones."""
+    undone = [each for each in undo.rollouts if each.status is Status.UNDONE]
+    keys = [key for rollout in undone for key in rollout.migrations]
+    candidates = _find_applied_data_migrations(loader, keys)
+    return candidates.intersection(get_ancestry(loader.graph, reverted))
+
+
+def _find_applied_data_migrations(
+    loader: Loader, keys: Iterable[MigrationKey]
+) -> set[MigrationKey]:
+    """Return those of these migrations that are applied, and only change rows."""
+    found = set()
+    for key in keys:
+        if key in loader.graph.nodes and key in loader.applied_migrations:
+            effects = {part.effect for part in describe_parts(loader.get_node(key))}
+            if effects == {Effect.DATA_ONLY}:
+                found.add(key)
+    return found
 
 
 def find_missing_files(undo: Undo, loader: Loader) -> list[MigrationKey]:

@@ -123,11 +123,73 @@ def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
     insert_before(books, 2)
     migrate("--pre-deploy")
     migrate("--wait=0")
-    with pytest.raises(CommandError, match="pass that id"):
-        migrate("--pre-deploy", "--undo")
     migrate("--pre-deploy", "--undo", "1")
     migrate("--undo", "1", "--wait=0")
     assert applied() == ["0001"]
+
+
+@pytest.mark.parametrize("has_drop", [False, True])
+def test_release_with_a_clean_up_is_undone_by_itself(
+    books: Books, has_drop: bool
+) -> None:
+    fail_after_overtaking(books, ADD_SIZE)
+    execute("UPDATE shop_book SET size = 7")
+    insert_before(books, 2)
+    if has_drop:
+        write(books, 4, "m.RemoveField('book', 'old')")
+    migrate("--pre-deploy")
+    migrate("--wait=0")
+
+    assert "0009_clean stays applied" in migrate("--pre-deploy", "--undo")
+    execute("INSERT INTO shop_book (title, n, old, size) VALUES ('d', 4, 0, 8)")
+    for _ in range(2):
+        migrate("--undo", "--wait=0")
+        assert applied() == ["0001", "0002", "0003", "0009"]
+    migrate("--pre-deploy")
+    migrate("--wait=0")
+    assert column("size") == [7, 3, 8]
+
+    migrate("--pre-deploy", "--undo", "1")
+    migrate("--undo", "1", "--wait=0")
+    assert applied() == ["0001"]
+
+
+@pytest.mark.parametrize("overtaking", [HELP_TEXT, ADD_SIZE], ids=["alter", "add"])
+@pytest.mark.parametrize("is_from_earlier_rollout", [False, True])
+def test_renamed_data_migration_is_inconsistent(
+    books: Books, overtaking: str, is_from_earlier_rollout: bool
+) -> None:
+    multiply = "m.RunSQL('UPDATE shop_book SET n = id * n * 100', '')"
+    write(books, 2, "m.RemoveField('book', 'old')")
+    write(books, 3, multiply, "stage = Stage.PRE_DEPLOY")
+    if is_from_earlier_rollout:
+        migrate("--pre-deploy")
+        migrate("--wait=0")
+    write(books, 4, UNIQUE)
+    write(books, 5, overtaking)
+    migrate("--pre-deploy")
+
+    project = books.project
+    project.path("shop", "0003_step").rename(project.path("shop", "0003_cents"))
+    source = project.path("shop", "0004_step").read_text()
+    project.write("shop", "0004_step", source.replace("0003_step", "0003_cents"))
+    project.forget("shop", "0004_step")
+    assert_inconsistent()
+    assert column("n") == [100, 200]
+
+
+@pytest.mark.parametrize("is_recent", [False, True])
+def test_clean_up_beside_a_record_without_a_file(books: Books, is_recent: bool) -> None:
+    fail_after_overtaking(books, HELP_TEXT)
+    recorder = MigrationRecorder(connection)
+    recorder.record_applied("shop", "0000_gone")
+    if is_recent:
+        write(books, 2, f"{CLEAN}, {UNIQUE}", f"{POST}; atomic = False", FUNCTION)
+    else:
+        recorder.migration_qs.filter(name="0000_gone").update(applied="2020-01-01T00Z")
+        insert_before(books, 2)
+    migrate("--wait=0")
+    assert column("title") == ["a", "c"]
 
 
 def test_repair_may_fail_and_be_undone(books: Books) -> None:

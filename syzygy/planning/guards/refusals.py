@@ -113,7 +113,9 @@ def refuse_undo_of_dependency(
                 raise CommandError(
                     f"{dependent} depends on {migration}, but isn't in "
                     f"{undo.describe()}. Nothing was undone.\nIf an earlier rollout "
-                    "has it, pass that id to --undo, which then reverts both rollouts."
+                    "has it, pass that id to --undo, which then reverts both rollouts. "
+                    "That also drops the columns and tables that the earlier one has "
+                    "added, so return to the release before it."
                 )
 
 
