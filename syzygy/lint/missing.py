@@ -6,14 +6,23 @@ from dataclasses import dataclass
 
 from django.apps import AppConfig, apps
 from django.core.management import get_commands, load_command_class
-from django.db.migrations import CreateModel, Migration
+from django.db.migrations import (
+    AlterConstraint,
+    AlterField,
+    AlterModelManagers,
+    AlterModelOptions,
+    CreateModel,
+    Migration,
+)
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
 from django.utils import translation
 
 from syzygy import conf
+from syzygy.analysis.fields import find_field, get_database_on_delete, get_options
 from syzygy.lint.findings import Finding
 from syzygy.lint.registry import check
 from syzygy.lint.source import find_ignored_codes
@@ -22,6 +31,21 @@ from syzygy.stages.rules.verdicts import NO_EFFECT
 from syzygy.states import model_key
 
 FINDING_CODE = "missing-migration"
+# The arguments of fields that only Python uses, in addition to Field.non_db_attrs.
+_PYTHON_ARGUMENTS = {
+    *("auto_created", "default", "on_delete", "serialize"),
+    *("auto_now", "auto_now_add"),
+    *("unique_for_date", "unique_for_month", "unique_for_year"),
+    *("height_field", "storage", "upload_to", "width_field"),
+    *("allow_files", "allow_folders", "match", "path", "recursive"),
+    *("allow_unicode", "decoder", "encoder", "protocol", "unpack_ipv4"),
+}
+# The same for models. Permissions are missing: Django creates them from migrations.
+_PYTHON_OPTIONS = {
+    *("base_manager_name", "default_manager_name", "default_related_name"),
+    *("get_latest_by", "ordering", "select_on_save"),
+    *("verbose_name", "verbose_name_plural"),
+}
 
 
 @dataclass(frozen=True)
@@ -40,9 +64,10 @@ def find_missing_migrations() -> Iterator[Finding]:
     The new release would use tables or columns that don't match the database. Run
     ``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
 
-    Unlike ``makemigrations --check``, it skips the changes that don't affect the
-    database, such as a help text, as well as third-party apps and apps without a
-    ``models`` module. To ignore it for one model, put the comment in the model's class.
+    Unlike ``makemigrations --check``, it skips the changes that are known not to reach
+    the database, such as a help text or choices, as well as third-party apps and apps
+    without a ``models`` module. To ignore it for one model, put the comment in the
+    model's class.
     """
     loader = MigrationLoader(None)
     state = loader.project_state()
@@ -54,8 +79,40 @@ def find_missing_migrations() -> Iterator[Finding]:
             continue
         for migration in migrations:
             for operation in migration.operations:
-                if judge(operation, app_label, state).code != NO_EFFECT.code:
+                if not _only_concerns_python(operation, app_label, state):
                     yield from _report(operation, app_config)
+
+
+def _only_concerns_python(
+    operation: Operation, app_label: str, state: ProjectState
+) -> bool:
+    """Return whether a change is known not to reach the database."""
+    if judge(operation, app_label, state).code != NO_EFFECT.code:
+        return False
+    if isinstance(operation, AlterField):
+        old = find_field(state, app_label, operation.model_name_lower, operation.name)
+        return old is not None and _define(old, state) == _define(
+            operation.field, state
+        )
+    if isinstance(operation, AlterModelOptions):
+        options = get_options((app_label, operation.name_lower), state.models)
+        names = set(operation.ALTER_OPTION_KEYS) - _PYTHON_OPTIONS
+        return all(options.get(name) == operation.options.get(name) for name in names)
+    return isinstance(operation, AlterConstraint | AlterModelManagers)
+
+
+def _define(field: Field, state: ProjectState) -> object:
+    """Return what may matter to the database about a field, in a comparable form."""
+    _, path, args, kwargs = field.deconstruct()
+    # That includes db_column. The rules find another name of the column.
+    ignored = {*field.non_db_attrs, *_PYTHON_ARGUMENTS}
+    arguments = {
+        name: _define(value, state) if isinstance(value, Field) else value
+        for name, value in kwargs.items()
+        if name not in ignored
+    }
+    definition = path, args, arguments, get_database_on_delete(field)
+    return MigrationAutodetector(state, state).deep_deconstruct(definition)
 
 
 def _detect_changes(loader: MigrationLoader) -> dict[str, list[Migration]]:

@@ -71,6 +71,8 @@ def test_translated_text_is_not_a_change(shop: Shop) -> None:
     ("options", "is_reported"),
     [
         ("help_text='Mobile', blank=True", False),
+        ("choices=[('1', 'One')], default='1', validators=[len]", False),
+        ("db_column='mobile'", True),
         ("help_text='Mobile', null=True", True),
         ("db_comment='Mobile'", True),
     ],
@@ -82,3 +84,41 @@ def test_only_a_change_to_the_database_is_reported(
     shop.write("shop/models.py", customer.replace("=20", f"=20, {options}"))
     output, _ = shop.run("python manage.py check_migrations --all")
     assert output.count("error[missing-migration]") == is_reported
+
+
+SIZED = """\
+class Sized(models.Field):
+    def __init__(self, size, **options):
+        self.size = size
+        super().__init__(**options)
+
+    def deconstruct(self):
+        name, path, args, options = super().deconstruct()
+        return name, path, args, options | dict(size=self.size)
+
+    def db_type(self, connection):
+        return "char(%d)" % self.size
+
+class Note(models.Model):
+    code = Sized({})
+"""
+NOTE = "class Note(models.Model):\n    class Meta: {}"
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (NOTE.format("pass"), NOTE.format("permissions = [('pin', 'Can pin')]")),
+        (NOTE.format("managed = False"), NOTE.format("pass")),
+        ("", "class Guest(Customer):\n    class Meta: proxy = True"),
+        (SIZED.format(5), SIZED.format(9)),
+    ],
+    ids=["permission", "managed", "proxy", "custom field"],
+)
+def test_change_that_needs_no_stage_is_reported(shop: Shop, old: str, new: str) -> None:
+    shop.write("shop/models.py", old)
+    shop.run("python manage.py makemigrations")
+    assert "0 errors" in shop.run("python manage.py check_migrations --all")[0]
+    shop.write("shop/models.py", new)
+    output, _ = shop.run("python manage.py check_migrations --all")
+    assert "error[missing-migration]" in output
