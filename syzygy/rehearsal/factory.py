@@ -1,7 +1,7 @@
 """Generate rows that satisfy the constraints of their model."""
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, timedelta
 from random import Random
@@ -51,10 +51,15 @@ class RowFactory:
     If a row violates a constraint, the factory tries other values at random: the
     literals in the constraints, and values next to them. Where that isn't enough, a
     project can supply values with ``register_values()``.
+
+    Each of the ``new_keys`` refers to rows of its own, whose deletion no other key
+    prevents. The old release later tries to delete these rows.
     """
 
-    def __init__(self, alias: str) -> None:
+    def __init__(self, alias: str, new_keys: Iterable[ForeignKey] = ()) -> None:
         self.alias = alias
+        # The primary keys of the rows to which each new key refers.
+        self._targets: dict[ForeignKey, set[object]] = {key: set() for key in new_keys}
         self.numbers = itertools.count(FIRST_NUMBER)
         # Seeded, so that a rehearsal is reproducible.
         self._random = Random(0)  # noqa: S311
@@ -89,7 +94,16 @@ class RowFactory:
             raise
         # Bypass any save() that the model inherits from a mixin.
         Model.save(row, using=self.alias, force_insert=True)
+        for link in self._targets.keys() & model._meta.parents.values():
+            self._targets[link].add(getattr(row, link.attname))
         return row
+
+    def find_targets(self, model: type[Model]) -> Iterator[Model]:
+        """Yield the rows of a model to which the new keys refer."""
+        rows = model._base_manager.using(self.alias)
+        for key, targets in self._targets.items():
+            if key.remote_field.model._meta.db_table == model._meta.db_table:
+                yield from rows.filter(pk__in=targets)
 
     def _build(self, kind: _RowKind, number: int) -> Model:
         """Return an unsaved row with a first value for each field."""
@@ -124,12 +138,24 @@ class RowFactory:
             return value_for(field.target_field, number)
         related_row = None
         if not is_constrained(field.model, field.name):
-            related_rows = related_model._base_manager.using(self.alias)
-            related_row = related_rows.first()
+            related_row = self._choose_related_row(field)
         if related_row is None:
             related_number = next(self.numbers)
             related_row = self.create(related_model, related_number, full=False)
+        if field in self._targets:
+            self._targets[field].add(related_row.pk)
         return getattr(related_row, field.target_field.attname)
+
+    def _choose_related_row(self, field: ForeignKey) -> Model | None:
+        """Return the row for a key that isn't unique. A new key gets its own row."""
+        model = field.remote_field.model
+        rows = model._base_manager.using(self.alias)
+        if field in self._targets:
+            # A table may only have the rows that a migration has inserted.
+            with suppress(CannotMakeRow, DatabaseError), transaction.atomic(self.alias):
+                own = rows.filter(pk__in=self._targets[field]).first()
+                return own or self.create(model, next(self.numbers), full=False)
+        return rows.first()
 
     def _satisfy_constraints(self, row: Model, other_model: type[Model] | None) -> None:
         """Change the row until it is valid, or raise ``CannotMakeRow``."""

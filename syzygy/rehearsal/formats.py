@@ -21,7 +21,9 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines.append(f"WARNING: {note}" if note in rehearsal.warnings else note)
     count = len(rehearsal.findings)
     problems = count_problems(count, len(rehearsal.warnings)).capitalize()
-    if any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
+    if rehearsal.has_stopped:
+        lines.append(f"{problems} found. The rest of the deployment was not rehearsed.")
+    elif any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
         lines.append(f"{problems} found in the models that were tested.")
     else:
         lines.append(f"{problems} found.")

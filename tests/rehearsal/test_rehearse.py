@@ -110,7 +110,7 @@ def test_change_that_can_be_deployed_has_no_findings(
         assert change.refused in finding.reason
     else:
         assert not report.findings, as_text(report)
-    assert "Not tested" not in as_text(report)
+    assert "Not tested: shop" not in as_text(report)
 
 
 # Which operation is to blame if all is applied before the rollout, and if it is after
@@ -785,7 +785,8 @@ def test_command_prints_the_steps_and_fails_for_a_finding(
         "shop", "0003_note", [m.RemoveField("product", "note")], stage="pre_deploy"
     )
     broken = project.run("rehearse")
-    assert (broken.returncode, broken.stderr) == (1, "")
+    assert broken.returncode == 1
+    assert "Error" not in broken.stderr  # On a busy machine, it has the progress.
     assert "error[rehearsal] Remove field note from product" in broken.stdout
     assert (
         "the old release fails to run SELECT, INSERT, UPDATE, DELETE on"

@@ -26,7 +26,9 @@ class Command(InterruptibleCommand, ValidatingCommand):
 
     help = (
         "Run the next deployment in a scratch database, and report what breaks either "
-        "release."
+        "release. Django's storages, mail and tasks are replaced, but other services, "
+        "such as Celery, stay real. The values that a data migration writes aren't "
+        "checked."
     )
     requires_system_checks = ()
     own_options = ("since", "database", "format")

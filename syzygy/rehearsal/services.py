@@ -1,0 +1,85 @@
+"""Keep the data migrations of a rehearsal away from real files, mail and tasks.
+
+They run on generated rows, whose keys are also those of real rows.
+"""
+
+import gc
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from importlib.util import find_spec
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
+
+import django
+from django.conf import settings
+from django.core.files.storage import FileSystemStorage, Storage
+from django.test.utils import override_settings
+
+
+@contextmanager
+def scratch_services() -> Iterator[None]:
+    """Inside the block, files go to a temporary folder, and mail and tasks nowhere."""
+    with (
+        TemporaryDirectory(prefix="syzygy_rehearsal_") as folder,
+        _redirect_existing_storages(folder),
+        _override_storages(folder),
+        _override_mail(),
+        _override_tasks(),
+    ):
+        yield
+
+
+@contextmanager
+def _redirect_existing_storages(folder: str) -> Iterator[None]:
+    """Redirect the storages that fields and modules hold, which no setting reaches."""
+    # Django has no registry of them. isinstance() would evaluate lazy objects.
+    existing = [each for each in gc.get_objects() if Storage in type(each).__mro__]
+    scratch = FileSystemStorage(folder)
+    names = [name for name in vars(Storage) if not name.startswith("_")]
+    methods = {name: getattr(scratch, name) for name in names}
+    with ExitStack() as stack:
+        for storage in existing:
+            stack.enter_context(patch.dict(vars(storage), methods))
+        yield
+
+
+def _override_storages(folder: str) -> override_settings:
+    # Without options, this backend uses MEDIA_ROOT.
+    storage = {"BACKEND": "django.core.files.storage.FileSystemStorage"}
+    real_root: object = settings.MEDIA_ROOT
+    return override_settings(
+        MEDIA_ROOT=Path(folder) if isinstance(real_root, Path) else folder,
+        STORAGES=dict.fromkeys(settings.STORAGES, storage),
+    )
+
+
+@contextmanager
+def _override_mail() -> Iterator[None]:
+    backend = "django.core.mail.backends.dummy.EmailBackend"
+    mailers = getattr(settings, "MAILERS", None)
+    if django.VERSION >= (6, 1) and mailers is not None:
+        dummies = {alias: {"BACKEND": backend} for alias in mailers}
+        with override_settings(MAILERS=dummies):
+            yield
+        return
+    # Django 6.1 deprecates this setting, but MAILERS would hide the project's other
+    # settings for mail.
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "The EMAIL_BACKEND setting is deprecated")
+        with override_settings(EMAIL_BACKEND=backend):
+            yield
+
+
+def _override_tasks() -> override_settings:
+    """Give each alias a dummy backend that accepts the same queues."""
+    if django.VERSION >= (6, 0):
+        backend = "django.tasks.backends.dummy.DummyBackend"
+    elif find_spec("django_tasks"):
+        backend = "django_tasks.backends.dummy.DummyBackend"
+    else:
+        return override_settings()
+    real = getattr(settings, "TASKS", {"default": {}})
+    tasks = {alias: {**options, "BACKEND": backend} for alias, options in real.items()}
+    return override_settings(TASKS=tasks)

@@ -1,0 +1,150 @@
+"""What a rehearsal does with its generated rows, and what it keeps away from them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import django
+import pytest
+from django.core import mail
+from django.core.files.storage import storages
+from django.core.management import call_command
+from django.db import migrations as m
+from django.db import models
+
+from syzygy.rehearsal import values
+from tests.support.books import Books, migrate
+from tests.support.fields import char
+from tests.support.sources import write
+
+RUN = "m.RunPython(code, m.RunPython.noop)"
+TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
+USES_SERVICES = f"""
+from django.conf import settings
+from django.core import mail
+from django.core.files.base import ContentFile
+from django.core.files.storage import default_storage, storages
+from {TASKS} import task
+
+private = storages["private"]
+folder = settings.MEDIA_ROOT
+
+@task(backend="other", queue_name="slow")
+def touch():
+    (folder / "task").touch()
+
+def code(apps, editor):
+    for book in apps.get_model("shop.Book").objects.all():
+        for storage in default_storage, storages["private"], private, book.scan.storage:
+            storage.delete("1.txt")
+            storage.save("1.txt", ContentFile(book.title))
+        (settings.MEDIA_ROOT / "direct").touch()
+        mail.send_mail("Hello", "", "a@example.com", ["b@example.com"])
+        touch.enqueue()
+"""
+NEEDS_ADDRESS = """
+def code(apps, editor):
+    for book in apps.get_model("shop.Book").objects.all():
+        user, host = book.address.split("@")
+"""
+
+
+def rehearse(*arguments: str) -> str:
+    output = StringIO()
+    with suppress(SystemExit):
+        call_command("rehearse", *arguments, stdout=output)
+    return output.getvalue()
+
+
+@pytest.mark.filterwarnings("ignore:.*MAILERS")
+@pytest.mark.parametrize("has_mailers", [False, True])
+def test_files_mail_and_tasks_are_not_real(
+    books: Books, settings: Any, tmp_path: Path, has_mailers: bool
+) -> None:
+    folder = settings.MEDIA_ROOT = tmp_path / "media"
+    folder.mkdir()
+    (folder / "1.txt").write_text("real")
+    storage = {
+        "BACKEND": "django.core.files.storage.FileSystemStorage",
+        "OPTIONS": {"location": str(folder)},
+    }
+    settings.STORAGES = {"default": storage, "private": storage}
+    immediate = {"BACKEND": f"{TASKS}.backends.immediate.ImmediateBackend"}
+    settings.TASKS = {"default": immediate, "other": {**immediate, "QUEUES": ["slow"]}}
+    if has_mailers:
+        backend = "django.core.mail.backends.locmem.EmailBackend"
+        settings.MAILERS = {"default": {"BACKEND": backend}}
+    books.deploy("'a', ''", scan=models.FileField(storage=storages["private"]))
+    write(books, 2, RUN, head=USES_SERVICES)
+
+    assert "No problems found.\n" in rehearse()
+    assert [path.read_text() for path in folder.iterdir()] == ["real"]
+    assert not mail.outbox
+
+    migrate()
+    files = {path.name: path.read_text() for path in folder.iterdir()}
+    assert files == {"1.txt": "a", "direct": "", "task": ""}
+    assert len(mail.outbox) == 1
+
+
+def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
+    books.deploy(address=char())
+    write(books, 2, RUN, head=NEEDS_ADDRESS)
+    assert "The rows are generated" in rehearse()
+
+    write(books, 2, RUN, "# syzygy: ignore[rehearsal]", NEEDS_ADDRESS)
+    assert "No problems found. The rest of the deployment was not" in rehearse()
+
+    write(books, 2, RUN, head=NEEDS_ADDRESS)
+    books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
+    values.register_values("shop.Book.address")(lambda field, number: f"{number}@b")
+    assert "No problems found.\n" in rehearse()
+
+
+def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
+    books.deploy(address=char())
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    write(books, 2, RUN, head=NEEDS_ADDRESS)
+    books.project.add("press", "0001_own", [m.RunSQL("", "")])
+    *_, failure, omitted, outcome = rehearse().splitlines()
+    assert failure.startswith("WARNING: Not tested: shop.0002_step")
+    assert '--pre-deploy" on, and with them press.0001_own, shop.0002_step' in omitted
+    assert outcome == "1 warning found. The rest of the deployment was not rehearsed."
+
+    write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')
+    assert "error[rehearsal]" in rehearse()
+
+
+def make_model(name: str, key: models.Field) -> m.CreateModel:
+    return m.CreateModel(
+        name, [("id", models.AutoField(primary_key=True)), ("to", key)]
+    )
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        models.ForeignKey("shop.Book", models.CASCADE, null=True),
+        models.OneToOneField("shop.Book", models.CASCADE, null=True),
+        models.ManyToManyField("shop.Book"),
+    ],
+    ids=lambda key: type(key).__name__,
+)
+def test_prevented_deletion_is_found_among_many_relations(
+    books: Books, key: models.Field
+) -> None:
+    books.deploy()
+    books.add(
+        make_model("Shelf", models.IntegerField()),
+        make_model("Loan", models.ForeignKey("shop.Book", models.PROTECT)),
+        *(
+            make_model(name, models.OneToOneField("shop.Book", models.CASCADE))
+            for name in ("Cover", "Index", "Preface", "Summary")
+        ),
+    )
+    migrate()
+    books.add(m.AddField("Shelf", "book", key))
+    assert "The old release can't delete rows of shop.Book" in rehearse()
