@@ -80,13 +80,19 @@ class StatementProgress:
 
 @dataclass(frozen=True)
 class Blocker:
-    """A session that holds a lock for which a statement has waited.
+    """What is known about who holds a lock for which a statement has waited.
 
     ``table`` is the SQL name of the locked table, or "" if the server doesn't tell.
     """
 
     description: str
     table: str = ""
+
+    def wait(self, backend: "Backend", attempts: int, deadline: float) -> None:
+        """Wait while a retry would evidently fail, on a server where that does harm.
+
+        ``attempts`` have failed so far. ``deadline`` is a ``time.monotonic()``.
+        """
 
 
 class Remedy(NamedTuple):

@@ -26,9 +26,9 @@ from django.db import DatabaseError, InternalError, OperationalError, transactio
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.backends import errors
-from syzygy.backends.base import Backend
+from syzygy.backends.base import Backend, Blocker
 from syzygy.sql.locks import locks_shared_table, locks_table
-from syzygy.sql.text import matches
+from syzygy.sql.text import matches, parse, unquote
 from syzygy.sql.transactions import Scope, TransactionControl, get_control
 from syzygy.stages.recipes import RISK_WITHOUT_LOCK
 from syzygy.utils import internals
@@ -201,14 +201,15 @@ class OwnTransactions:
 class LockTimeouts:
     """An execute wrapper that sets a lock timeout for statements that lock a table.
 
-    ``timeout`` is in seconds, and 0 means no limit. ``statement`` is the last statement
-    that got the timeout. It is used to find the blocking session.
+    ``statement`` is the last such statement. It is used to find the blocking session.
+    Statements on the ``exempt_tables`` get no timeout.
     """
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self.timeout = backend.locks.get_lock_timeout() or 0.0
+        self._timeout = backend.locks.get_lock_timeout() or 0.0
+        self.exempt_tables: set[str] = set()
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
         self.own_transactions = OwnTransactions(backend)
@@ -221,6 +222,16 @@ class LockTimeouts:
         # There are several if a migration calls "migrate".
         self._migrations: list[RunningMigration] = []
         self._is_in_callers_transaction = self.connection.in_atomic_block
+
+    @property
+    def timeout(self) -> float:
+        """The lock timeout of ``statement`` in seconds, or 0 if there is no limit."""
+        if self.exempt_tables:
+            statements = parse(str(self.statement), self.connection.vendor)
+            tables = {unquote(each.table) for each in statements if each.table}
+            if tables and tables <= self.exempt_tables:
+                return 0
+        return self._timeout
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
         """Run a statement of the connection."""
@@ -457,7 +468,7 @@ class LockTimeouts:
                 if migration.is_repeatable:
                     self._reorder(migration)
                     raise
-                cause = self._investigate(error)
+                cause = self._investigate(error).description
                 message = f"Gave up waiting for a lock. {cause}"
                 raise LockNotGranted(
                     f"{message}\n{_describe_stop(migration)}"
@@ -512,16 +523,17 @@ class LockTimeouts:
                     raise
                 if not self._may_keep_waiting(error):
                     raise
-                cause = self._investigate(error)
+                blocker = self._investigate(error)
                 if time.monotonic() > deadline:
-                    message = f"Gave up waiting for a lock. {cause}"
+                    message = f"Gave up waiting for a lock. {blocker.description}"
                     raise LockNotGranted(message) from error
             attempts += 1
             if attempts == 1:
-                say(f"Waiting for a lock. {cause}")
+                say(f"Waiting for a lock. {blocker.description}")
             pause = min(_MAX_PAUSE, attempts**2 / 10)
             jitter = random.uniform(0.5, 1.5)  # noqa: S311 - it's no secret
             time.sleep(pause * jitter)
+            blocker.wait(self.backend, attempts, deadline)
 
     def _may_keep_waiting(self, error: OperationalError) -> bool:
         """Return whether clients can bear the locks that stay during a retry."""
@@ -540,24 +552,24 @@ class LockTimeouts:
             return False
         return not self.backend.locks.blocks_clients(migration.new_tables)
 
-    def _investigate(self, timeout: OperationalError) -> str:
+    def _investigate(self, timeout: OperationalError) -> Blocker:
         """Cancel any autovacuum, and return why a lock wasn't granted."""
         if errors.get_code(timeout) in errors.DEADLOCK:
-            return "The server has detected a deadlock with another session."
+            return Blocker("The server has detected a deadlock with another session.")
         if self.own_transactions.is_open:
             # A query would come between the statements of that transaction.
-            return "Another session holds it."
+            return Blocker("Another session holds it.")
         try:
             blocker = self.backend.locks.find_blocker(self.statement)
             if blocker is None:
-                return "The table is constantly in use."
+                return Blocker("The table is constantly in use.")
             self.backend.locks.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise
             reason = errors.get_reason(error)
-            return f"The session that holds the lock is unknown: {reason}"
-        return " ".join(blocker.description.split())
+            return Blocker(f"The session that holds the lock is unknown: {reason}")
+        return replace(blocker, description=" ".join(blocker.description.split()))
 
 
 def _describe_stop(migration: RunningMigration) -> str:

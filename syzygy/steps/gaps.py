@@ -1,7 +1,8 @@
 """On MySQL, one statement drops a constraint, and a later one adds its replacement.
 
-Between two attempts of a statement in that gap, clients could write duplicates. So it
-gets no lock timeout, and the clients queue behind it, as they do with Django.
+Between two attempts of a statement in that gap, clients could write duplicates. So a
+statement on the constraint's table gets no lock timeout, and the clients queue behind
+it, as they do with Django. A queue for another table would prevent no duplicate.
 """
 
 import re
@@ -30,17 +31,17 @@ def find_gaps(database: Database, alteration: Alteration) -> list[Replacement]:
 
 @contextmanager
 def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
-    """While the catalog shows a gap, lift the lock timeout, and name it in an error."""
+    """While a table has a gap, lift its lock timeout, and name the gap in an error."""
     timeouts = get_lock_timeouts(database.connection)
     if not gaps or timeouts is None or database.is_preview:
         yield
         return
-    timeout = timeouts.timeout
+    exempt_tables = timeouts.exempt_tables
     open_gaps: list[Replacement] = []
 
     def update() -> None:
         open_gaps[:] = [gap for gap in gaps if _is_open(database, gap)]
-        timeouts.timeout = 0 if open_gaps else timeout
+        timeouts.exempt_tables = exempt_tables | {gap.old.table for gap in open_gaps}
 
     def run(execute: Callable[..., object], sql: str, *args: object) -> object:
         result = execute(sql, *args)
@@ -57,7 +58,7 @@ def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
             error.add_note(f"The constraint is missing now. {gap.describe_gap()}")
         raise
     finally:
-        timeouts.timeout = timeout
+        timeouts.exempt_tables = exempt_tables
 
 
 def _is_open(database: Database, gap: Replacement) -> bool:

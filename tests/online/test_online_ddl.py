@@ -39,7 +39,7 @@ from django.utils import timezone
 
 from syzygy import signals
 from tests.settings import VENDOR
-from tests.support.books import only_mysql, only_postgresql
+from tests.support.books import is_mariadb, only_mysql, only_postgresql
 from tests.support.fields import brand, char
 from tests.support.kills import before_each_change
 from tests.support.postgresql import IS_PSYCOPG2
@@ -362,7 +362,8 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
         call_command("migrate", stdout=output, fake_initial=not role)
         output.timer.join()
     text = output.getvalue()
-    assert text.count("Waiting for a lock. Process ") == 1
+    assert text.count("Waiting for a lock.") == 1
+    assert ("only candidates: process " if is_mariadb() else "lock. Process ") in text
     assert "Applying shop.0002_line..." in text
     connection.close()
     assert schema() == schema_of_django()

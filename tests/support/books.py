@@ -66,6 +66,15 @@ HIDING_POLICY = """
 ORDINARY_ROLE = "pg_signal_backend"
 
 
+def is_mariadb() -> bool:
+    return bool(getattr(connection, "mysql_is_mariadb", False))
+
+
+def copies_online() -> bool:
+    """Return whether the server can make most copies of a table while clients write."""
+    return is_mariadb() and connection.get_database_version() >= (11, 2)
+
+
 def execute(sql: str, alias: str = "default") -> None:
     with connections[alias].cursor() as cursor:
         cursor.execute(sql)

@@ -577,6 +577,26 @@ def test_only_the_gap_has_no_lock_timeout(books: Books) -> None:
 
 
 @only_mysql
+def test_another_table_keeps_its_lock_timeout_in_the_gap(books: Books) -> None:
+    deploy(books, meta(together=("code", "n")))
+    books.add(m.CreateModel("Shelf", [("id", IntegerField(primary_key=True))]))
+    migrate()
+    books.add(
+        m.AlterUniqueTogether("book", set()),
+        m.AddField("shelf", "a", char(null=True)),
+        add("code", "n"),
+    )
+    with CaptureQueriesContext(connection) as queries:
+        migrate("--pre-deploy")
+    limits = [
+        "SET SESSION lock_wait_timeout" in previous["sql"]
+        for previous, each in pairwise(queries)
+        if each["sql"].startswith("ALTER TABLE `shop_")
+    ]
+    assert limits == [True, True, False]
+
+
+@only_mysql
 def test_failure_in_the_gap_names_the_missing_constraint(books: Books) -> None:
     deploy(books, meta(together=("code",)))
     books.add(m.AlterUniqueTogether("book", {("code", "n")}))

@@ -5,5 +5,5 @@ Begin with ``backend.py``. ``online.py`` makes the server refuse a long lock, an
 locks, for which ``probe.py`` tries the statement on an empty table. ``predictions.py``
 predicts the lock from the fields alone, and ``probe_fallback.py`` decides if the
 statement can't be tried. ``digests.py`` reads the query statistics, ``privileges.py``
-the grants, and ``binlog.py`` the lag of replicas.
+the grants, ``blockers.py`` who holds a lock, and ``binlog.py`` the lag of replicas.
 """

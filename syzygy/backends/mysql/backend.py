@@ -26,6 +26,7 @@ from syzygy.backends.base import (
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.mysql import (
     binlog,
+    blockers,
     digests,
     locks,
     online,
@@ -72,16 +73,6 @@ _FIND_TRIGGERS = """
 _FIND_SYNC_TRIGGERS = """
     SELECT 1 FROM information_schema.triggers
     WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
-"""
-# The oldest transaction of another session. The query requires the PROCESS privilege.
-_FIND_BLOCKER = """
-    SELECT concat(
-        'Process ', trx_mysql_thread_id, ' has been using a table for ',
-        timestampdiff(SECOND, trx_started, now()), ' seconds: ',
-        left(coalesce(trx_query, ''), 60)
-    )
-    FROM information_schema.innodb_trx
-    WHERE trx_mysql_thread_id <> connection_id() ORDER BY trx_started LIMIT 1
 """
 # A version 4 UUID as 32 hexadecimal digits, which MariaDB's uuid type also accepts. The
 # server's own uuid() is based on the time, so its values can be guessed.
@@ -145,10 +136,7 @@ class MySQLLocks(Locks):
             server.clean_up_session(self.connection, "SET autocommit = 1")
 
     def find_blocker(self, statement: str) -> Blocker | None:
-        description = self.backend.query_value(_FIND_BLOCKER)
-        if not description:
-            return None
-        return Blocker(description)
+        return blockers.find_blocker(self.backend, str(statement))
 
 
 class MySQLMigrationLock(MigrationLock):
