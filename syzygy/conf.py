@@ -175,8 +175,10 @@ SETTINGS = {
         example="200_000_000  # bytes",
         text=(
             "The size of a table's rows above which ``migrate`` refuses a :ref:`long "
-            "lock <long-locks>`. The default is 50 MB, which takes about a second to "
-            "rewrite. With ``None``, it only warns."
+            "lock <long-locks>`. The default is 50 MB. With ``None``, it only warns. "
+            "Indexes aren't counted, although a rewrite builds them again, so a lock "
+            "below the limit can last many seconds: on MySQL, 14 MB of rows with 23 "
+            "indexes took six seconds."
         ),
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(

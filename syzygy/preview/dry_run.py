@@ -20,7 +20,7 @@ from syzygy.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.backends.errors import get_reason, is_cancellation
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Access, Obstacle, Statement, TableSize
-from syzygy.online.obstacles import ACCEPT_LOCK
+from syzygy.online.obstacles import ACCEPT_LOCK, LOCK_IS_ACCEPTED
 from syzygy.planning.planner import Planner
 from syzygy.planning.post_deploy import PostDeployPlanner
 from syzygy.sql.locks import NO_LOCK, Blocks, Lock, Work
@@ -508,7 +508,9 @@ def _make_long_locks(
     for obstacle in obstacles:
         cause = obstacle.cause
         remedy = obstacle.remedy
-        if step.owner and conf.is_third_party(step.owner[0]):
+        if step.allow_long_locks:
+            remedy = LOCK_IS_ACCEPTED
+        elif step.owner and conf.is_third_party(step.owner[0]):
             remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
         yield LongLock(
             table=locked.table,

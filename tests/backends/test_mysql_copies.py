@@ -23,11 +23,21 @@ from django.db.models.functions import Lower
 
 from syzygy.operations import Backfill
 from tests.support import ROOT
-from tests.support.books import Books, applied, column, execute, migrate, only_mysql
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    copies_online,
+    execute,
+    is_mariadb,
+    migrate,
+    only_mysql,
+)
 from tests.support.example_shop import find_blocks
 from tests.support.interference import after_each_statement, other_session
+from tests.support.planned import read_plan
 from tests.support.plugin import require_program
-from tests.support.sources import check_migrations, refusal
+from tests.support.sources import check_migrations
 
 pytestmark = only_mysql
 
@@ -67,7 +77,17 @@ def deploy_while_clients_write(books: Books, insert: str) -> None:
 
 
 def assert_advice_everywhere(cause: str, remedy: str) -> None:
-    """Assert that the check, the plan and a refusal have this advice."""
+    """Assert that the check, the plan and a refusal have this advice.
+
+    If the server copies online, only the check that doesn't ask the server has it.
+    """
+    if copies_online() and "foreign key" not in cause:
+        report = check_migrations("--all")
+        assert cause in report
+        assert remedy in report
+        assert not any(step["long_lock"] for step in read_plan())
+        assert "LOCK=NONE" in migrate("--plan", "-v", "2")
+        return
     with pytest.raises(CommandError, match="MIGRATION_LONG_LOCK_LIMIT") as error:
         migrate()
     reports = [check_migrations("--all"), check_migrations(), migrate("--plan")]
@@ -75,6 +95,8 @@ def assert_advice_everywhere(cause: str, remedy: str) -> None:
         assert cause in text
         assert remedy in text
         assert "--fake" not in text
+        # Its page rules out most tables.
+        assert "pt-online-schema-change" not in text
 
 
 def delete_last_migration(books: Books) -> None:
@@ -180,9 +202,7 @@ def test_recipe_avoids_the_copy(books: Books, settings: Any, name: str) -> None:
     recipe = RECIPES[name]
     make_large(books, settings)
     books.add(recipe.operation)
-    if not (
-        recipe.is_only_for_mysql and getattr(connection, "mysql_is_mariadb", False)
-    ):
+    if not (recipe.is_only_for_mysql and is_mariadb()):
         assert_advice_everywhere(recipe.cause, recipe.remedy)
     delete_last_migration(books)
     for operation in recipe.replacements:
@@ -236,7 +256,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     books.add(alter(new), comment="# syzygy: ignore[alter-type, ambiguous-stage]")
     advice = 'add db_column="x_new" to the field, and run makemigrations again'
     if advised:
-        assert "or a BigIntegerField" in migrate("--plan")
+        assert ("or a BigIntegerField" in migrate("--plan")) != copies_online()
     assert_advice_everywhere("the server copies the table to", advice)
 
     delete_last_migration(books)
@@ -260,7 +280,9 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     operation = alter(relation(null=True, default=1))
     books.add(operation)
-    assert_advice_everywhere("which Django adds again", "in the state_operations")
+    assert_advice_everywhere(
+        "foreign key x, which Django adds again", "in the state_operations"
+    )
     delete_last_migration(books)
     books.add(m.SeparateDatabaseAndState(state_operations=[operation]))
     assert "long-lock" not in check_migrations("--all")
@@ -282,6 +304,8 @@ def test_each_cause_in_a_migration_has_its_own_advice(
     )
     delete_last_migration(books)
     books.add(*operations, allow_long_locks=True)
+    for text in (check_migrations("--all"), check_migrations(), migrate("--plan")):
+        assert "allow_long_locks" not in text
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -386,13 +410,13 @@ def test_example_with_pt_online_schema_change_ends_with_the_schema_of_django(
         books.project.write("shop", "0002_step", source)
         books.count += 1
         books.add(add(models.IntegerField(default=1)))
-        assert '"Use pt-online-schema-change" in the documentation' in refusal()
+        assert_advice_everywhere("the type of id", '"When the server has to copy"')
 
     [planned] = re.findall(r"ALTER TABLE `shop_book` (.*);", run_migrate(plan_command))
     _, _, documented = statement.removesuffix(";").partition("`shop_book` ")
+    # Where MariaDB needs no lock, its plan demands an algorithm.
+    planned, _, _ = planned.partition(", ALGORITHM=")
     if adds_column:
-        # MariaDB needs no copy, so its plan demands an algorithm.
-        planned = planned.removesuffix(", ALGORITHM=INSTANT")
         copy_command = copy_command.replace(documented, planned)
     assert planned in copy_command
     run_while_a_client_inserts(copy_command, home=tmp_path)

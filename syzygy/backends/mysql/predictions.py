@@ -43,7 +43,7 @@ from syzygy.backends.statements import Obstacle
 
 ACCEPT_COPY = (
     "Set allow_long_locks = True in the migration, and deploy it while few clients "
-    'write to the table. Or see "Use pt-online-schema-change" in the documentation.'
+    'write to the table. See "When the server has to copy" in the documentation.'
 )
 _NO_RECIPE = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
 

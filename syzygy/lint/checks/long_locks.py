@@ -16,6 +16,7 @@ from syzygy.lint.operation import LintedOperation
 from syzygy.lint.registry import check
 from syzygy.online.obstacles import (
     ACCEPT_LOCK,
+    LOCK_IS_ACCEPTED,
     Conflict,
     find_obstacle,
     suggest_separate_files,
@@ -71,15 +72,15 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
     """
     runs_python = subject.description.is_python
     condition = "the code is slow" if runs_python else "it is large"
+    is_accepted = getattr(subject.migration, "allow_long_locks", False)
     for table, obstacle in dict.fromkeys(_predict_long_locks(subject)):
         reason = (
             f"This can lock {table} for a long time if {condition}: {obstacle.cause}."
         )
         if obstacle.depends_on:
             reason += f"\nThat depends on {obstacle.depends_on}."
-        yield Finding(
-            reason, obstacle.remedy, locked_table=table, runs_python=runs_python
-        )
+        remedy = LOCK_IS_ACCEPTED if is_accepted else obstacle.remedy
+        yield Finding(reason, remedy, locked_table=table, runs_python=runs_python)
 
 
 def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
