@@ -34,7 +34,8 @@ jobs:
         environment: ${{ fromJSON(needs.environments.outputs.names) }}
     timeout-minutes: 90
     runs-on: ubuntu-latest
-    container: debian:12
+    # Debian 12 has MariaDB 10.11, and Debian 13 has 11.8.
+    container: debian:${{ contains(matrix.environment, 'mariadb11') && '13' || '12' }}
     steps:
       - run: apt-get update -q && apt-get install -qy --no-install-recommends ca-certificates git python3-venv
       - uses: actions/checkout@v4

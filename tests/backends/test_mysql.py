@@ -5,8 +5,11 @@ from __future__ import annotations
 import datetime as dt
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from threading import Event
 from typing import Any
 
 import pytest
@@ -38,7 +41,9 @@ from tests.support.books import (
     Books,
     applied,
     column,
+    copies_online,
     execute,
+    is_mariadb,
     migrate,
     only_mysql,
     query,
@@ -47,6 +52,7 @@ from tests.support.fields import char
 from tests.support.logins import as_user
 from tests.support.moments import before, client
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
+from tests.support.processes import wait_until
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -91,10 +97,6 @@ def read_table_id() -> int:
     return int(table_id)
 
 
-def is_mariadb() -> bool:
-    return bool(getattr(connection, "mysql_is_mariadb", False))
-
-
 def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) -> None:
     # The module needs the driver.
     from django.db.backends.mysql.base import CursorWrapper as MySQLCursor
@@ -110,7 +112,8 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) 
     large.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
     assert "may block" not in migrate()
     large.add(WIDEN)
-    assert "may block other queries: ALTER TABLE" in migrate()
+    is_reported = "may block other queries: ALTER TABLE" in migrate()
+    assert is_reported != copies_online()
 
 
 def test_server_tells_what_each_statement_does_after_the_earlier_ones(
@@ -130,11 +133,14 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
         "scan",
         "rewrite",
         "rewrite",
-        "locked rewrite",
+        "rewrite" if copies_online() else "locked rewrite",
     ]
     assert not any(step["assumption"] for step in steps)
-    [warning] = steps[-1]["warnings"]
-    assert "copies the table to change the type of n" in warning
+    if copies_online():
+        assert not steps[-1]["warnings"]
+    else:
+        [warning] = steps[-1]["warnings"]
+        assert "copies the table to change the type of n" in warning
     assert connection.introspection.table_names() == tables
 
 
@@ -302,7 +308,7 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
     assert [process.end() for process in processes] == [0, 0]
     for path in paths:
         output = path.read_text()
-        assert "to change the type of n" in output
+        assert ("to change the type of n" in output) != copies_online()
         assert "Assumes the worst" not in output
     assert COPY not in connection.introspection.table_names()
 
@@ -377,6 +383,8 @@ def test_statements_below_the_limit_are_those_of_django(large: Books) -> None:
 
 
 def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> None:
+    # No server makes a column AUTO_INCREMENT online.
+    execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
     guarded.add(m.RunPython(widen_by_code, atomic=False))
     table_id = read_table_id()
     with pytest.raises(
@@ -386,6 +394,79 @@ def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> N
     assert (read_table_id(), applied()) == (table_id, ["0001"])
     migrate("--allow-long-locks")
     assert applied() == ["0001", "0002"]
+
+
+def test_copy_that_no_server_makes_online_is_refused(guarded: Books) -> None:
+    execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
+    guarded.add(ADD_STOCK)
+    guarded.add(m.RunSQL("ALTER TABLE shop_book MODIFY id bigint AUTO_INCREMENT"))
+    with pytest.raises(CommandError, match=r"(?s)is locked.*Nothing was applied"):
+        migrate()
+    assert applied() == ["0001"]
+
+
+def test_copy_of_a_table_with_a_cascading_key_is_refused(guarded: Books) -> None:
+    """The empty copy has no such key, so MariaDB 11.2 refuses only the real one."""
+    execute(
+        "ALTER TABLE shop_book ADD sequel bigint, "
+        "ADD FOREIGN KEY (sequel) REFERENCES shop_book (id) ON DELETE CASCADE"
+    )
+    guarded.add(WIDEN)
+    table_id = read_table_id()
+    with pytest.raises(CommandError, match="--allow-long-locks"):
+        migrate()
+    assert (read_table_id(), applied()) == (table_id, ["0001"])
+    migrate("--allow-long-locks")
+    assert applied() == ["0001", "0002"]
+
+
+def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> None:
+    for _ in range(16):
+        execute("INSERT INTO shop_book (title, n) SELECT title, id FROM shop_book")
+    expected = dict(query("SELECT id, n FROM shop_book"))
+    guarded.add(WIDEN, allow_long_locks=not copies_online())
+    has_ended = Event()
+
+    def write() -> None:
+        keys = deque(expected)
+        with client() as cursor:
+            while not has_ended.is_set():
+                updated, deleted = keys.popleft(), keys.popleft()
+                cursor.execute(f"UPDATE shop_book SET n = n + 1 WHERE id = {updated}")
+                expected[updated] += 1
+                cursor.execute(f"DELETE FROM shop_book WHERE id = {deleted}")
+                del expected[deleted]
+                cursor.execute("INSERT INTO shop_book (title, n) VALUES ('new', 0)")
+                expected[cursor.lastrowid] = 0
+                keys += [updated, cursor.lastrowid]
+
+    with ThreadPoolExecutor() as pool, recording_ddl() as sent:
+        writer = pool.submit(write)
+        try:
+            wait_until(lambda: expected[1] > 1)
+            migrate(PRE)
+        finally:
+            has_ended.set()
+        writer.result()
+    assert any("ALGORITHM=COPY, LOCK=NONE" in sql for sql in sent) == copies_online()
+    assert applied() == ["0001", "0002"]
+    assert dict(query("SELECT id, n FROM shop_book")) == expected
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [m.AddField("Book", "stock", IntegerField(default=1)), m.RemoveField("Book", "n")],
+    ids=["add", "drop"],
+)
+def test_fulltext_index_makes_a_column_need_a_copy(
+    guarded: Books, operation: Any
+) -> None:
+    guarded.execute_in_both("CREATE FULLTEXT INDEX by_title ON shop_book (title)")
+    guarded.add(operation)
+    assert any(step["refused"] for step in read_plan()) != copies_online()
+    guarded.correct(operation, allow_long_locks=True)
+    assert "allow_long_locks" not in migrate(PRE) + migrate()
+    guarded.assert_same_as_django()
 
 
 def widen_by_code(apps: Any, editor: Any) -> None:

@@ -12,7 +12,7 @@ from django.db.models import GeneratedField, IntegerField, TextField
 from django.db.models.functions import Length
 
 from tests.settings import VENDOR
-from tests.support.books import Books, execute, only_servers
+from tests.support.books import Books, copies_online, execute, migrate, only_servers
 from tests.support.sources import refusal
 
 pytestmark = only_servers
@@ -48,4 +48,8 @@ def test_few_rows_with_large_values_are_not_rewritten(
         expression=Length("body"), output_field=IntegerField(), db_persist=True
     )
     books.add(m.AddField("book", "size", size))
-    assert "larger than MIGRATION_LONG_LOCK_LIMIT" in refusal()
+    if copies_online():
+        # Only a table above the limit gets these clauses.
+        assert "ALGORITHM=COPY, LOCK=NONE" in migrate("--plan", "-v", "2")
+    else:
+        assert "larger than MIGRATION_LONG_LOCK_LIMIT" in refusal()

@@ -29,7 +29,11 @@ SNAPSHOT_SECONDS = 1.0
 # are counted. Any other error is a fault.
 RETRYABLE_ERRORS = {"40P01": "deadlock", 1213: "deadlock"}
 # Only a client with REPEATABLE READ has to expect these.
-SNAPSHOT_ERRORS = {"40001": "serialization failure", 1412: "table definition changed"}
+SNAPSHOT_ERRORS = {
+    "40001": "serialization failure",
+    1020: "serialization failure",
+    1412: "table definition changed",
+}
 
 
 class Site:

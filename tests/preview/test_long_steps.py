@@ -19,29 +19,39 @@ from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     applied,
+    copies_online,
     execute,
     migrate,
     only_postgresql,
     only_servers,
     query,
 )
-from tests.support.fields import char
+from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 
 PRE = "--pre-deploy"
 ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
 ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
-# With atomic = False, no server validates it online.
+# With atomic = False, only MariaDB 11.2 and later validate it online.
 ADD_CHECK = m.AddConstraint(
     "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
 )
 
 
+def get_locking_operation() -> Any:
+    """Return a post-deploy operation that takes a long lock if it isn't atomic."""
+    if copies_online():
+        checked = refer("shop.Book", null=True, db_column="sequel")
+        return m.AlterField("Book", "sequel", checked)
+    return ADD_CHECK
+
+
 @pytest.fixture
 def huge(books: Books, settings: Any) -> Books:
     """The books, in a table that counts as larger than any limit."""
-    books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
+    sequel = refer("shop.Book", null=True, db_column="sequel", db_constraint=False)
+    books.deploy("'a', 1, 2", "'b', 2, NULL", n=IntegerField(null=True), sequel=sequel)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     return books
@@ -50,7 +60,7 @@ def huge(books: Books, settings: Any) -> Books:
 @only_servers
 def test_long_lock_is_refused_before_anything_is_applied(huge: Books) -> None:
     huge.add(ADD_STOCK)
-    huge.add(ADD_CHECK, atomic=False)
+    huge.add(get_locking_operation(), atomic=False)
     assert [step["migration"] for step in read_plan() if step["refused"]] == [
         "shop.0003_step"
     ]
@@ -71,14 +81,14 @@ def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
     huge: Books, settings: Any, limit: int | None
 ) -> None:
     settings.MIGRATION_LONG_LOCK_LIMIT = limit
-    huge.add(ADD_CHECK, atomic=False, allow_long_locks=limit == 0)
+    huge.add(get_locking_operation(), atomic=False, allow_long_locks=limit == 0)
     assert migrate().count("shop_book is locked") == 1
 
 
 @only_servers
 def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(ADD_STOCK)
-    huge.add(ADD_CHECK, atomic=False)
+    huge.add(get_locking_operation(), atomic=False)
     for arguments in ([PRE, "--plan"], [PRE]):
         _, _, warning = migrate(*arguments).partition("WARNING: After the rollout, ")
         assert warning.startswith("shop.0003_step: shop_book is locked")

@@ -13,6 +13,7 @@ from django.db.models import IntegerField
 from tests.support.books import (
     Books,
     applied,
+    copies_online,
     migrate,
     only_mysql,
     only_postgresql,
@@ -117,8 +118,11 @@ def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
     huge: Books, sql: str
 ) -> None:
     huge.add(m.RunSQL(sql, ""))
-    with pytest.raises(CommandError, match="shop_book is locked while it is"):
-        migrate()
+    if copies_online():
+        assert "is locked" not in migrate()
+    else:
+        with pytest.raises(CommandError, match="shop_book is locked while it is"):
+            migrate()
     # An applied migration has no plan, so its locks are estimated from its text.
     migrate("--allow-long-locks")
     stdout = StringIO()

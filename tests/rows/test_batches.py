@@ -75,6 +75,12 @@ def use_isolation_level(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     connection.close()
 
 
+def has_snapshot_isolation() -> bool:
+    """Return whether MariaDB has this setting on, as it has by default in 11.8."""
+    sql = "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"
+    return VENDOR == "mysql" and any(value == "ON" for _, value in query(sql))
+
+
 def is_backfilled(key: int) -> bool:
     """Return whether the last column of a book has a value that is committed."""
     [row] = query(f"SELECT * FROM shop_book WHERE id = {key}")
@@ -150,8 +156,14 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
         with before_statement(LOCKS_ROWS, begin):
             migrate("--pre-deploy")
             migrate()
+    if isolation == "serializable" and has_snapshot_isolation():
+        # The client changes a row that was backfilled after its transaction began.
+        with pytest.raises(OperationalError, match="1020"):
+            clients[0].result()
+        assert column("title") == ["a"] * 6
+    else:
         clients[0].result()
-    assert column("title") == ["b"] * 6
+        assert column("title") == ["b"] * 6
     assert all(is_backfilled(key) for key in range(1, 7))
 
 

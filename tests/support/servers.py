@@ -117,10 +117,10 @@ def throwaway_server(
 
     ``options`` are more arguments for MySQL and MariaDB.
     """
-    if kind == "mysql":
-        return mysql_server(options)
-    if kind == "mariadb":
-        return mariadb_server(options)
+    if kind.startswith("mysql"):
+        return mysql_server(kind.removeprefix("mysql"), options)
+    if kind.startswith("mariadb"):
+        return mariadb_server(kind.removeprefix("mariadb"), options)
     return postgresql_server(major_version=kind.removeprefix("postgresql"))
 
 
@@ -184,11 +184,13 @@ def isolate_mysqld(directory: Path) -> list[str]:
 
 
 @contextmanager
-def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
+def mysql_server(major_version: str, options: Sequence[str] = ()) -> Iterator[int]:
     """Run MySQL and yield its port."""
     # MariaDB installs a program of the same name.
     mysqld = find_server(
-        "MySQL", program="mysqld", version_pattern=r"Ver (?!.*MariaDB)"
+        f"MySQL {major_version}".strip(),
+        program="mysqld",
+        version_pattern=rf"Ver {major_version}(?!.*MariaDB)",
     )
     with server_directory() as directory:
         command: Command = [mysqld, *isolate_mysqld(directory)]
@@ -198,9 +200,13 @@ def mysql_server(options: Sequence[str] = ()) -> Iterator[int]:
 
 
 @contextmanager
-def mariadb_server(options: Sequence[str] = ()) -> Iterator[int]:
+def mariadb_server(major_version: str, options: Sequence[str] = ()) -> Iterator[int]:
     """Run MariaDB and yield its port."""
-    mariadbd = find_server("MariaDB", program="mariadbd")
+    mariadbd = find_server(
+        f"MariaDB {major_version}".strip(),
+        program="mariadbd",
+        version_pattern=f"Ver {major_version}",
+    )
     install_db = find_server("MariaDB", program="mariadb-install-db")
     with server_directory() as directory:
         common = isolate_mysqld(directory)

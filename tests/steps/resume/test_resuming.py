@@ -59,7 +59,11 @@ ADD_X = "ALTER TABLE shop_book ADD x integer"
 
 @pytest.fixture(autouse=True)
 def _deployed(books: Books) -> None:
-    books.deploy("'a', 1", sequel=refer("shop.Book", db_column="sequel"))
+    books.deploy(sequel=refer("shop.Book", db_column="sequel"))
+    # MySQL 9.6 rejects a row that refers to its own generated key.
+    books.execute_in_both(
+        "INSERT INTO shop_book (id, title, sequel) VALUES (1, 'a', 1)"
+    )
 
 
 def allow_null(**options: Any) -> Operation:
