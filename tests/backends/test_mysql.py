@@ -44,6 +44,7 @@ from tests.support.books import (
     copies_online,
     execute,
     is_mariadb,
+    is_mysql_9,
     migrate,
     only_mysql,
     query,
@@ -482,6 +483,7 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
         m.AddField("Book", "note", TextField(blank=True, db_comment="It's empty.")),
         m.AddField("Book", "cover", BinaryField(default=b"")),
         m.AddField("Book", "changed", DateTimeField(auto_now=True)),
+        allow_long_locks=is_mysql_9(),
     )
     execute("SET SESSION time_zone = '+10:00', sql_mode = 'TRADITIONAL'")
     sql_mode = query("SELECT @@sql_mode")
@@ -505,7 +507,8 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
     assert {*column("note"), *column("cover")} == {"", b""}
     assert start < column("changed")[0] < start + dt.timedelta(hours=1)
     migrate_as_planned(verbosity=0)
-    assert read_table_id() == table_id
+    is_copied = read_table_id() != table_id
+    assert is_copied == is_mysql_9()
 
 
 @contextmanager
@@ -523,7 +526,11 @@ def interrupted_after(fragment: str) -> Iterator[None]:
     connection.close()
 
 
-def test_interrupted_between_a_column_and_its_default(guarded: Books) -> None:
+def test_interrupted_between_a_column_and_its_default(
+    guarded: Books, settings: Any
+) -> None:
+    if is_mysql_9():
+        settings.MIGRATION_LONG_LOCK_LIMIT = None
     guarded.add_pre_deploy(
         m.AddField("Book", "note", TextField(blank=True)),
         m.AddField("Book", "remark", TextField(null=True, default="")),

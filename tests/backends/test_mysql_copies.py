@@ -30,6 +30,7 @@ from tests.support.books import (
     copies_online,
     execute,
     is_mariadb,
+    is_mysql_9,
     migrate,
     only_mysql,
 )
@@ -268,6 +269,19 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
         call_command("makemigrations", "shop", interactive=False, verbosity=0)
     insert = "INSERT INTO shop_book (title, x) SELECT 'old', max(id) + 1 FROM shop_book"
     deploy_while_clients_write(books, insert)
+
+
+def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
+    books: Books, settings: Any
+) -> None:
+    make_large(books, settings)
+    books.add(add(models.TextField(default="")))
+    if is_mysql_9():
+        with pytest.raises(CommandError, match="When the server has to copy"):
+            migrate(PRE)
+        books.correct(add(models.TextField(null=True)))
+        books.add(alter(models.TextField(default="")))
+    deploy_while_clients_write(books, "INSERT INTO shop_book (title) VALUES ('old')")
 
 
 def test_new_default_of_a_foreign_key_only_changes_the_state(

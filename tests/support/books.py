@@ -75,6 +75,12 @@ def copies_online() -> bool:
     return is_mariadb() and connection.get_database_version() >= (11, 2)
 
 
+def is_mysql_9() -> bool:
+    """Return whether the server is MySQL 9 or later."""
+    is_mysql = VENDOR == "mysql" and not is_mariadb()
+    return is_mysql and connection.get_database_version() >= (9,)
+
+
 def execute(sql: str, alias: str = "default") -> None:
     with connections[alias].cursor() as cursor:
         cursor.execute(sql)

@@ -65,6 +65,8 @@ def describe_on_mysql(cursor: Any) -> Iterator[str]:
     for (table,) in cursor.fetchall():
         cursor.execute(f"SHOW CREATE TABLE `{table}`")
         text = re.sub(r" AUTO_INCREMENT=\d+", "", cursor.fetchone()[1])
+        # The collation implies the character set, which MySQL doesn't always show.
+        text = re.sub(r" CHARACTER SET \w+(?= COLLATE )", "", text)
         # Django leaves the DEFAULTs of JSON, TEXT and BLOB. Syzygy doesn't.
         text = re.sub(
             r"(?m)((?:json|text|blob)\b.*?) DEFAULT .*?(?=,?$| CHECK)", r"\1", text

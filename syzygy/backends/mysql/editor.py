@@ -186,7 +186,12 @@ class MySQLEditor(Editor):
         if server.is_mariadb(self.connection):
             self._add_with_default(model, field, "''")
             return
-        # Outside of strict mode, MySQL discards DEFAULT '' with a warning, but notes
+        if server.get_version(self.connection) >= (9,):
+            # MySQL 9.6 would reject the old release's rows between the two statements
+            # below. A single statement is safe, but copies the table.
+            self._add_with_default(model, field, "('')")
+            return
+        # Outside of strict mode, MySQL 8 discards DEFAULT '' with a warning, but notes
         # that an INSERT may omit the column. So the old release can insert rows before
         # the second statement. NOT NULL gives the existing rows ''. If the field is
         # nullable, the second statement rebuilds the table without blocking it, where
