@@ -118,9 +118,9 @@ def throwaway_server(
     ``options`` are more arguments for MySQL and MariaDB.
     """
     if kind.startswith("mysql"):
-        return mysql_server(kind.removeprefix("mysql"), options)
+        return mysql_server(options, kind.removeprefix("mysql"))
     if kind.startswith("mariadb"):
-        return mariadb_server(kind.removeprefix("mariadb"), options)
+        return mariadb_server(options, kind.removeprefix("mariadb"))
     return postgresql_server(major_version=kind.removeprefix("postgresql"))
 
 
@@ -184,7 +184,7 @@ def isolate_mysqld(directory: Path) -> list[str]:
 
 
 @contextmanager
-def mysql_server(major_version: str, options: Sequence[str] = ()) -> Iterator[int]:
+def mysql_server(options: Sequence[str] = (), major_version: str = "") -> Iterator[int]:
     """Run MySQL and yield its port."""
     # MariaDB installs a program of the same name.
     mysqld = find_server(
@@ -200,7 +200,9 @@ def mysql_server(major_version: str, options: Sequence[str] = ()) -> Iterator[in
 
 
 @contextmanager
-def mariadb_server(major_version: str, options: Sequence[str] = ()) -> Iterator[int]:
+def mariadb_server(
+    options: Sequence[str] = (), major_version: str = ""
+) -> Iterator[int]:
     """Run MariaDB and yield its port."""
     mariadbd = find_server(
         f"MariaDB {major_version}".strip(),
@@ -305,7 +307,7 @@ class Replication:
 
 @contextmanager
 def replicated_servers(kind: str) -> Iterator[Replication]:
-    """Run a primary and a replica of this kind. MySQL has no GTIDs, as by default."""
+    """Run a primary and a replica of this kind. MySQL starts without GTIDs."""
     if kind.startswith("postgresql"):
         version = kind.removeprefix("postgresql")
         with (
@@ -314,11 +316,13 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
         ):
             yield Replication(kind, primary, replica)
         return
+    # MySQL 9.6 has them by default.
+    options = ["--gtid-mode=OFF"] if kind == "mysql" else []
     with (
         throwaway_server(
-            kind, ["--server-id=1", "--log-bin=binlog", "--sync-binlog=0"]
+            kind, [*options, "--server-id=1", "--log-bin=binlog", "--sync-binlog=0"]
         ) as primary,
-        throwaway_server(kind, ["--server-id=2"]) as replica,
+        throwaway_server(kind, [*options, "--server-id=2"]) as replica,
     ):
         replication = Replication(kind, primary, replica)
         word = "MASTER" if kind == "mariadb" else "SOURCE"
