@@ -25,7 +25,7 @@ from django.utils import timezone
 from syzygy.analysis.fields import has_db_index
 from syzygy.backends import base
 from syzygy.backends.mysql.server import get_version
-from tests.support.books import Books, execute, migrate, only_servers
+from tests.support.books import Books, execute, is_mysql_9, migrate, only_servers
 from tests.support.planned import Step, read_plan
 from tests.support.sources import check_migrations
 
@@ -367,6 +367,9 @@ def compare(finding: str, step: Step | None) -> str:
     [warning] = step["warnings"]
     [remedy] = step["remedies"]
     _, _, cause = warning.partition(": ")
+    if is_mysql_9() and any("longtext DEFAULT ('')" in sql for sql in step["sql"]):
+        # No other server copies for this, so it takes the plan to report it.
+        return f"unexpected: {finding}" if finding else ""
     if cause in finding and finding.endswith(remedy):
         return ""
     return f"the plan has {warning} {remedy} The check has: {finding or 'nothing'}"

@@ -10,10 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from typing import Any
 
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError, connection, transaction
 from django.db.models import F
 
 from syzygy.backends.errors import get_code
+from syzygy.backends.mysql.server import get_version, is_mariadb
 from tests.load.ledger import Ledger, Release, Writes
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario, Values
@@ -267,8 +268,20 @@ class Client(threading.Thread):
             self.release.settings.exists()
             while self.site.is_command_running and time.monotonic() < deadline:
                 time.sleep(SECONDS_BETWEEN_REQUESTS)
-            for key in keys:
-                self.load(key)
+            try:
+                for key in keys:
+                    self.load(key)
+            except Fault:
+                if not self.may_miss_writes():
+                    raise
+                self.statistics.client_errors["outdated snapshot"] += 1
+        for key in keys:
+            self.load(key)
+
+    def may_miss_writes(self) -> bool:
+        """Return whether a snapshot can lack what was written during an online copy."""
+        copies_online = is_mariadb(connection) and get_version(connection) >= (11, 2)
+        return copies_online and self.has_repeatable_read
 
     def create(self) -> None:
         values = self.invent_values(self.release.fields)
