@@ -43,10 +43,7 @@ def _rewrite_alteration(
     old_field = find_field(state, app_label, model_name, name)
     if old_field is None:
         return [operation]
-    new_field = operation.field
-    if get_column(name, old_field) == get_column(name, new_field):
-        return [operation]
-    if has_same_type(old_field, new_field) or not can_compute(old_field, new_field):
+    if not _needs_conversion(name, old_field, operation.field):
         return [operation]
     model = app_label, model_name
     states = state, _apply_constraint_changes(migration, model, state)
@@ -69,6 +66,14 @@ def _apply_constraint_changes(
         if is_relevant and model_key(operation, migration.app_label) == model:
             operation.state_forwards(migration.app_label, changed)
     return changed
+
+
+def _needs_conversion(name: str, old: Field, new: Field) -> bool:
+    if get_column(name, old) == get_column(name, new):
+        return False
+    if has_same_type(old, new):
+        return False
+    return can_compute(old, new)
 
 
 def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operation]:

@@ -97,13 +97,19 @@ class Editor(EditorHooks):
         if self.collect_sql:
             self._collect(sql, params)
             return
-        replace = self.syzygy_options.replacements.get(str(sql))
-        replacement = None if replace is None else replace()
+        replacement = self._get_replacement(sql)
         if replacement is None:
             super().execute(sql, params)
             return
         for statement in replacement:
             super().execute(statement, None)
+
+    def _get_replacement(self, sql: EditorSQL) -> Iterable[str] | None:
+        """Return the SQL that runs instead of a statement, if there is any."""
+        replace = self.syzygy_options.replacements.get(str(sql))
+        if replace is None:
+            return None
+        return replace()
 
     def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
         start = len(self.collected_sql)

@@ -162,12 +162,7 @@ def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
     overrides = []
     for acceptance in acceptances:
         if acceptance.codes or acceptance.needs_stage:
-            lines.append(f"In the class Migration of {shorten_path(acceptance.path)}:")
-        if acceptance.codes:
-            codes = ", ".join(acceptance.codes)
-            lines.append(f"    # syzygy: ignore[{codes}] Your reason.")
-        if acceptance.needs_stage:
-            lines.append("    stage = Stage.PRE_DEPLOY")
+            lines += _describe_edit(acceptance)
         if acceptance.needs_override:
             overrides.append(f'    "{acceptance.migration}": Stage.PRE_DEPLOY,')
     if overrides:
@@ -176,6 +171,14 @@ def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
         lines.append('Stage needs "from syzygy import Stage".')
     lines += _describe_risks(acceptances)
     return "\n".join(lines)
+
+
+def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
+    yield f"In the class Migration of {shorten_path(acceptance.path)}:"
+    if acceptance.codes:
+        yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
+    if acceptance.needs_stage:
+        yield "    stage = Stage.PRE_DEPLOY"
 
 
 def _describe_risks(acceptances: Iterable[Acceptance]) -> Iterator[str]:

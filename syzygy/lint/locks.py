@@ -60,13 +60,10 @@ def _report(
     lock: LongLock, judged: JudgedMigration, estimates: Sequence[Finding]
 ) -> Iterable[Finding]:
     """Return a planned lock as a finding at its operation, unless it is ignored."""
-    reason = lock.sentence
-    if lock.is_refused:
-        reason += ' At its current size, migrate requires "--allow-long-locks".'
+    finding = _make_finding(lock)
     for estimate in estimates:
         if estimate.locked_table == lock.table and lock.cause in estimate.reason:
-            return [replace(estimate, reason=reason, fix=lock.remedy)]
-    finding = Finding(reason, lock.remedy, locked_table=lock.table, code="long-lock")
+            return [replace(estimate, reason=finding.reason, fix=finding.fix)]
     position = _find_position(judged, lock.table)
     return locate([finding], judged.migration, position)
 
@@ -77,6 +74,13 @@ def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
         for effect in planned.effects:
             if effect.size:
                 yield effect.table
+
+
+def _make_finding(lock: LongLock) -> Finding:
+    reason = lock.sentence
+    if lock.is_refused:
+        reason += ' At its current size, migrate requires "--allow-long-locks".'
+    return Finding(reason, lock.remedy, locked_table=lock.table, code="long-lock")
 
 
 def _find_position(judged: JudgedMigration, table: str) -> int | None:
@@ -100,7 +104,7 @@ def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
         lines += [describe_effect(effect) for effect in planned.effects if effect.size]
     if any(planned.step.runs_python for planned in steps):
         lines.append(UNKNOWN_LOCKS)
-    return list(dict.fromkeys(lines))  # Without duplicates.
+    return _without_duplicates(lines)
 
 
 def describe_estimated_locks(
@@ -125,4 +129,8 @@ def describe_estimated_locks(
             lines.append(
                 f"the rows of {table}, in batches: a million rows may take minutes"
             )
-    return list(dict.fromkeys(lines))  # Without duplicates.
+    return _without_duplicates(lines)
+
+
+def _without_duplicates(lines: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(lines))

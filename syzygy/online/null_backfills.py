@@ -43,13 +43,7 @@ class NullBackfills:
         ``statements`` are those of the migration, and ``state`` is the state after it.
         Return ``None`` if a backfill depends on another of these statements.
         """
-        quote = self.backend.quote
-        fields = {}
-        for model in state.apps.get_models():
-            if quote(model._meta.db_table) == table:
-                for local_field in model._meta.local_concrete_fields:
-                    column = quote(str(local_field.column))
-                    fields[column] = local_field
+        fields = self._get_fields_by_column(table, state)
         values = {}
         for backfill in backfills:
             field = fields.get(backfill.quoted_column)
@@ -59,6 +53,18 @@ class NullBackfills:
                 return None
             values[field] = _get_backfill_value(backfill)
         return values
+
+    def _get_fields_by_column(
+        self, table: str, state: ProjectState
+    ) -> dict[str, Field]:
+        quote = self.backend.quote
+        fields = {}
+        for model in state.apps.get_models():
+            if quote(model._meta.db_table) == table:
+                for field in model._meta.local_concrete_fields:
+                    column = quote(str(field.column))
+                    fields[column] = field
+        return fields
 
     def _needs_earlier_statement(
         self, backfill: Statement, field: Field, statements: Sequence[Statement]

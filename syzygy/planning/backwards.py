@@ -41,6 +41,7 @@ from syzygy.transitional.elements import (
     keep_constraints,
 )
 from syzygy.transitional.recording import with_origins
+from syzygy.transitional.schema import TransitionalSchema
 from syzygy.transitional.strategies.adapter import Adapter
 from syzygy.transitional.strategies.base import StrategyContext
 from syzygy.transitional.translation import locate
@@ -194,17 +195,7 @@ class Reverter:
         returning_fields = self._relax_returning_fields(migration, state)
         earlier.assume(returning_fields)
 
-        migrations = self.loader.get_unapplied() + self.selection.migrations
-        dropped_constraints = [key for key in current.changed_keys if not key.is_field]
-        context = StrategyContext(
-            connection=self.connection,
-            stage=self.stage,
-            declared=state,
-            actual=earlier.state,
-            conversions=find_conversions(migrations),
-            dropped=dropped_constraints,
-        )
-        adapter = Adapter(context, is_backward=True)
+        adapter = self._make_adapter(state, current, earlier)
         adapted = adapter.adapt(migration)
         if find_conversions([adapted]):
             later_state = advance(earlier.state, adapted)
@@ -251,6 +242,24 @@ class Reverter:
             if blocks_index or key.model in models_with_generated:
                 keys.append(key)
         return keys
+
+    def _make_adapter(
+        self,
+        declared: ProjectState,
+        current: TransitionalSchema,
+        earlier: TransitionalSchema,
+    ) -> Adapter:
+        migrations = self.loader.get_unapplied() + self.selection.migrations
+        dropped_constraints = [key for key in current.changed_keys if not key.is_field]
+        context = StrategyContext(
+            connection=self.connection,
+            stage=self.stage,
+            declared=declared,
+            actual=earlier.state,
+            conversions=find_conversions(migrations),
+            dropped=dropped_constraints,
+        )
+        return Adapter(context, is_backward=True)
 
     def _relax_returning_fields(
         self, migration: Migration, state: ProjectState

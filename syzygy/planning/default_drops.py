@@ -41,16 +41,22 @@ def drop_defaults(
     """
     fields_by_model: dict[ModelKey, Elements] = defaultdict(dict)
     for key, element in elements.items():
-        if not isinstance(element, Field) or element.has_db_default():
-            continue
-        differs = any(schema.compare({key: element}))
-        if differs and schema.has_only_temporary_default(key):
+        if _only_loses_default(schema, key, element):
             fields_by_model[key.model][key] = element
     for model_key, fields in fields_by_model.items():
         # A step names a migration only if it is the owner of all the defaults.
         migrations = {owners[key] for key in fields}
         owner = migrations.pop() if len(migrations) == 1 else None
         yield from _drop_in_table(database, schema, model_key, fields, owner)
+
+
+def _only_loses_default(
+    schema: TransitionalSchema, key: ElementKey, restored: object
+) -> bool:
+    if not isinstance(restored, Field) or restored.has_db_default():
+        return False
+    differs = any(schema.compare({key: restored}))
+    return differs and schema.has_only_temporary_default(key)
 
 
 def _drop_in_table(

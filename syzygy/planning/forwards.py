@@ -73,7 +73,7 @@ class Applier:
         if self.selection.request.is_fake:
             for migration in in_order:
                 yield from self._fake(migration)
-                self.loader.applied_migrations[get_graph_key(migration)] = migration
+                self._note_applied(migration)
             return self.history.get_state()
         self._declared = copy_models(declared)
         # Temporary changes don't decide which classes a RunPython gets.
@@ -102,12 +102,16 @@ class Applier:
             state = alteration.resulting_state
         else:
             state = yield from AlterationPlanner(self.database, alteration).steps()
-        self.loader.applied_migrations[get_graph_key(migration)] = migration
+        self._note_applied(migration)
         if self.database.is_in_use:
             migration.mutate_state(self._declared, preserve=False)
             yield from self._backfill_unique_fields(migration, state)
             yield from self.synchronizer.begin()
         return state
+
+    def _note_applied(self, migration: Migration) -> None:
+        key = get_graph_key(migration)
+        self.loader.applied_migrations[key] = migration
 
     def _fake(self, migration: Migration) -> Steps:
         """Record a migration as applied. Its prebuilt columns are then in use."""

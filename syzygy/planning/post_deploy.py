@@ -58,7 +58,7 @@ class PostDeployPlanner(Planner):
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
         """Yield the steps that end the temporary changes, as far as the rows allow."""
         database = self.database
-        owned = find_ownership(self.journal, self.loader, self.selection)
+        owned = self._find_ownership()
         yield from self._drop_withdrawn_triggers(owned)
         elements = self._find_strict_elements(schema)
         yield from temporary.backfill_unique_fields(
@@ -106,9 +106,12 @@ class PostDeployPlanner(Planner):
                     table=table,
                 )
 
+    def _find_ownership(self) -> Ownership:
+        return find_ownership(self.journal, self.loader, self.selection)
+
     def _find_strict_elements(self, schema: TransitionalSchema) -> Elements:
         """Return the columns and constraints to restore, as they should be."""
         if not schema.entries:
             return {}
-        owned = find_ownership(self.journal, self.loader, self.selection)
+        owned = self._find_ownership()
         return schema.get_restored_elements(owned.owns)

@@ -130,17 +130,19 @@ class Party:
             return None
         return _Notification(*entry)
 
+    def _read_heartbeats(self) -> list[_Heartbeat]:
+        entries = self._backend.read_many(self._database, SLOTS)
+        return [_Heartbeat(*entry) for entry in entries]
+
     def _join_round(self) -> None:
         """Send a heartbeat, and notify the others if the round has enough parties."""
         round_id = self._backend.read(self._database, _ROUND_ENTRY)
-        entries = self._backend.read_many(self._database, SLOTS)
-        heartbeats = [_Heartbeat(*entry) for entry in entries]
+        heartbeats = self._read_heartbeats()
         party_ids = {heartbeat.party_id for heartbeat in heartbeats}
         if self._id not in party_ids:
             # This party joins, or the cache has lost its heartbeat.
             round_id = uuid4().hex
-            counter = self._backend.increment(self._database, _SLOT_COUNTER_ENTRY)
-            self._slot = counter % len(SLOTS)
+            self._take_slot()
             self._write(_ROUND_ENTRY, round_id, ROUND_TIMEOUT)
         self._send_heartbeat(round_id)
         self._update_status(heartbeats)
@@ -155,6 +157,10 @@ class Party:
         if len(in_round) >= self._size:
             self.notify()
             self.has_quorum = True
+
+    def _take_slot(self) -> None:
+        counter = self._backend.increment(self._database, _SLOT_COUNTER_ENTRY)
+        self._slot = counter % len(SLOTS)
 
     def _send_heartbeat(self, round_id: str) -> None:
         heartbeat = _Heartbeat(

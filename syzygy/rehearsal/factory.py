@@ -167,8 +167,7 @@ class RowFactory:
             violated = self._find_violated(row, constraints)
             if violated is None:
                 return
-            names = get_field_names(violated)
-            fields = [each for each in get_written_fields(model) if each.name in names]
+            fields = _get_constrained_fields(model, violated)
             if not fields:
                 raise _unsatisfiable(violated, model, field_name="<field>")
             if attempt == MAX_ATTEMPTS:
@@ -201,24 +200,31 @@ class RowFactory:
         self, row: Model, constraints: Sequence[_ModelConstraint]
     ) -> BaseConstraint | None:
         for model, constraint in constraints:
-            # The other release's model may have fields that the row doesn't have.
-            unknown_fields = {
-                field.name
-                for field in model._meta.concrete_fields
-                if not hasattr(row, field.attname)
-            }
-            try:
-                with transaction.atomic(using=self.alias):
-                    constraint.validate(
-                        model, row, exclude=unknown_fields, using=self.alias
-                    )
-            except ValidationError:
+            if not self._satisfies(row, model, constraint):
                 return constraint
-            except (DatabaseError, FieldError):
-                # Django can't evaluate this constraint for an unsaved row. The INSERT
-                # will check it.
-                continue
         return None
+
+    def _satisfies(
+        self, row: Model, model: type[Model], constraint: BaseConstraint
+    ) -> bool:
+        # The other release's model may have fields that the row doesn't have.
+        unknown_fields = {
+            field.name
+            for field in model._meta.concrete_fields
+            if not hasattr(row, field.attname)
+        }
+        try:
+            with transaction.atomic(using=self.alias):
+                constraint.validate(
+                    model, row, exclude=unknown_fields, using=self.alias
+                )
+        except ValidationError:
+            return False
+        except (DatabaseError, FieldError):
+            # Django can't evaluate this constraint for an unsaved row. The INSERT will
+            # check it.
+            return True
+        return True
 
 
 def get_written_fields(model: type[Model]) -> list[Field]:
@@ -230,6 +236,14 @@ def get_written_fields(model: type[Model]) -> list[Field]:
         if not is_automatic and field not in parent_links:
             fields.append(field)
     return fields
+
+
+def _get_constrained_fields(
+    model: type[Model], constraint: BaseConstraint
+) -> list[Field]:
+    """Return the fields that the application writes and a constraint refers to."""
+    names = get_field_names(constraint)
+    return [field for field in get_written_fields(model) if field.name in names]
 
 
 def _needs_value(field: Field) -> bool:

@@ -78,11 +78,7 @@ class _UpdateBuffer:
         return execute(*arguments)
 
     def add(self, row: Model) -> None:
-        params = []
-        for field in [self.field, *self.field.model._meta.pk_fields]:
-            value = getattr(row, field.attname)
-            params.append(field.get_db_prep_save(value, self.connection))
-        self.pending.append(params)
+        self.pending.append(_get_update_row_params(self.connection, self.field, row))
 
     def flush(self) -> None:
         # The list is emptied first, because the UPDATEs pass through this wrapper too.
@@ -340,6 +336,18 @@ def _get_update_row_sql(
     key_columns = [quote(key) for key in get_key_columns(field.model)]
     where = " AND ".join(f"{key} = %s" for key in key_columns)
     return f"UPDATE {table} SET {values} WHERE {where}"
+
+
+def _get_update_row_params(
+    connection: BaseDatabaseWrapper, field: Field, row: Model
+) -> list[Any]:
+    """Return the parameters of a row's UPDATE: the value, then the primary key."""
+    key_fields = field.model._meta.pk_fields
+    params = []
+    for param_field in [field, *key_fields]:
+        value = getattr(row, param_field.attname)
+        params.append(param_field.get_db_prep_save(value, connection))
+    return params
 
 
 # Verifying a batch.

@@ -266,6 +266,16 @@ class Conversion:
 
     def _store_temporarily(self, side: Side, batch: Rows) -> None:
         """Compute a side for a batch, and insert the values into a temporary table."""
+        definitions = self._get_column_definitions(side)
+        values = self._compile(side, alias=self.table)
+        select_list = ", ".join(values)
+        table = self.backend.quote(self.table)
+        where = self._compile_node(batch.query, batch.query.where)
+        query = f"SELECT {select_list} FROM {table} WHERE {where}"
+        self.backend.store_temporarily(definitions, query)
+
+    def _get_column_definitions(self, side: Side) -> dict[str, str]:
+        """Return the SQL that defines each column of a side, by its quoted name."""
         connection = self.connection
         editor = connection.SchemaEditorClass(connection)
         definitions = {}
@@ -276,12 +286,7 @@ class Conversion:
                 definition = f"{definition} CHECK ({check})"
             column = self._quote_column(field)
             definitions[column] = str(definition)
-        values = self._compile(side, alias=self.table)
-        select_list = ", ".join(values)
-        table = self.backend.quote(self.table)
-        where = self._compile_node(batch.query, batch.query.where)
-        query = f"SELECT {select_list} FROM {table} WHERE {where}"
-        self.backend.store_temporarily(definitions, query)
+        return definitions
 
     # The verification.
 
@@ -309,6 +314,26 @@ class Conversion:
             self._verify_not_null(column)
 
     def _verify_sides_match(self, dropped: Side, *, accepts_empty: bool) -> None:
+        condition = self._get_sides_match_sql(dropped, accepts_empty=accepts_empty)
+        key = self._find_unverified_row(condition)
+        if key is None:
+            return
+        kept = self.get_other_side(dropped)
+        kept_columns = self._list_columns(kept)
+        dropped_columns = self._list_columns(dropped)
+        raise CommandError(
+            f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
+            f"{dropped_columns}. Nothing was dropped.\n"
+            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
+            "were disabled. Correct each such row so that one side follows from the "
+            "other, and run the command again."
+        )
+
+    def _list_columns(self, side: Side) -> str:
+        return ", ".join(self.get_columns(side))
+
+    def _get_sides_match_sql(self, dropped: Side, *, accepts_empty: bool) -> str:
+        """Return the condition that a row loses no data with the ``dropped`` side."""
         # Each row has to meet one of these conditions.
         conditions = [
             self._get_is_computed_sql(self.forwards),
@@ -320,19 +345,7 @@ class Conversion:
             conditions.insert(0, is_empty)
         # Unlike OR, CASE skips the expressions that it doesn't need, which might fail.
         cases = " ".join(f"WHEN {condition} THEN TRUE" for condition in conditions)
-        key = self._find_unverified_row(f"CASE {cases} END")
-        if key is None:
-            return
-        kept = self.get_other_side(dropped)
-        kept_columns = ", ".join(self.get_columns(kept))
-        dropped_columns = ", ".join(self.get_columns(dropped))
-        raise CommandError(
-            f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
-            f"{dropped_columns}. Nothing was dropped.\n"
-            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
-            "were disabled. Correct each such row so that one side follows from the "
-            "other, and run the command again."
-        )
+        return f"CASE {cases} END"
 
     def _verify_not_null(self, column: str) -> None:
         quoted_column = self.backend.quote(column)

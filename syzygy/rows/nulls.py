@@ -6,7 +6,7 @@ restore the NULLs. So the constraints are first evaluated on the rows as the bac
 would leave them.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, cast
 
 from django.db import IntegrityError
@@ -108,10 +108,7 @@ def _get_unpredictable_names(
     unpredictable_names = set()
     # No annotation takes the place of a generated field.
     for field in model._meta.local_fields:
-        if not field.generated:
-            continue
-        expression: Any = cast("GeneratedField", field).expression
-        if _refers_to(backfilled_names, ExpressionList(expression)):
+        if _is_generated_from(field, backfilled_names):
             unpredictable_names.add(field.name)
     # MySQL's COALESCE turns JSON into text.
     if get_backend(connection).coalesces_json_to_text:
@@ -119,6 +116,14 @@ def _get_unpredictable_names(
             if isinstance(field, JSONField):
                 unpredictable_names.add(field.name)
     return unpredictable_names
+
+
+def _is_generated_from(field: Field, names: set[str]) -> bool:
+    """Return whether a field is generated from one of the fields with these names."""
+    if not field.generated:
+        return False
+    expression: Any = cast("GeneratedField", field).expression
+    return _refers_to(names, ExpressionList(expression))
 
 
 def _refers_to(names: set[str], *expressions: Q | Expression) -> bool:
@@ -129,10 +134,7 @@ def _refers_to(names: set[str], *expressions: Q | Expression) -> bool:
 
 def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
     """Yield a query for the violating rows of each constraint on these fields."""
-    options = rows.model._meta
-    unique_fields = [field for field in options.local_fields if field.unique]
-    single_names = [(field.name,) for field in unique_fields]
-    for field_names in [*single_names, *options.unique_together]:
+    for field_names in _get_unique_sets(rows.model):
         if names.isdisjoint(field_names):
             continue
         description = f"the uniqueness of {', '.join(field_names)}"
@@ -143,6 +145,14 @@ def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
         expressions = get_expressions(constraint)
         if _refers_to(names, condition, ExpressionList(*expressions)):
             yield Violation(constraint.name, find_violating_rows(rows, constraint))
+
+
+def _get_unique_sets(model: type[Model]) -> list[Sequence[str]]:
+    """Return the field names of each ``unique`` field and each ``unique_together``."""
+    options = model._meta
+    unique_fields = [field for field in options.local_fields if field.unique]
+    single_names = [(field.name,) for field in unique_fields]
+    return [*single_names, *options.unique_together]
 
 
 def _find_rejecting_constraint(
@@ -161,13 +171,20 @@ def _find_rejecting_constraint(
     check = field.db_parameters(connection)["check"]
     if not check:
         return None
+    if _fails_check(connection, field, sql, check) and null_rows.exists():
+        return f"the check {check}"
+    return None
+
+
+def _fails_check(
+    connection: BaseDatabaseWrapper, field: Field, sql: str, check: str
+) -> bool:
+    """Return whether the check of a field's column rejects the value ``sql``."""
     backend = get_backend(connection)
     column = backend.quote(get_column(field))
     one_row = f"SELECT {sql} AS {column}"
     query = f"SELECT 1 FROM ({one_row}) AS filled WHERE NOT ({check})"
-    if backend.query_rows(query) and null_rows.exists():
-        return f"the check {check}"
-    return None
+    return bool(backend.query_rows(query))
 
 
 def _violates_foreign_key(

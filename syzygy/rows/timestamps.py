@@ -27,13 +27,21 @@ def update(batch: Rows, values: Mapping[str, object]) -> int:
     query.add_update_values(values)
     # The server keeps a timestamp that the UPDATE assigns to itself.
     for column in timestamps:
-        field: Field = Field()  # The model may have no field for this column.
-        field.set_attributes_from_name(column)
-        quoted_column = connection.ops.quote_name(column)
-        current_value = RawSQL(quoted_column, ())
-        query.add_update_fields([(field, None, current_value)])
+        assignment = _get_self_assignment(connection, column)
+        query.add_update_fields([assignment])
     compiler = query.get_compiler(batch.db)
     return int(compiler.execute_sql(ROW_COUNT))
+
+
+def _get_self_assignment(
+    connection: BaseDatabaseWrapper, column: str
+) -> tuple[Field, None, RawSQL]:
+    """Return ``column = column`` in the form that ``add_update_fields()`` takes."""
+    field: Field = Field()  # The model may have no field for this column.
+    field.set_attributes_from_name(column)
+    quoted_column = connection.ops.quote_name(column)
+    current_value = RawSQL(quoted_column, ())
+    return field, None, current_value
 
 
 def find_timestamps(

@@ -44,24 +44,45 @@ def removes_constraint_of(later: Operation, earlier: Operation) -> bool:
 
     Both operations have to belong to the same app.
     """
-    match earlier:
-        case ops.AddConstraint() if isinstance(later, ops.RemoveConstraint):
-            is_same_model = earlier.model_name_lower == later.model_name_lower
-            return is_same_model and earlier.constraint.name == later.name
-        case ops.AlterUniqueTogether() if isinstance(later, ops.AlterUniqueTogether):
-            if earlier.name_lower != later.name_lower:
-                return False
-            declared = get_unique_sets(earlier.option_value)
-            remaining = get_unique_sets(later.option_value)
-            return remaining < declared  # A proper subset.
-        case ops.AlterField() if isinstance(later, ops.AlterField):
-            if not earlier.is_same_field_operation(later):
-                return False
-            old, new = earlier.field, later.field
-            removes_unique = old.unique and not new.unique
-            removes_foreign_key = has_constraint(old) and not has_constraint(new)
-            return removes_unique or removes_foreign_key
+    if isinstance(earlier, ops.AddConstraint):
+        return _removes_named_constraint(later, earlier)
+    if isinstance(earlier, ops.AlterUniqueTogether):
+        return _removes_unique_together(later, earlier)
+    if isinstance(earlier, ops.AlterField):
+        return _removes_field_constraint(later, earlier)
     return False
+
+
+def _removes_named_constraint(later: Operation, earlier: ops.AddConstraint) -> bool:
+    if not isinstance(later, ops.RemoveConstraint):
+        return False
+    if earlier.model_name_lower != later.model_name_lower:
+        return False
+    return earlier.constraint.name == later.name
+
+
+def _removes_unique_together(
+    later: Operation, earlier: ops.AlterUniqueTogether
+) -> bool:
+    if not isinstance(later, ops.AlterUniqueTogether):
+        return False
+    if earlier.name_lower != later.name_lower:
+        return False
+    declared = get_unique_sets(earlier.option_value)
+    remaining = get_unique_sets(later.option_value)
+    return remaining < declared  # A proper subset.
+
+
+def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool:
+    if not isinstance(later, ops.AlterField):
+        return False
+    if not earlier.is_same_field_operation(later):
+        return False
+    old_field = earlier.field
+    new_field = later.field
+    removes_unique = old_field.unique and not new_field.unique
+    removes_foreign_key = has_constraint(old_field) and not has_constraint(new_field)
+    return removes_unique or removes_foreign_key
 
 
 def skip(

@@ -84,16 +84,7 @@ def with_default(
         return field
     if is_automatic_timestamp(field) or field.default is timezone.now:
         return _with_current_time(field, purpose)
-    value = _get_default_value(field, connection)
-    if isinstance(empty, dt.datetime) and not settings.USE_TZ:
-        empty = empty.replace(tzinfo=None)
-    if value is None:
-        value = empty
-    if value is None:
-        return field
-    constant = TemporaryValue(value, purpose)
-    constant.is_computed = has_computed_default(field)
-    return with_options(field, db_default=constant)
+    return _with_constant_default(field, connection, purpose, empty)
 
 
 def _get_distinct_default(
@@ -120,6 +111,24 @@ def _with_current_time(field: Field, purpose: DefaultPurpose) -> Field:
     output_field = with_options(field, name=None)
     current_time = Cast(Now(), output_field)
     default = TemporaryExpression(current_time, purpose)
+    return with_options(field, db_default=default)
+
+
+def _with_constant_default(
+    field: Field,
+    connection: BaseDatabaseWrapper,
+    purpose: DefaultPurpose,
+    empty: object,
+) -> Field:
+    value = _get_default_value(field, connection)
+    if isinstance(empty, dt.datetime) and not settings.USE_TZ:
+        empty = empty.replace(tzinfo=None)
+    if value is None:
+        value = empty
+    if value is None:
+        return field
+    default = TemporaryValue(value, purpose)
+    default.is_computed = has_computed_default(field)
     return with_options(field, db_default=default)
 
 

@@ -31,12 +31,18 @@ def select_local(
 ) -> TemporaryChanges:
     """Return the temporary changes of the models whose tables are in this database."""
     models = {change.model for change in changes.values()}
-    # These only exist in the database operations of SeparateDatabaseAndState.
-    local = models - state.models.keys()
-    for model in models - local:
-        if Operation().allow_migrate_model(connection.alias, get_model(state, model)):
-            local.add(model)
+    local = {model for model in models if _is_local(connection, model, state)}
     return {key: change for key, change in changes.items() if change.model in local}
+
+
+def _is_local(
+    connection: BaseDatabaseWrapper, model: ModelKey, state: ProjectState
+) -> bool:
+    if model not in state.models:
+        # The model only exists in the database operations of SeparateDatabaseAndState.
+        return True
+    model_class = get_model(state, model)
+    return Operation().allow_migrate_model(connection.alias, model_class)
 
 
 def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:

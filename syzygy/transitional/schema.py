@@ -85,7 +85,7 @@ class TransitionalSchema:
         for entry in self._read_entries():
             if self._is_in_effect(entry):
                 self._include(entry, place=entry.key)
-        self.assume(self._build_elements(self.entries))
+        self._build_state()
         return self
 
     def carry_back(self, migration: Migration, models: ProjectState) -> Self:
@@ -98,7 +98,7 @@ class TransitionalSchema:
         for key, entry in self.entries:
             place = find_earlier_place(entry.key, key, migration, before=models)
             earlier._include(entry, place)  # noqa: SLF001
-        earlier.assume(earlier._build_elements(earlier.entries))  # noqa: SLF001
+        earlier._build_state()  # noqa: SLF001
         return earlier
 
     def _read_entries(self) -> list[Entry]:
@@ -118,6 +118,10 @@ class TransitionalSchema:
         key = self._locate(place)
         if key is not None:
             self.entries.append((key, entry))
+
+    def _build_state(self) -> None:
+        elements = self._build_elements(self.entries)
+        self.assume(elements)
 
     def _locate(self, place: EntryKey) -> ElementKey | None:
         """Return the element of a temporary change, if the models declare it."""
@@ -319,13 +323,22 @@ class TransitionalSchema:
         element = current or target
         if isinstance(element, tuple):
             if current != target:
-                # Add the item if it is missing, and remove it otherwise.
-                unique_sets = get_unique_together(self.state, key.model) ^ {element}
-                yield ops.AlterUniqueTogether(key.model_name, unique_sets)
+                yield self._toggle_unique_together(key, element)
         elif isinstance(target, BaseConstraint) and current is None:
             yield ops.AddConstraint(key.model_name, target)
         elif isinstance(current, BaseConstraint) and target is None:
             yield ops.RemoveConstraint(key.model_name, current.name)
+
+    def _toggle_unique_together(
+        self, key: ElementKey, names: tuple[str, ...]
+    ) -> Operation:
+        """Return the operation that removes a set of fields, or else adds it."""
+        unique_sets = get_unique_together(self.state, key.model)
+        if names in unique_sets:
+            unique_sets.remove(names)
+        else:
+            unique_sets.add(names)
+        return ops.AlterUniqueTogether(key.model_name, unique_sets)
 
 
 def _get_alterations(

@@ -97,17 +97,21 @@ def _interpret(statement: Statement, result: probe.Result) -> Access:
         if answer.reason:
             return _describe_copy(statement, f"({answer.reason})")
         return _describe_copy(statement, "for this change")
-    if answer is Algorithm.INSTANT:
-        work = Work.NONE
-    elif result.is_rebuilt is None:
-        work = _estimate_work_in_place(statement.sql)
-    elif result.is_rebuilt:
-        work = Work.REWRITE
-    else:
-        work = _get_work_without_rebuild(statement.sql)
+    work = _get_online_work(statement.sql, result)
     if work is Work.NONE:
         return Access(statement.table, METADATA_LOCK)
     return Access(statement.table, ONLINE, work)
+
+
+def _get_online_work(sql: str, result: probe.Result) -> Work:
+    """Return the work of a statement that the server has agreed to run online."""
+    if result.answer is Algorithm.INSTANT:
+        return Work.NONE
+    if result.is_rebuilt is None:
+        return _estimate_work_in_place(sql)
+    if result.is_rebuilt:
+        return Work.REWRITE
+    return _get_work_without_rebuild(sql)
 
 
 def _estimate_work_in_place(sql: str) -> Work:

@@ -86,11 +86,8 @@ class Prober:
         """
         if not _can_try(statement.sql):
             raise errors.CannotProbe("it may affect more than the copy")
+        earlier_statements = _get_earlier_statements(statement.table, forecast)
         current_name = forecast.get_current_name(statement.table)
-        planned = forecast.get_statements(current_name)
-        if statement.table != current_name:
-            planned = planned + forecast.get_statements(statement.table)
-        earlier_statements = [each.sql for each in planned if _can_try(each.sql)]
         quoted_name = self.backend.quote(current_name)
         try:
             definition = _read_definition(self.backend, quoted_name)
@@ -139,6 +136,15 @@ class Prober:
                 yield session
             finally:
                 session.execute(f"DROP TABLE {COPY}")
+
+
+def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
+    """Return the SQL of a table's planned statements that can run on the copy."""
+    current_name = forecast.get_current_name(table)
+    planned = forecast.get_statements(current_name)
+    if table != current_name:
+        planned = planned + forecast.get_statements(table)
+    return [statement.sql for statement in planned if _can_try(statement.sql)]
 
 
 def _lock_copy(session: Backend) -> None:

@@ -61,9 +61,7 @@ def keeps_rows(backend: Backend, statement: Statement, forecast: Forecast) -> bo
     for action in parsed.get_actions():
         change = action.search(_NEW_TYPE)
         if change is None:
-            with_constant_time = _CURRENT_TIME.sub("0", action.masked)
-            sql = f"ALTER TABLE any_table {action.unmask(with_constant_time)}"
-            if get_locking(sql, "postgresql").may_rewrite:
+            if _may_rewrite(action):
                 return False
             continue
         column = action.unmask(change["column"])
@@ -73,6 +71,12 @@ def keeps_rows(backend: Backend, statement: Statement, forecast: Forecast) -> bo
         if old_type is None or not _is_widening(old_type, change["type"]):
             return False
     return True
+
+
+def _may_rewrite(action: ParsedStatement) -> bool:
+    with_constant_time = _CURRENT_TIME.sub("0", action.masked)
+    sql = f"ALTER TABLE any_table {action.unmask(with_constant_time)}"
+    return get_locking(sql, "postgresql").may_rewrite
 
 
 def _find_type(

@@ -101,16 +101,20 @@ def _bind_operations(
     state = copy_models(state)
     bound_operations = []
     for operation in operations:
-        bound = operation
-        if isinstance(operation, ops.SeparateDatabaseAndState):
-            bound = copy(operation)
-            nested = operation.database_operations
-            bound.database_operations = _bind_operations(nested, app_label, state)
-        elif (
-            isinstance(operation, ops.RunPython)
-            and operation.code is not operation.noop
-        ):
-            bound = with_own_state(operation, state)
+        bound = _bind_operation(operation, app_label, state)
         bound_operations.append(bound)
         operation.state_forwards(app_label, state)
     return bound_operations
+
+
+def _bind_operation(
+    operation: Operation, app_label: str, state: ProjectState
+) -> Operation:
+    if isinstance(operation, ops.SeparateDatabaseAndState):
+        bound = copy(operation)
+        nested = operation.database_operations
+        bound.database_operations = _bind_operations(nested, app_label, state)
+        return bound
+    if isinstance(operation, ops.RunPython) and operation.code is not operation.noop:
+        return with_own_state(operation, state)
+    return operation
