@@ -165,6 +165,8 @@ def parse(sql: SQL, vendor: str = "") -> list[ParsedStatement]:
     A DO block is replaced with the SQL statements in its body. The body of a function,
     a procedure or a trigger isn't, because creating these doesn't run it.
     """
+    if not sql:  # That is so for each operation but RunSQL.
+        return []
     statements: list[ParsedStatement] = []
     for script in get_scripts(sql):
         statements += _parse_script(script, vendor or connection.vendor)

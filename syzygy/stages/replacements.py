@@ -128,6 +128,9 @@ def find_replacements(
     parts = [part for migration in migrations for part in describe_parts(migration)]
     if not any(get_declarations(part) for part in parts):
         return []
+    additions = ops.AddConstraint, ops.AddField, ops.AddIndex, ops.CreateModel
+    if all(isinstance(part.operation, additions) for part in parts):
+        return []  # That spares a copy of all models.
     old_state = get_state()
     pairs = list(_pair_changes(migrations, copy_models(old_state)))
     replacements = [pair for pair in pairs if not _is_indirect(pair, pairs)]
