@@ -381,11 +381,13 @@ class Conversion:
         casts = self._compile_as_stored(side, alias=self.table)
         conditions = []
         for field, value, cast in zip(fields, values, casts, strict=True):
+            # On MySQL, UUIDs and IP addresses are strings, and so have a collation.
+            is_char = str(field.db_type(self.backend.connection)).startswith("char(")
             is_stored = self.backend.get_is_stored_sql(
                 column=self._quote_column(field),
                 value=value,
                 cast=cast,
-                is_text=get_kind(field) == "text",
+                is_text=is_char or get_kind(field) == "text",
             )
             conditions.append(is_stored)
         return " AND ".join(conditions)
