@@ -121,8 +121,9 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
 
 
 def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
-    """Return whether a migration is post-deploy, and doesn't change the schema."""
-    if judged.verdict.stage is not Stage.POST_DEPLOY:
+    """Return whether a migration has post-deploy work, and changes no schema."""
+    stages = {judged.verdict.stage, *(item.verdict.needs for item in judged.operations)}
+    if Stage.POST_DEPLOY not in stages:
         return False
     return all(
         item.description.effect is Effect.DATA_ONLY

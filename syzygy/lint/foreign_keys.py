@@ -29,7 +29,8 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
     """The old release can't delete a row that a new foreign key refers to.
 
     It doesn't know the key, so it can't apply ``on_delete``, and gets an
-    ``IntegrityError``. No data is lost, so this is no warning, but one closing line.
+    ``IntegrityError``. No data is lost, so ``check_migrations`` doesn't count this as a
+    warning, and has one closing line.
 
     Bad, if brands are often deleted::
 

@@ -61,7 +61,7 @@ class PreDeployPlanner(Planner):
         """Yield what the user has to know before the first step."""
         yield from super().find_warnings()
         if not (self.schedule.is_backward or self.selection.undo):
-            warning = describe_missing_undo(self.loader)
+            warning = describe_missing_undo(self.loader, self.schedule)
             if warning:
                 yield warning
 

@@ -30,8 +30,10 @@ RISK_WITHOUT_LOCK = (
 RECIPES = """\
 Recipes for data migrations. The conditions are part of each recipe.
 
-Each number is a file. Import Stage from syzygy, and Backfill, ConvertFields and
-RequiredStop from syzygy.operations.
+Each number is a file, and the files of a recipe go out together, unless it names
+releases. atomic and stage are attributes of the class Migration.
+Import Stage from syzygy, and Backfill, ConvertFields and RequiredStop from
+syzygy.operations.
 A Backfill runs after the rollout, and its file needs atomic = False.
 It takes an expression on one row, or from_row=function. It has to be idempotent, and
 can't keep a counter in memory, which would start again after an interruption.
@@ -44,7 +46,7 @@ Seed: create a fixed set of rows. It isn't for a row for each existing row.
 
 A row for each row: give each existing row a related one, such as a user's profile.
   1. The new model, with a OneToOneField.
-  2. A RunPython with atomic = False and Stage.POST_DEPLOY:
+  2. A RunPython. Its file has atomic = False and stage = Stage.POST_DEPLOY:
       no_key = schema_editor.connection.vendor == "postgresql"
       locking = Product.objects.select_for_update(no_key=no_key)
       for pk in Product.objects.values_list("pk", flat=True):
@@ -52,13 +54,14 @@ A row for each row: give each existing row a related one, such as a user's profi
               for product in locking.filter(pk=pk):
                   Stock.objects.get_or_create(product=product)
   The new release calls get_or_create() whenever it saves a product or uses its stock.
+  For Django's User, a receiver of post_save takes the place of save().
   Until "migrate" has run, its joins miss the products that have no stock yet.
 
 Mark: flag the old release's rows.
   1.  AddField("product", "is_old", BooleanField(default=True))
   2.  AlterField("product", "is_old", BooleanField(default=False))
       stage = Stage.POST_DEPLOY
-  Don't use db_default, and don't merge the files before they are deployed.
+  Don't use db_default, and don't combine the files before they are deployed.
 
 Initialize: give a first value to a new field, which then lives on its own.
   1.  AddField("product", "position", IntegerField(null=True))
@@ -67,6 +70,7 @@ Initialize: give a first value to a new field, which then lives on its own.
   The AddField has no default. The new release never means NULL as a value, copes with
   None, and fills it in save().
   auto_now and auto_now_add act as a default, so only the AlterField has them.
+  If makemigrations asks about the NULLs for file 3, choose "Ignore for now".
 
 Derive: compute a field from others that stay. A third file may require it.
   1.  AddField("product", "cents", IntegerField(null=True))
@@ -101,13 +105,21 @@ Move in three releases: any other move. Finish each rollout with "migrate".
   Release 3 removes the old field. Until then, write only values that both can hold.
   1.  RequiredStop()
   2.  RemoveField("product", "price")
-  For another model or a many-to-many field, the save() of release 1 loads the saved row
-  in its transaction, and calls update_or_create() or set(), never get_or_create() or
-  add(). The Backfill becomes a RunPython with atomic = False and Stage.POST_DEPLOY:
+
+Move to another model: the same three releases, with the same stops.
+  In release 1, the Backfill becomes a RunPython. Its file has atomic = False and
+  stage = Stage.POST_DEPLOY:
       for pk in Product.objects.values_list("pk", flat=True):
           with transaction.atomic():
               for product in Product.objects.select_for_update().filter(pk=pk):
-                  product.tags.set([product.tag] if product.tag else [])
+                  values = {"price": product.price}
+                  Offer.objects.update_or_create(product=product, defaults=values)
+  Its save() loads the saved row in its transaction, and makes the same call, never
+  get_or_create(). For a many-to-many field, that call is set(), and never add():
+      product.tags.set([product.tag] if product.tag else [])
+  Release 2 reads the new model, and writes both in one transaction. Its reverse is:
+      UPDATE shop_product
+      SET price = (SELECT price FROM shop_offer WHERE product_id = shop_product.id)
 
 Move unchanging data, such as settings. What clients write during the rollout is lost.
   1. The new field or model.

@@ -13,13 +13,13 @@ from django.db.migrations.state import ProjectState
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.exceptions import AmbiguousStage
+from syzygy.exceptions import AmbiguousStage, StageError
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.rules.verdicts import DECLARED, PREPARE
 from syzygy.stages.schedule import Problem, Schedule
 from syzygy.stages.split import get_key
-from syzygy.stages.stops import DEPLOY_IN_TURN, has_stop
+from syzygy.stages.stops import has_stop, make_stop_error
 
 
 def find_early_squashes(
@@ -54,8 +54,8 @@ def find_early_squashes(
         for original in originals:
             if original.key == squashed.key or original.migration not in replaced:
                 continue
-            if _runs_too_early(squashed, original):
-                error = _make_error(squashed.migration, original.migration)
+            later = replaced[replaced.index(original.migration) + 1 :]
+            if error := _find_error(squashed, original, later):
                 yield Problem(squashed.migration, error, cause=None)
                 break
 
@@ -73,13 +73,25 @@ def _unsquash(
     return replaced
 
 
+def _find_error(
+    squashed: JudgedMigration, original: JudgedMigration, later: list[Migration]
+) -> StageError | None:
+    """Return the error for a replaced migration, which the ``later`` ones follow."""
+    # The optimizer may have removed the operation that a stop waits for.
+    if original.verdict.needs is Stage.POST_DEPLOY and any(map(has_stop, later)):
+        return make_stop_error(
+            squashed.migration, original.migration, is_backward=False
+        )
+    if _runs_too_early(squashed, original):
+        return _make_error(squashed.migration, original.migration)
+    return None
+
+
 def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> bool:
     """Return whether a post-deploy operation of ``original`` may run in pre-deploy."""
     is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
     if not is_post_deploy and not original.first_part:
         return False
-    if has_stop(squashed.migration):
-        return True  # The optimizer may have removed what the stop waits for.
     # The operations of the squashed migration don't show these reasons for a stage.
     if is_post_deploy and original.has_chosen_stage:
         return True
@@ -105,8 +117,6 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
         "replaces are deployed. A migration that depends on it has to depend on the "
         "last of those instead."
     )
-    if has_stop(squashed):
-        fix = DEPLOY_IN_TURN
-    elif conf.is_third_party(squashed.app_label):
+    if conf.is_third_party(squashed.app_label):
         fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
     return AmbiguousStage(squashed, reason, fix)

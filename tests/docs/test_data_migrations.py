@@ -106,9 +106,10 @@ def move_to_links(method: str) -> Recipe:
         write="row.save(); row.tags.set({value} - {None})",
     )
     key = 'ForeignKey("shop.Tag", SET_NULL, null=True, related_name="+")'
-    stop, empty = read_release("Move to another model", block=1).files
+    stop, reverse = read_release("Move to another model", block=1).files
+    reverse = reverse.replace("price", "tag_id").replace("offer", "product_tags")
     second = Release(
-        files=[stop, f'operations = [AlterField("product", "tag", {key})]', empty],
+        files=[stop, f'operations = [AlterField("product", "tag", {key})]', reverse],
         read=third.read,
         write=f"row.tag_id = value; {third.write}",
     )
@@ -155,6 +156,7 @@ RECIPES = {
     "move to many-to-many": move_to_links("set("),
     "clean up": clean_up(CLEAN_UP),
 }
+MOVES = ["move in three releases", "move to another model", "move to many-to-many"]
 MARK_ALL = (
     'atomic = False; operations = [Backfill("product", "is_old", True, where=Q())]'
 )
@@ -286,10 +288,11 @@ def test_stale_key_deletes_a_product_only_with_cascade(
     assert new.model.objects.exists() == (on_delete == "SET_NULL")
 
 
+@pytest.mark.parametrize("name", MOVES)
 def test_move_in_three_releases_is_rolled_back_all_the_way(
-    books: Books, turns: int, examples: Examples
+    books: Books, name: str, turns: int, examples: Examples
 ) -> None:
-    recipe = RECIPES["move in three releases"]
+    recipe = RECIPES[name]
     deployment = Deployment(books, recipe, turns, examples)
     rollouts: list[tuple[str, Client, Client]] = []
     for release in recipe.releases[1:]:
@@ -300,9 +303,6 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
         deployment.take_turns(new, old, "--pre-deploy", "--undo", rollout)
         deployment.finish(old, "--undo", rollout)
     assert not deployment.wrong_rows
-
-
-MOVES = ["move in three releases", "move to another model", "move to many-to-many"]
 
 
 def check_out(deployment: Deployment, number: int) -> Client:

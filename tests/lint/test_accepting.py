@@ -128,8 +128,9 @@ POST_DEPLOY = "stage = Stage.POST_DEPLOY"
         (BACKFILL, "atomic = False"),
         (f"{ALLOW_NULL}, {BACKFILL}", "atomic = False"),
         (CLEAN_UP, POST_DEPLOY),
+        (f"{SEED}, {BACKFILL}", "atomic = False"),
     ],
-    ids=["backfill", "no other effect", "sql"],
+    ids=["backfill", "no other effect", "sql", "mixed"],
 )
 def test_post_deploy_data_migration_is_not_offered_before_the_rollout(
     shop: Books, file: tuple[str, str], later: str

@@ -40,6 +40,7 @@ from tests.support.books import (
     only_servers,
     query,
 )
+from tests.support.fields import char
 from tests.support.interference import before_statement, other_session
 from tests.support.processes import wait_until
 
@@ -559,3 +560,12 @@ def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -
     call_command("check", tags=["syzygy"])
     migrate("shop", "zero")
     migrate()
+
+
+def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "code", char(blank=True)))
+    books.add(m.AlterField("Book", "code", char(null=True)))
+    books.add(Backfill("Book", "code", "a"), atomic=False)
+    with pytest.raises(CommandError, match="The rows get the default"):
+        migrate("--pre-deploy")

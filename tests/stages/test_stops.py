@@ -212,3 +212,10 @@ def test_stop_survives_a_squash(shop: Books, start: str, file: tuple[str, str]) 
     shop.project.write("shop", f"{start}_all", text)
     deploy()
     shop.assert_same_as_django()
+
+
+def test_status_does_not_lead_around_a_stop(shop: Books) -> None:
+    write(shop, 2, BACKFILL, "atomic = False")
+    migrate("--pre-deploy")
+    write(shop, 3, STOP)
+    assert "with the code of the live release" in migrate("--status")

@@ -33,7 +33,8 @@ _ONLY_NULLS = (
 _TIMESTAMPS = (
     "Add the field with null=True and without auto_now or auto_now_add, and set that "
     f'option in a file after the Backfill: see "Initialize" in "{EXPLAIN_RECIPES}". If '
-    "the field is already deployed, pass a where that selects the rows to overwrite."
+    "the field is already deployed, pass a where that selects the rows to overwrite. "
+    "If the Backfill is deployed too, it has done nothing: move it to a new file."
 )
 _CLEARED = "If you do mean NULLs that are written later, select them with where."
 
@@ -107,7 +108,8 @@ def _find_fix_for_default(
     if is_automatic_timestamp(field):
         return f"The rows get the current time. {_TIMESTAMPS} {_CLEARED}"
     defaults = field.default, field.db_default
-    if any(each is not None and each is not NOT_PROVIDED for each in defaults):
+    has_value = any(each is not None and each is not NOT_PROVIDED for each in defaults)
+    if has_value or not field.null:
         return f"The rows get the default of the new field. {_ONLY_NULLS} {_CLEARED}"
     return None
 

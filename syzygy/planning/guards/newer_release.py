@@ -16,6 +16,8 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.journal.loader import Loader
+from syzygy.journal.records import Rollout, Status
+from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import format_database_options, format_migration
 
 
@@ -89,41 +91,53 @@ def _find_column_problem(
     return None
 
 
-def describe_missing_undo(loader: Loader) -> str | None:
+def describe_missing_undo(loader: Loader, schedule: Schedule) -> str | None:
     """Return a warning if a newer rollout has applied a post-deploy migration."""
-    newer = _find_later_records(loader)
+    newer = _find_later_records(loader, schedule)
     if not newer:
         return None
-    journal = loader.journal
-    for rollout in reversed(journal.get_open_since(min(newer.values()))):
-        names = [
-            format_migration(key)
-            for key, recorded in rollout.migrations.items()
-            if key in newer and recorded.stage is Stage.POST_DEPLOY
-        ]
-        if not names:
+    names = []
+    # The first rollout with such a migration, and those that have followed it.
+    rollouts = []
+    for rollout in loader.journal.get_open_since(min(newer.values())):
+        keys = [key for key in rollout.migrations if key in newer]
+        if not keys or rollout.status is Status.UNDONE:
             continue
-        target = f"--undo {rollout.id}"
-        caution = ""
-        if loader.get_known().intersection(rollout.migrations):
-            target = "APP NAME"
-            caution = (
-                " NAME is the last migration that this release has of the app: --undo "
-                "would revert too much."
-            )
-        target += format_database_options(journal.connection.alias)
-        return (
-            f"Rollout {rollout.id} has applied post-deploy migrations that this "
-            f"release doesn't have: {', '.join(names)}. Unless they are reverted, the "
-            "next deployment skips them, and may lose what this release writes.\n"
-            f'To roll back, run "migrate --pre-deploy {target}" before this release '
-            f'starts, and "migrate {target}" when the newer one has stopped, both with '
-            f"the code of the newer release.{caution}"
+        names += [
+            format_migration(key)
+            for key in keys
+            if rollout.migrations[key].stage is Stage.POST_DEPLOY
+        ]
+        if names:
+            rollouts.append(rollout)
+    if not names:
+        return None
+    undos = "\n".join(_describe_undo(loader, each) for each in reversed(rollouts))
+    return (
+        "A newer rollout has applied post-deploy migrations that this release doesn't "
+        f"have: {', '.join(names)}. Unless they are reverted, the next deployment "
+        "skips them, and may lose what this release writes.\n"
+        "Roll back one release at a time, each with its own code. Between its two "
+        f"commands, replace it with the previous release:\n{undos}"
+    )
+
+
+def _describe_undo(loader: Loader, rollout: Rollout) -> str:
+    target = f"--undo {rollout.id}"
+    caution = ""
+    if loader.get_known().intersection(rollout.migrations):
+        target = "APP NAME"
+        caution = (
+            " NAME is the last migration that this release has of the app: --undo "
+            "would revert too much."
         )
-    return None
+    target += format_database_options(loader.journal.connection.alias)
+    return f'  "migrate --pre-deploy {target}", and then "migrate {target}".{caution}'
 
 
-def _find_later_records(loader: Loader) -> dict[MigrationKey, datetime]:
+def _find_later_records(
+    loader: Loader, schedule: Schedule
+) -> dict[MigrationKey, datetime]:
     """Return what was applied after all migrations of this release, and when.
 
     A squashed migration is recorded after those that it replaces, so they don't count.
@@ -135,8 +149,9 @@ def _find_later_records(loader: Loader) -> dict[MigrationKey, datetime]:
     last_id = max((records[key].pk for key in known.intersection(records)), default=0)
     earlier_apps = {record.app for record in records.values() if record.pk <= last_id}
     removed_apps = earlier_apps - loader.migrated_apps
-    # A pending migration may be a renamed file.
-    pending_apps = {migration.app_label for migration in loader.get_unapplied()}
+    # A migration that stays pending may be a post-deploy one under another name.
+    pending = set(loader.get_unapplied()).difference(schedule.running)
+    pending_apps = {migration.app_label for migration in pending}
     return {
         key: record.applied
         for key, record in records.items()

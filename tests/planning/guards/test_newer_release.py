@@ -54,6 +54,27 @@ def test_older_release_names_the_undo(
     assert column("total") == [3]
 
 
+def test_older_release_with_a_hotfix_is_warned(shop: Books) -> None:
+    migrate()
+    remove(shop, 3)
+    write(shop, 2, ADD.replace("total", "other"))
+    rename(shop, "0002_step", "0002_hotfix")
+    assert "--undo 1" in migrate("--pre-deploy")
+
+
+def test_each_newer_rollout_is_named(shop: Books) -> None:
+    migrate()
+    write(shop, 4, "RequiredStop()")
+    migrate("--pre-deploy")
+    remove(shop, 2, 3, 4)
+    advice, _, _ = migrate("--pre-deploy").rpartition('".')
+    write_newer_release(shop)
+    write(shop, 4, "RequiredStop()")
+    for arguments in re.findall(r'"migrate ([^"]+)', advice):
+        migrate(*arguments.split())
+    assert applied() == ["0001"]
+
+
 def test_withdrawn_release_is_no_reason(shop: Books) -> None:
     remove(shop, 2, 3)
     assert "WARNING" not in migrate("--pre-deploy")
