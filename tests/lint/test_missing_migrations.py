@@ -111,7 +111,8 @@ NOTE = "class Note(models.Model):\n    class Meta: {}"
         (NOTE.format("pass"), NOTE.format("permissions = [('pin', 'Can pin')]")),
         (NOTE.format("managed = False"), NOTE.format("pass")),
         ("", "class Guest(Customer):\n    class Meta: proxy = True"),
-        (SIZED.format(5), SIZED.format(9)),
+        # Python would keep the bytecode of a file with the same size and second.
+        (SIZED.format(5), SIZED.format(50)),
     ],
     ids=["permission", "managed", "proxy", "custom field"],
 )
