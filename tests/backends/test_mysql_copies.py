@@ -14,13 +14,14 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, models
+from django.db import OperationalError, connection, models
 from django.db import migrations as m
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import CASCADE, Field, Q, Value
 from django.db.models.functions import Lower
 
+from syzygy.backends.errors import DEADLOCK, get_code
 from syzygy.operations import Backfill
 from tests.support import ROOT
 from tests.support.books import (
@@ -33,6 +34,7 @@ from tests.support.books import (
     is_mysql_9,
     migrate,
     only_mysql,
+    query,
 )
 from tests.support.example_shop import find_blocks
 from tests.support.interference import after_each_statement, other_session
@@ -398,8 +400,16 @@ def run_while_a_client_inserts(command: str, home: Path) -> None:
         output = ""
         for line in process.stdout or ():
             output += line
-            for alias in ("default", "other"):
-                execute("INSERT INTO shop_book (title) VALUES ('old')", alias)
+            try:
+                execute("INSERT INTO shop_book (title) VALUES ('old')")
+            except OperationalError as error:
+                # The program's copy and its trigger can deadlock over AUTO_INCREMENT.
+                if get_code(error) not in DEADLOCK:
+                    raise
+                continue
+            # A failed INSERT may have used up a key.
+            [(key,)] = query("SELECT last_insert_id()")
+            execute(f"INSERT INTO shop_book (id, title) VALUES ({key}, 'old')", "other")
     assert process.returncode == 0, output
 
 
