@@ -15,6 +15,7 @@ from unittest.mock import patch
 import django
 from django.conf import settings
 from django.core.files.storage import FileSystemStorage, Storage
+from django.db.models import FileField
 from django.test.utils import override_settings
 
 
@@ -34,15 +35,28 @@ def scratch_services() -> Iterator[None]:
 @contextmanager
 def _redirect_existing_storages(folder: str) -> Iterator[None]:
     """Redirect the storages that fields and modules hold, which no setting reaches."""
-    # Django has no registry of them. isinstance() would evaluate lazy objects.
-    existing = [each for each in gc.get_objects() if Storage in type(each).__mro__]
+    storages = _find_instances(Storage)
     scratch = FileSystemStorage(folder)
     names = [name for name in vars(Storage) if not name.startswith("_")]
     methods = {name: getattr(scratch, name) for name in names}
     with ExitStack() as stack:
-        for storage in existing:
+        for storage in storages:
             stack.enter_context(patch.dict(vars(storage), methods))
+            if isinstance(storage, FileSystemStorage):
+                # The change of MEDIA_ROOT makes it compute its location again.
+                stack.enter_context(patch.dict(vars(storage), _location=folder))
+        # Each historical model calls a field's callable again, and gets a new storage.
+        for field in _find_instances(FileField):
+            if "_storage_callable" in vars(field):
+                stack.enter_context(
+                    patch.object(field, "_storage_callable", lambda: scratch)
+                )
         yield
+
+
+def _find_instances(cls: type) -> list[object]:
+    # Django has no registry of them. isinstance() would evaluate lazy objects.
+    return [each for each in gc.get_objects() if cls in type(each).__mro__]
 
 
 def _override_storages(folder: str) -> override_settings:

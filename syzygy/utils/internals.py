@@ -18,7 +18,8 @@ Patches in other modules:
 - ``states/`` sets a state's ``apps`` and ``is_delayed``, and a model's ``_meta.apps``.
 - ``backends/postgresql/editor.py`` changes the ``parts`` of a deferred ``Statement``.
 - ``backends/sqlite/editor.py`` adds fields to a model class while its table is copied.
-- ``rehearsal/services.py`` replaces the methods of the storages that exist.
+- ``rehearsal/services.py`` replaces the methods and the ``_location`` of the storages
+  that exist, and the ``_storage_callable`` of fields.
 - Commands get another ``autodetector``, and loaders another ``graph`` and other
   ``applied_migrations``.
 

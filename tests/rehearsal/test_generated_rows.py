@@ -90,6 +90,37 @@ def test_files_mail_and_tasks_are_not_real(
     assert len(mail.outbox) == 1
 
 
+CALLABLE_STORAGE = """
+from django.core.files.base import ContentFile
+from django.core.files.storage import FileSystemStorage
+
+def get_storage():
+    return FileSystemStorage({folder!r})
+
+existing = get_storage()
+
+def code(apps, editor):
+    for book in apps.get_model("shop.Book").objects.all():
+        book.scan.save("by_field", ContentFile(""))
+        open(existing.location + "/by_location", "w").close()
+"""
+
+
+def test_callable_storage_and_location_are_not_real(
+    books: Books, tmp_path: Path
+) -> None:
+    folder = tmp_path / "private"
+    folder.mkdir()
+    books.deploy("'a'")
+    add = 'm.AddField("book", "scan", models.FileField(storage=get_storage, null=True))'
+    head = CALLABLE_STORAGE.format(folder=str(folder))
+    write(books, 2, f"{add}, {RUN}", head=head)
+    assert "No problems found.\n" in rehearse()
+    assert not list(folder.iterdir())
+    migrate()
+    assert {path.name for path in folder.iterdir()} == {"by_field", "by_location"}
+
+
 def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
     books.deploy(address=char())
     write(books, 2, RUN, head=NEEDS_ADDRESS)
