@@ -106,7 +106,9 @@ def test_rollback_does_not_complete_a_drop(books: Books, rollback: list[str]) ->
 def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
     books: Books,
 ) -> None:
-    books.deploy("'a', 1", sequel=refer("shop.Book", null=True, db_column="sequel"))
+    # MySQL 9.6 rejects a new row that refers to its own generated key.
+    books.deploy("'a', NULL", sequel=refer("shop.Book", null=True, db_column="sequel"))
+    books.execute_in_both("UPDATE shop_book SET sequel = 1")
     books.add(m.RemoveField("Book", "sequel"))
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()

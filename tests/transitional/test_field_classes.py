@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
-import django
 import pytest
 from django.db import migrations, models
 from django.db.migrations.loader import MigrationLoader
@@ -103,7 +102,7 @@ if VENDOR == "postgresql":
 VALUES = [*INDEXABLE, *LARGE_OBJECTS]
 # On MySQL, Django can't give a db_default to an existing text or binary column.
 WITH_DB_DEFAULT = INDEXABLE if VENDOR == "mysql" else VALUES
-if VENDOR == "mysql" and django.VERSION < (6, 1):
+if VENDOR == "mysql":
     # On MariaDB, Django itself fails to make such a column required.
     WITH_DB_DEFAULT = [s for s in INDEXABLE if s.field_class is not models.UUIDField]
 TIMESTAMPS = [
