@@ -201,17 +201,17 @@ def as_text(report: StatusReport) -> str:
         "Postponed migrations:",
         [".".join(key) for key in report.postponed],
     )
+    if report.postponed:
+        lines.append(
+            "Don't apply them with the code of a later release that "
+            '"migrate --pre-deploy" refuses.'
+        )
     lines += _format_section(
         "Temporary changes:",
         [_describe_entry(entry) for entry in report.temporary],
     )
     lines += [f"WARNING: {problem}" for problem in report.unreadable]
     lines += [f"WARNING: {problem}" for problem in report.malformed]
-    if report.postponed:
-        lines.append(
-            'Run "migrate" with the code of the live release. With that of a later '
-            "one, it would pass any required stop."
-        )
     lines += _format_section("Replicas:", report.replicas)
     lock_holder = report.lock_holder or report.lock_problem or "free"
     lines.append(f"Migration lock: {lock_holder}")

@@ -197,8 +197,9 @@ class Loader(MigrationLoader):
     def _may_be_renamed(self, key: MigrationKey) -> bool:
         """Return whether a pending data migration may have run under another name.
 
-        That takes a record without a file, from the time of its dependencies or later.
-        Older ones are usually what remains of a squash.
+        The evidence is a record of its app that has no file, and that isn't older than
+        the migration's dependencies. Older records usually remain from a squash. A
+        migration that a rollout has postponed under its present name isn't renamed.
         """
         app_label, _ = key
         unknown = self.applied_migrations.keys() - self.get_known()

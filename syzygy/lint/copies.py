@@ -31,8 +31,8 @@ WAYS_TO_MOVE = (
     "for both directions. It can't move a relation.\n"
     "  - Any move works in three releases, of which the first two write both forms. "
     "A RequiredStop keeps them apart.\n"
-    "  - If nobody changes the data during a rollout, copy it before the rollout, with "
-    f'"# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
+    "  - If no client changes the data during a rollout, copy it before the rollout, "
+    f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
     f'"{EXPLAIN_RECIPES}" has their steps and conditions. If nothing is copied, the '
     "comment is enough."
 )

@@ -40,7 +40,7 @@ _PYTHON_ARGUMENTS = {
     *("allow_files", "allow_folders", "match", "path", "recursive"),
     *("allow_unicode", "decoder", "encoder", "protocol", "unpack_ipv4"),
 }
-# The same for models. Permissions are missing: Django creates them from migrations.
+# The same for models. Permissions don't count: Django creates them from migrations.
 _PYTHON_OPTIONS = {
     *("base_manager_name", "default_manager_name", "default_related_name"),
     *("get_latest_by", "ordering", "select_on_save"),
@@ -91,9 +91,9 @@ def _only_concerns_python(
         return False
     if isinstance(operation, AlterField):
         old = find_field(state, app_label, operation.model_name_lower, operation.name)
-        return old is not None and _define(old, state) == _define(
-            operation.field, state
-        )
+        if old is None:
+            return False
+        return _get_definition(old, state) == _get_definition(operation.field, state)
     if isinstance(operation, AlterModelOptions):
         options = get_options((app_label, operation.name_lower), state.models)
         names = set(operation.ALTER_OPTION_KEYS) - _PYTHON_OPTIONS
@@ -101,13 +101,13 @@ def _only_concerns_python(
     return isinstance(operation, AlterConstraint | AlterModelManagers)
 
 
-def _define(field: Field, state: ProjectState) -> object:
+def _get_definition(field: Field, state: ProjectState) -> object:
     """Return what may matter to the database about a field, in a comparable form."""
     _, path, args, kwargs = field.deconstruct()
-    # That includes db_column. The rules find another name of the column.
+    # non_db_attrs has db_column, but judge() has already found a renamed column.
     ignored = {*field.non_db_attrs, *_PYTHON_ARGUMENTS}
     arguments = {
-        name: _define(value, state) if isinstance(value, Field) else value
+        name: _get_definition(value, state) if isinstance(value, Field) else value
         for name, value in kwargs.items()
         if name not in ignored
     }

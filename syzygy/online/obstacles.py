@@ -12,7 +12,7 @@ from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
-# What is left to say if the migration has "allow_long_locks = True".
+# The remedy of a lock whose migration already has "allow_long_locks = True".
 LOCK_IS_ACCEPTED = (
     "The migration accepts the lock. Deploy it while few clients use the table."
 )

@@ -94,6 +94,7 @@ class RowFactory:
             raise
         # Bypass any save() that the model inherits from a mixin.
         Model.save(row, using=self.alias, force_insert=True)
+        # Django itself inserts the parent row to which a new child model refers.
         for link in self._targets.keys() & model._meta.parents.values():
             self._targets[link].add(getattr(row, link.attname))
         return row
@@ -151,7 +152,8 @@ class RowFactory:
         model = field.remote_field.model
         rows = model._base_manager.using(self.alias)
         if field in self._targets:
-            # A table may only have the rows that a migration has inserted.
+            # If no row can be generated, use one that a migration has inserted. The
+            # test of the related model reports the error.
             with suppress(CannotMakeRow, DatabaseError), transaction.atomic(self.alias):
                 own = rows.filter(pk__in=self._targets[field]).first()
                 return own or self.create(model, next(self.numbers), full=False)

@@ -340,7 +340,11 @@ def _is_post_deploy_restriction(verdict: Verdict) -> bool:
 def _decide(
     migration: Migration, operations: list[JudgedOperation]
 ) -> tuple[Verdict, list[int]]:
-    """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`."""
+    """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`.
+
+    No stage is safe if a required stop would run after the rollout, or if it follows a
+    post-deploy operation of its own file.
+    """
     verdict, first_part = _choose_stage(migration, operations)
     for position, item in enumerate(operations):
         if not any(part.is_stop for part in item.description.parts):

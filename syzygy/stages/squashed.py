@@ -51,10 +51,17 @@ def find_early_squashes(
 
     for squashed in squashes:
         replaced = _unsquash(squashed.migration, files)
+        descendants = schedule.graph.backwards_plan(squashed.key)
+        dependents = [
+            judged.migration
+            for judged in schedule.judged
+            if judged is not squashed and judged.key in descendants
+        ]
         for original in originals:
             if original.key == squashed.key or original.migration not in replaced:
                 continue
-            later = replaced[replaced.index(original.migration) + 1 :]
+            position = replaced.index(original.migration)
+            later = [*replaced[position + 1 :], *dependents]
             if error := _find_error(squashed, original, later):
                 yield Problem(squashed.migration, error, cause=None)
                 break
@@ -78,10 +85,9 @@ def _find_error(
 ) -> StageError | None:
     """Return the error for a replaced migration, which the ``later`` ones follow."""
     # The optimizer may have removed the operation that a stop waits for.
-    if original.verdict.needs is Stage.POST_DEPLOY and any(map(has_stop, later)):
-        return make_stop_error(
-            squashed.migration, original.migration, is_backward=False
-        )
+    stops = [migration for migration in later if has_stop(migration)]
+    if stops and original.verdict.needs is Stage.POST_DEPLOY:
+        return make_stop_error(stops[0], original.migration, is_backward=False)
     if _runs_too_early(squashed, original):
         return _make_error(squashed.migration, original.migration)
     return None

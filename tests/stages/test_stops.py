@@ -214,8 +214,26 @@ def test_stop_survives_a_squash(shop: Books, start: str, file: tuple[str, str]) 
     shop.assert_same_as_django()
 
 
+@pytest.mark.parametrize(
+    "file",
+    [(UPDATE, POST_DEPLOY), (BACKFILL.replace(")", ", elidable=True)"), "")],
+    ids=["declared", "elided"],
+)
+def test_stop_waits_for_a_migration_that_a_squash_replaces(
+    shop: Books, file: tuple[str, str]
+) -> None:
+    operations, stage = file
+    write(shop, 2, operations, f"atomic = False; {stage}")
+    write(shop, 3, ADD)
+    call_command("squashmigrations", "shop", "0002", "0003", "--noinput", "-v0")
+    write(shop, 4, STOP)
+    message = refusal()
+    assert WAITS in message
+    assert "To accept" not in message
+
+
 def test_status_does_not_lead_around_a_stop(shop: Books) -> None:
     write(shop, 2, BACKFILL, "atomic = False")
     migrate("--pre-deploy")
     write(shop, 3, STOP)
-    assert "with the code of the live release" in migrate("--status")
+    assert "Don't apply them with the code of a later release" in migrate("--status")

@@ -34,7 +34,8 @@ _TIMESTAMPS = (
     "Add the field with null=True and without auto_now or auto_now_add, and set that "
     f'option in a file after the Backfill: see "Initialize" in "{EXPLAIN_RECIPES}". If '
     "the field is already deployed, pass a where that selects the rows to overwrite. "
-    "If the Backfill is deployed too, it has done nothing: move it to a new file."
+    "If the Backfill is deployed too, it has done nothing: move it to a new file, "
+    "and give it such a where."
 )
 _CLEARED = "If you do mean NULLs that are written later, select them with where."
 

@@ -117,15 +117,20 @@ def describe_missing_undo(loader: Loader, schedule: Schedule) -> str | None:
         "A newer rollout has applied post-deploy migrations that this release doesn't "
         f"have: {', '.join(names)}. Unless they are reverted, the next deployment "
         "skips them, and may lose what this release writes.\n"
-        "Roll back one release at a time, each with its own code. Between its two "
-        f"commands, replace it with the previous release:\n{undos}"
+        "If you are rolling back, undo one release at a time, with its own code, and "
+        "replace it with the previous release between the two commands. The second "
+        f"command drops the release's new columns and tables, with their data:\n{undos}"
     )
 
 
 def _describe_undo(loader: Loader, rollout: Rollout) -> str:
+    """Return the commands that revert a rollout, and keep this release's migrations."""
     target = f"--undo {rollout.id}"
     caution = ""
-    if loader.get_known().intersection(rollout.migrations):
+    known = loader.get_known()
+    # An id also selects all later rollouts.
+    selected = loader.journal.get_since(rollout.id)
+    if any(known.intersection(each.migrations) for each in selected):
         target = "APP NAME"
         caution = (
             " NAME is the last migration that this release has of the app: --undo "

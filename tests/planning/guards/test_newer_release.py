@@ -6,9 +6,10 @@ import re
 from typing import Any
 
 import pytest
+from django.db import migrations as m
 from django.db.models import IntegerField
 
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.sources import remove, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -73,6 +74,23 @@ def test_each_newer_rollout_is_named(shop: Books) -> None:
     for arguments in re.findall(r'"migrate ([^"]+)', advice):
         migrate(*arguments.split())
     assert applied() == ["0001"]
+
+
+def test_advice_keeps_a_later_rollout_of_this_release(shop: Books) -> None:
+    """A "migrate" was missed, and then only the earlier pull request is reverted."""
+    note = m.CreateModel("Note", [("id", IntegerField(primary_key=True))])
+    shop.project.add("press", "0001_initial", [note])
+    migrate("--pre-deploy")
+    migrate()
+    execute("INSERT INTO press_note VALUES (7)")
+    remove(shop, 2, 3)
+    advice = migrate("--pre-deploy").replace("APP NAME", "shop 0001")
+
+    write_newer_release(shop)
+    for arguments in re.findall(r'"migrate (.+?)"', advice):
+        migrate(*arguments.split())
+    assert query("SELECT id FROM press_note") == [(7,)]
+    assert applied() == ["0001", "0001"]
 
 
 def test_withdrawn_release_is_no_reason(shop: Books) -> None:
