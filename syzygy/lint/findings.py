@@ -18,6 +18,7 @@ class Finding:
     # The table, if the problem is a lock. Such a finding is dropped if the table is
     # small, unless Python code runs under the lock.
     locked_table: str = ""
+    lock_cause: str = ""  # The cause of an Obstacle.
     runs_python: bool = False
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
@@ -28,6 +29,7 @@ class Finding:
     # source.locate() sets the remaining fields.
     operation: str = ""  # The result of Operation.describe().
     migration: str = ""
+    position: int | None = None  # That of the operation, or None for the whole file.
     path: str = ""  # An absolute path, or "" if the cause is unknown.
     line: int = 0
 

@@ -62,7 +62,7 @@ def _report(
     """Return a planned lock as a finding at its operation, unless it is ignored."""
     finding = _make_finding(lock)
     for estimate in estimates:
-        if estimate.locked_table == lock.table and lock.cause in estimate.reason:
+        if (estimate.locked_table, estimate.lock_cause) == (lock.table, lock.cause):
             return [replace(estimate, reason=finding.reason, fix=finding.fix)]
     position = _find_position(judged, lock.table)
     return locate([finding], judged.migration, position)

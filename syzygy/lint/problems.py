@@ -45,12 +45,11 @@ def report_problems(
 
     With ``may_ignore``, leave out those that a comment ignores.
     """
-    reported = {(finding.migration, finding.fix) for finding in findings}
-    reasons = {(finding.migration, finding.reason) for finding in findings}
+    reported = {(each.code, each.migration, each.position) for each in findings}
     for problem in problems:
-        error = problem.error
+        error, refusal = problem.error, problem.refusal
         name = str(problem.migration)
-        if (name, error.fix) in reported or (name, error.reason) in reasons:
+        if refusal and (refusal.verdict.code, name, refusal.position) in reported:
             continue
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
         finding = Finding(error.reason, error.fix, is_error=True, code=code)

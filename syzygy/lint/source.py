@@ -49,6 +49,7 @@ def locate(
                 finding,
                 operation=description,
                 migration=str(migration),
+                position=position,
                 path=get_path(migration.__module__),
                 line=line,
             )

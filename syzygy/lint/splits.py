@@ -1,14 +1,22 @@
 """The advice on a mixed migration: one with operations of both stages."""
 
 from syzygy.constants import Stage
-from syzygy.stages.classifier import JudgedMigration, JudgedOperation, find_first_part
+from syzygy.stages.classifier import JudgedMigration, JudgedOperation, Refusal, find_first_part
 from syzygy.stages.ordering import can_swap
 from syzygy.stages.recipes import CHOOSE_RECIPE, EFFECTS_OF_STAGES
-from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN
+from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN, Trait
 from syzygy.stages.split_advice import describe_files, separate
 
 
-def advise_on_split(judged: JudgedMigration) -> str:
+def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> str:
+    """Return the fix for a migration of the project for which no stage is safe."""
+    is_mixed = refusal.position is None and Trait.MIXED in refusal.verdict.traits
+    if is_mixed and not judged.migration.replaces:
+        return _advise_on_split(judged)
+    return refusal.verdict.fix
+
+
+def _advise_on_split(judged: JudgedMigration) -> str:
     """Return how to split a migration, or why no split works."""
     migration = judged.migration
     operations = judged.operations

@@ -51,8 +51,13 @@ from syzygy.stages.rules.verdicts import (
 from syzygy.stages.stops import refuse_postponed_stop
 from syzygy.states import ModelKey, State, copy_models
 
-# For a file that the project can edit, lint/splits.py replaces this with the details.
-SPLIT_BY_STAGE = "Split the migration, so that each stage has a file of its own."
+
+class Refusal(NamedTuple):
+    """A reason why no stage is safe for a migration, and its place."""
+
+    verdict: Verdict
+    # The position of the unsafe operation. None if it concerns the whole migration.
+    position: int | None = None
 
 
 class JudgedOperation(NamedTuple):
@@ -118,20 +123,20 @@ class JudgedMigration(NamedTuple):
         return self.verdict.is_declared or self.verdict.code == FALLBACK
 
     @property
-    def refusals(self) -> list[Verdict]:
+    def refusals(self) -> list[Refusal]:
         """Each reason why no stage is safe. ``verdict`` is the first of them."""
         if self.verdict.safe:
             return []
         if find_declared(self.migration):  # The declared stage is invalid.
-            return [self.verdict]
+            return [Refusal(self.verdict)]
         if self.verdict == refuse_postponed_stop(self.migration):
-            return [self.verdict]
+            return [Refusal(self.verdict)]
         return list(_explain_refusals(self.migration, self.operations))
 
     @property
     def needs_splitting(self) -> bool:
         """Whether the migration is refused with the advice to split it by stage."""
-        return any(Trait.MIXED in verdict.traits for verdict in self.refusals)
+        return any(Trait.MIXED in each.verdict.traits for each in self.refusals)
 
     def with_operations(self, operations: list[JudgedOperation]) -> "JudgedMigration":
         """Return the migration with the stage that follows from other verdicts."""
@@ -390,7 +395,7 @@ def _choose_stage(
     if first_part and not is_third_party:
         return SPLIT, first_part
 
-    verdict = next(_explain_refusals(migration, operations))
+    verdict = next(_explain_refusals(migration, operations)).verdict
     if fallback:
         verdict = verdict._replace(
             code=FALLBACK, stage=fallback, safe_in=SafeIn.ONE_STAGE
@@ -463,14 +468,14 @@ def _divide(
 
 def _explain_refusals(
     migration: Migration, operations: list[JudgedOperation]
-) -> Iterator[Verdict]:
-    """Yield a verdict on each unsafe operation, and one if the others conflict."""
-    for item in operations:
+) -> Iterator[Refusal]:
+    """Yield a refusal of each unsafe operation, and one if the others conflict."""
+    for position, item in enumerate(operations):
         if not item.verdict.safe:
             subject = item.operation.describe()
             reason = f"{subject}: no stage is safe. {item.verdict.reason}"
             fix = advise_on_file(item.verdict, migration)
-            yield item.verdict._replace(reason=reason, fix=fix)
+            yield Refusal(item.verdict._replace(reason=reason, fix=fix), position)
     safe_operations = [judged for judged in operations if judged.verdict.safe]
     # The fix for these replaces the removal, or is a split of its own.
     if any(
@@ -479,7 +484,7 @@ def _explain_refusals(
     ):
         return
     if combine_verdicts(safe_operations) is None:
-        yield _explain_conflict(migration, operations)
+        yield Refusal(_explain_conflict(migration, operations))
 
 
 def advise_on_file(verdict: Verdict, migration: Migration) -> str:
@@ -519,7 +524,8 @@ def _explain_conflict(
         f'"{pre_deploy.operation.describe()}" {requirement}; '
         f'"{post_deploy.operation.describe()}" has to run after the rollout.'
     )
-    fix = SPLIT_BY_STAGE
+    # For a file that the project can edit, lint/splits.py has the details.
+    fix = "Split the migration, so that each stage has a file of its own."
     if migration.replaces:
         fix = "Squash the migrations that it replaces only after they are deployed."
     return unsafe(AMBIGUOUS, reason, fix, traits=Trait.FIXED_IN_FILE | Trait.MIXED)
