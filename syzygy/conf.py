@@ -60,6 +60,12 @@ def _is_stage(value: object) -> bool:
     return isinstance(value, (Stage, str)) and value in _STAGES
 
 
+def _is_list_of_codes(value: object) -> bool:
+    if not isinstance(value, list | tuple | set | frozenset):
+        return False
+    return all(isinstance(code, str) for code in value)
+
+
 def _is_timeout(value: object) -> bool:
     if value is None:
         return True
@@ -125,6 +131,16 @@ SETTINGS = {
             "The same fallback for all third-party apps. The default is "
             "``Stage.PRE_DEPLOY``. With ``None``, ``migrate --pre-deploy`` refuses "
             "such migrations."
+        ),
+    ),
+    "MIGRATION_IGNORED_CHECKS": _Setting(
+        default={},
+        accepts=_is_list_of_codes,
+        example='{"blog.0042_name": ["copy-then-drop"]}',
+        text=(
+            "The findings that you accept in migrations that you can't edit. An entry "
+            "has the effect of an :ref:`ignore comment <ignoring>` in the migration's "
+            "class. Each key names one migration, and each value lists the codes."
         ),
     ),
     "MIGRATION_LOCK": _Setting(
@@ -303,9 +319,18 @@ def get_fallback(app_label: str, name: str) -> Stage | None:
     return stage
 
 
+def get_ignored_codes(app_label: str, name: str) -> set[str]:
+    """Return the codes of the findings that the settings ignore in a migration."""
+    return set(get("MIGRATION_IGNORED_CHECKS").get(f"{app_label}.{name}", ()))
+
+
 def get_named_migrations() -> Iterator[NamedMigration]:
     """Yield each app or migration that the settings name."""
-    for setting in ("MIGRATION_STAGES_OVERRIDE", "MIGRATION_STAGES_FALLBACK"):
+    for setting in (
+        "MIGRATION_STAGES_OVERRIDE",
+        "MIGRATION_STAGES_FALLBACK",
+        "MIGRATION_IGNORED_CHECKS",
+    ):
         for key in get(setting):
             app_label, _, name = key.partition(".")
             yield NamedMigration(setting, app_label, name)

@@ -82,7 +82,7 @@ class Executor(ExecutorHooks):
             # Imported here, because only --pre-deploy needs the linter.
             from syzygy.lint.risks import describe_risks
 
-            yield from describe_risks(planner.schedule, self.connection)
+            yield from describe_risks(planner.schedule, planner.history)
 
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""

@@ -103,12 +103,17 @@ def find_acceptances(
 
 def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
     """Return the migrations that solve all problems if they are pre-deploy."""
-    verdicts = schedule.verdicts
     pre_deploy = set()
     for problem in schedule.problems:
         migration = problem.migration
         pre_deploy.add(problem.cause or (migration.app_label, migration.name))
-    # These migrations take along the dependencies that they can't overtake.
+    return add_dependencies(pre_deploy, schedule)
+
+
+def add_dependencies(keys: set[MigrationKey], schedule: Schedule) -> set[MigrationKey]:
+    """Return migrations with the post-deploy dependencies that they can't overtake."""
+    verdicts = schedule.verdicts
+    pre_deploy = set(keys)
     moved = set(pre_deploy)
     for key in reversed(verdicts):
         if key not in moved and get_whole_key(key) not in pre_deploy:

@@ -1,11 +1,13 @@
 """Find the data migrations that miss or overwrite what a release writes."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from django.db.migrations import AlterField
+from django.db.migrations import AlterField, Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy import conf
 from syzygy.analysis.description import FieldOrModel, Rename
 from syzygy.analysis.fields import find_model
 from syzygy.backends.base import Backend
@@ -21,9 +23,12 @@ from syzygy.stages.rules.verdicts import Trait
 from syzygy.stages.schedule import Schedule
 from syzygy.states import ModelKey
 from syzygy.transitional.strategies.models import is_moved
+from syzygy.utils.output import format_names
 
 COPY_THEN_DROP = "copy-then-drop"
 WAYS_TO_MOVE = (
+    "A copy before the rollout misses what the old release writes later. A copy after "
+    "it overwrites what the new release has written.\n"
     "Postponing only the drop to a later release loses the same writes. Nothing is "
     'lost if the old release is stopped first, and "migrate" runs before the new one '
     "starts. Without downtime, there are three ways to move the values:\n"
@@ -46,6 +51,70 @@ class Use(NamedTuple):
     obstacle: str = ""
 
 
+@dataclass
+class CopyAndDrop:
+    """A pair of migrations: one may copy what the other drops. They may be one file."""
+
+    # In each of the two files, the first operation that is concerned.
+    copy: LintedOperation
+    drop: LintedOperation
+    # The dropped fields and models that the data migration mentions.
+    mentioned: list[Drop] = field(default_factory=list)
+    # Those that it may use without mentioning them, and why Syzygy can't tell.
+    possible: list[Drop] = field(default_factory=list)
+    obstacle: str = ""
+
+    @property
+    def has_third_party(self) -> bool:
+        """Whether one of the two migrations belongs to a third-party app."""
+        migrations = self.copy.migration, self.drop.migration
+        return any(conf.is_third_party(each.app_label) for each in migrations)
+
+    @property
+    def is_drop_first(self) -> bool:
+        """Whether Django runs the drop first, because no dependency orders the two."""
+        return self.drop in self.copy.earlier
+
+    def describe(self) -> str:
+        """Return what Syzygy knows of the pair, in one line."""
+        copying, dropping = self.copy.migration, self.drop.migration
+        dropper = "it" if dropping is copying else str(dropping)
+        mentioned = format_names(map(str, self.mentioned))
+        possible = format_names(map(str, self.possible))
+        if not mentioned:
+            return (
+                f"Syzygy can't tell whether {copying} copies {possible}, which "
+                f"{dropper} drops, because {self.obstacle}."
+            )
+        text = f"{copying} mentions and may copy {mentioned}, which {dropper} drops."
+        if possible:
+            text += f" It may also copy {possible}, because {self.obstacle}."
+        return text
+
+
+def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDrop]:
+    """Return each pair of migrations that may lose writes, for these dropping ones.
+
+    Operations with an ignore comment are left out.
+    """
+    pairs: dict[tuple[Migration, Migration], CopyAndDrop] = {}
+    for subject in subjects:
+        if not subject.drops:
+            continue
+        if is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            continue
+        for drop in subject.drops:
+            for copy, obstacle in find_lost_copies(subject, drop):
+                key = copy.migration, subject.migration
+                pair = pairs.setdefault(key, CopyAndDrop(copy, subject))
+                if obstacle:
+                    pair.possible.append(drop)
+                    pair.obstacle = obstacle
+                else:
+                    pair.mentioned.append(drop)
+    return list(pairs.values())
+
+
 def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     """Return the data migrations that may copy what an operation drops.
 
@@ -65,9 +134,17 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
         for use in _find_uses(subject, drop, later)
         if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
     ]
-    certain = [use for use in uses if not use.obstacle]
-    # Otherwise each of them needs a decision.
-    return certain[:1] or uses
+    mentioning = [use for use in uses if not use.obstacle]
+    return mentioning or [use for use in uses if not _is_being_installed(use.subject)]
+
+
+def _is_being_installed(subject: LintedOperation) -> bool:
+    """Return whether an operation is of a third-party app that has no tables yet."""
+    app_label = subject.migration.app_label
+    judged = subject.judged
+    old_models = judged.models.keys() - judged.new_release.models
+    is_new = all(label != app_label for label, _ in old_models)
+    return is_new and conf.is_third_party(app_label)
 
 
 def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
@@ -77,23 +154,6 @@ def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
         return False
     migrations = {other.migration for other in subject.rollout}
     return is_moved(drop.model, ProjectState(dict(subject.judged.models)), migrations)
-
-
-def describe_lost_copies(subject: LintedOperation) -> Iterator[str]:
-    """Yield which values each of an operation's drops may lose."""
-    for drop in subject.drops:
-        for copy, obstacle in find_lost_copies(subject, drop):
-            if obstacle:
-                fact = (
-                    f"Syzygy can't tell whether {copy.migration} copies {drop}, "
-                    f"because {obstacle}."
-                )
-            else:
-                fact = f"{copy.migration} uses {drop}, which this rollout drops."
-            yield (
-                f"{fact}\nA copy before the rollout misses what the old release writes "
-                "later. A copy after it overwrites what the new release has written."
-            )
 
 
 def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
@@ -117,9 +177,10 @@ def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[s
                 migrations.add(str(subject.migration))
     if migrations and drops:
         yield (
-            f"This rollout has both a data migration ({', '.join(sorted(migrations))}) "
-            f"and a drop ({', '.join(sorted(drops))}). A copy of the dropped data "
-            f"would lose what is written during the rollout. [{COPY_THEN_DROP}]"
+            "This rollout has both a data migration "
+            f"({format_names(sorted(migrations))}) and a drop "
+            f"({format_names(sorted(drops))}). A copy of the dropped data would lose "
+            f"what is written during the rollout. [{COPY_THEN_DROP}]"
         )
 
 
@@ -142,51 +203,42 @@ def _name_unreported_drops(subject: LintedOperation) -> list[str]:
     ]
 
 
-def describe_missed_rows(subject: LintedOperation) -> str | None:
-    """Return a warning if rows are prepared in pre-deploy for a later restriction."""
+def find_preparation(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    """Return a pre-deploy data migration that may prepare rows for a later restriction.
+
+    The second element is the field that becomes required, or else the restricted model.
+    """
     if subject.stage is not Stage.POST_DEPLOY:
         return None
     if subject.verdict.needs is not Stage.POST_DEPLOY:
         return None
     verdict = subject.verdict
     if verdict.has(Trait.FORBIDS_NULL) and not verdict.has(Trait.FILLS_NULLS):
-        return _describe_missed_nulls(subject)
+        return _find_backfill(subject)
     for change in verdict.changes:
         is_about_nulls = change.traits & (Trait.FORBIDS_NULL | Trait.FILLS_NULLS)
         if Trait.RESTRICTS in change.traits and not is_about_nulls:
-            return _describe_missed_violations(subject)
+            return _find_clean_up(subject)
     return None
 
 
-def _describe_missed_nulls(subject: LintedOperation) -> str | None:
+def _find_backfill(subject: LintedOperation) -> tuple[Migration, Drop] | None:
     operation = subject.operation
     if not isinstance(operation, AlterField) or subject.model is None:
         return None
-    field = Drop(subject.model, operation.name, operation.field)
-    backfills = _find_unrepeated(subject, field)
+    required = Drop(subject.model, operation.name, operation.field)
+    backfills = _find_unrepeated(subject, required)
     if not backfills or not subject.table:
         return None
-    backfill = backfills[0]
-    migration = backfill.subject.migration
-    verb = "may backfill" if backfill.obstacle else "backfills"
-    return (
-        f"{migration} {verb} {field} before the rollout, so it misses the "
-        'rows that the old release writes afterwards. "migrate" fails on these rows.\n'
-        'Before you run "migrate", backfill only the rows in which the column is NULL.'
-    )
+    return backfills[0].subject.migration, required
 
 
-def _describe_missed_violations(subject: LintedOperation) -> str | None:
+def _find_clean_up(subject: LintedOperation) -> tuple[Migration, Drop] | None:
     for model in _find_restricted_models(subject):
-        table = Drop(model)
-        preparations = _find_unrepeated(subject, table, only_copies=False)
-        if preparations:
-            return (
-                f"{preparations[0].subject.migration} may prepare the rows of {table} "
-                "before the rollout, so it misses the rows that the old release writes "
-                'afterwards. "migrate" fails if they violate this restriction.\n'
-                'Before you run "migrate", correct these rows.'
-            )
+        restricted = Drop(model)
+        clean_ups = _find_unrepeated(subject, restricted, only_copies=False)
+        if clean_ups:
+            return clean_ups[0].subject.migration, restricted
     return None
 
 

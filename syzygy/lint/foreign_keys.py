@@ -12,13 +12,14 @@ from syzygy.lint.source import is_ignored
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
 from syzygy.states import ModelKey
+from syzygy.utils.output import format_names
 
 NEW_FOREIGN_KEY = "new-foreign-key"
 
 
 def describe_failing_deletions(tables: set[str]) -> str:
     """Return the sentence of the warning, without its period."""
-    names = ", ".join(sorted(tables))
+    names = format_names(sorted(tables))
     return (
         f"The old release can't delete rows of {names} that a new foreign key refers to"
     )

@@ -1,6 +1,6 @@
 """What a check knows about the operation that it examines."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from django.db.migrations import Migration
@@ -17,6 +17,7 @@ from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
 from syzygy.states import ModelKey
+from syzygy.utils.output import format_names
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -149,6 +150,48 @@ def _get_stage(
         # This is the operation's stage once the migration is split.
         verdict = judged.operations[position].verdict
     return verdict.stage or Stage.PRE_DEPLOY
+
+
+def describe_failing_release(
+    migrations: Iterable[JudgedMigration], stage: Stage
+) -> str:
+    """Return on which tables a release fails if whole migrations run in a stage.
+
+    Return "" if only their SQL or Python code could tell.
+    """
+    # A release certainly fails on a table that lacks one of its columns.
+    certain: list[str] = []
+    possible: list[str] = []
+    for judged in migrations:
+        for item in judged.operations:
+            verdict = item.verdict
+            if verdict.safe and verdict.needs in {None, stage}:
+                continue
+            certain += verdict.renamed_tables
+            if stage is Stage.PRE_DEPLOY:
+                certain += [get_table(drop.model, judged.models) for drop in item.drops]
+            possible += _find_changed_tables(item.description, judged)
+    possible = [table for table in possible if table not in certain]
+    failures = []
+    if certain:
+        failures.append(f"fails on {format_names(certain)}")
+    if possible:
+        failures.append(f"may fail on {format_names(possible)}")
+    if not failures:
+        return ""
+    if stage is Stage.POST_DEPLOY:
+        return f'The new release {" and ".join(failures)} until "migrate" has run.'
+    return f"The old release {' and '.join(failures)} until it is replaced."
+
+
+def _find_changed_tables(
+    description: Description, judged: JudgedMigration
+) -> Iterator[str]:
+    for part in description.parts:
+        if part.model and part.model in judged.models:
+            yield get_table(part.model, judged.models)
+        for action in part.ddl_actions:
+            yield action.table
 
 
 def find_table(description: Description, judged: JudgedMigration) -> str:

@@ -5,16 +5,23 @@ from collections.abc import Iterable, Iterator, Sequence
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
+from syzygy import conf
 from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import is_overruled, lint, select_own
 from syzygy.lint.source import locate
+from syzygy.lint.third_party import report_third_party_copies
 from syzygy.stages.rules.verdicts import AMBIGUOUS
 from syzygy.stages.schedule import Problem, Schedule
 
 # The headline of a refusal names up to this many migrations.
 _NAMES_IN_HEADLINE = 3
+_CHOOSE_FOR_THIRD_PARTY = (
+    "You can't edit the file of a third-party app. Stop the old release, run "
+    '"migrate" without --pre-deploy, and start the new release. Or choose a stage in '
+    "MIGRATION_STAGES_OVERRIDE, and accept that one release fails."
+)
 
 
 def find_errors(
@@ -22,8 +29,8 @@ def find_errors(
 ) -> list[Finding]:
     """Return the errors for which ``migrate --pre-deploy`` refuses a schedule.
 
-    Skip migrations up to the baseline, and those of third-party apps, which the project
-    can't fix.
+    Skip migrations up to the baseline. In third-party apps, which the project can't
+    fix, only a copy that loses writes is an error.
     """
     own_migrations = select_own(loader, schedule.judged)
     findings = [
@@ -31,11 +38,12 @@ def find_errors(
         *report_gaps(schedule, own_migrations),
     ]
     by_name = {str(judged.migration): judged for judged in own_migrations}
-    return [
+    errors = [
         finding
         for finding in findings
         if finding.is_error and not is_overruled(finding, by_name[finding.migration])
     ]
+    return [*errors, *report_third_party_copies(loader, schedule, connection)]
 
 
 def report_problems(
@@ -52,7 +60,10 @@ def report_problems(
         if refusal and (refusal.verdict.code, name, refusal.position) in reported:
             continue
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
-        finding = Finding(error.reason, error.fix, is_error=True, code=code)
+        fix = error.fix
+        if refusal and conf.is_third_party(problem.migration.app_label):
+            fix = _CHOOSE_FOR_THIRD_PARTY
+        finding = Finding(error.reason, fix, is_error=True, code=code)
         yield from locate([finding], problem.migration, may_ignore=may_ignore)
 
 

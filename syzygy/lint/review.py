@@ -29,6 +29,7 @@ from syzygy.lint.problems import report_problems
 from syzygy.lint.registry import CHECKS, check
 from syzygy.lint.risks import Risk, find_risks
 from syzygy.lint.source import locate
+from syzygy.lint.third_party import report_third_party_copies
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.dry_run import PlannedStep
@@ -77,11 +78,15 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
 def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     """A pending migration of a third-party app may break a release.
 
-    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Only
-    ``check_migrations`` with a database finds it: ``--since`` and ``--all`` can't see
-    which migrations the upgrade of a dependency brings.
+    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. The
+    exception is ``copy-then-drop``, which is an error in any app. Only
+    ``check_migrations`` with a database finds either: ``--since`` and ``--all`` can't
+    see which migrations the upgrade of a dependency brings.
     """
-    risks = list(find_risks(planner.schedule, planner.connection))
+    yield from report_third_party_copies(
+        planner.loader, planner.schedule, planner.connection
+    )
+    risks = list(find_risks(planner.schedule, planner.history))
     for problem in planner.schedule.problems:
         refusal = '"migrate --pre-deploy" refuses it.'
         risks.append(Risk(problem.migration, refusal, problem.error.reason))

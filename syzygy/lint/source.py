@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from django.db.migrations import Migration
 
+from syzygy import conf
 from syzygy.lint.findings import Finding
 
 _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
@@ -34,7 +35,8 @@ def locate(
     """Yield the findings with their file and line, unless a comment ignores them.
 
     ``position`` is the index of the operation that the findings are about, or ``None``
-    if they are about the whole migration. Without ``may_ignore``, no comment counts.
+    if they are about the whole migration. An entry of ``MIGRATION_IGNORED_CHECKS``
+    counts as a comment. Without ``may_ignore``, nothing is ignored.
     """
     if not findings:
         return
@@ -56,7 +58,7 @@ def locate(
 
 
 def is_ignored(code: str, migration: Migration, position: int) -> bool:
-    """Return whether a comment ignores a finding code for an operation."""
+    """Return whether a comment or the settings ignore a code for an operation."""
     _, ignored_codes = _read_place(migration, position)
     return code in ignored_codes
 
@@ -76,7 +78,8 @@ def _read_place(migration: Migration, position: int | None) -> tuple[int, set[st
         is_in_other_operation = any(number in span.all_lines for span in other_spans)
         if number == line or not is_in_other_operation:
             applicable_lines.append(text)
-    return line, find_ignored_codes(applicable_lines)
+    by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
+    return line, find_ignored_codes(applicable_lines) | by_settings
 
 
 def find_ignored_codes(lines: Iterable[str]) -> set[str]:

@@ -1,7 +1,12 @@
 """The advice on a mixed migration: one with operations of both stages."""
 
 from syzygy.constants import Stage
-from syzygy.stages.classifier import JudgedMigration, JudgedOperation, Refusal, find_first_part
+from syzygy.stages.classifier import (
+    JudgedMigration,
+    JudgedOperation,
+    Refusal,
+    find_first_part,
+)
 from syzygy.stages.ordering import can_swap
 from syzygy.stages.recipes import CHOOSE_RECIPE, EFFECTS_OF_STAGES
 from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN, Trait

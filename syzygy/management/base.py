@@ -12,7 +12,7 @@ from syzygy.checks import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin
-from syzygy.utils.output import escaping_characters
+from syzygy.utils.output import at_verbosity, escaping_characters
 
 
 class _ErrorTerminal(OutputWrapper):
@@ -63,7 +63,11 @@ class SyzygyCommand(BaseCommand):
             self.stderr = _ErrorTerminal(stderr)
             # Django would replace a stream that is still among the options.
             options["stderr"] = None
-        with escaping_characters(stdout), escaping_characters(stderr):
+        with (
+            escaping_characters(stdout),
+            escaping_characters(stderr),
+            at_verbosity(options.get("verbosity", 1)),
+        ):
             return super().execute(*args, **options)
 
 

@@ -63,8 +63,11 @@ class Summary:
         """Whether nothing is shortened."""
         return bool(self.options["verbosity"] > 1)
 
-    def print_plan(self, plan: Sequence[PlannedStep]) -> None:
-        """Print the steps of a plan, the remaining work, and the totals."""
+    def print_plan(self, plan: Sequence[PlannedStep], warnings: Sequence[str]) -> None:
+        """Print the steps of a plan, the remaining work, and the totals.
+
+        ``warnings`` are those that were printed before the steps.
+        """
         if plan:
             self.stdout.write("Steps:", self.style.MIGRATE_LABEL)
             self._print_lines(reports.as_text(plan, is_complete=self._is_complete))
@@ -81,6 +84,9 @@ class Summary:
         self._print_lines(reports.summarize(plan, postponed, locks, when))
         if error:
             self.stdout.write(f"    (The locks {when} aren't known yet.)")
+        count = len(warnings) + reports.count_warnings([*plan, *locks])
+        if count:
+            self._print_warning(f"  Warnings: {count}. Read them above.")
 
     def _describe_later_stage(self) -> str:
         """Return when the postponed migrations run, or "" if no stage follows."""

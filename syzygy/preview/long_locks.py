@@ -78,9 +78,9 @@ def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
         "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
         f"{locks}\n"
         'To accept the lock, run the command with "--allow-long-locks" while few '
-        'clients use the table, or add "allow_long_locks = True" to the class of '
-        "the migration. Queries that the lock blocks then wait until the step has "
-        "finished."
+        "clients use the table. In a migration of your own, you can add "
+        '"allow_long_locks = True" to the class instead. Queries that the lock blocks '
+        "then wait until the step has finished."
     )
 
 

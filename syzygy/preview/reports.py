@@ -128,6 +128,11 @@ def summarize(
         yield "  WARNING: migrate refuses this plan without --allow-long-locks."
 
 
+def count_warnings(plan: Sequence[PlannedStep]) -> int:
+    """Return the number of warnings about steps, including those of long locks."""
+    return sum(len(each.long_locks) + len(each.step.warnings) for each in plan)
+
+
 def _may_hide_locks(migration: Migration) -> bool:
     descriptions = describe(migration.operations, migration.app_label)
     parts = [part for each in descriptions for part in each.running_parts]

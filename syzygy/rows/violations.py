@@ -89,6 +89,27 @@ def describe_violations(
             yield from _describe_operation(operation, model, connection)
 
 
+def find_queries(
+    app_label: str,
+    operation: Operation,
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> list[str]:
+    """Return the SQL that finds the rows which would make an operation fail.
+
+    ``state`` describes the schema on which the queries are going to run. There are none
+    for a ``RunSQL``, or for a field that this schema lacks. No query is sent.
+    """
+    key = model_key(operation, app_label)
+    if key is None or key not in state.models:
+        return []
+    violations = _get_violations(operation, state.apps.get_model(*key))
+    try:
+        return [get_sql(violation.rows, connection) for violation in violations]
+    except (*_INVALID_QUERY, EmptyResultSet):
+        return []
+
+
 def _describe_operation(
     operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
 ) -> Iterator[str]:

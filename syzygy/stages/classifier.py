@@ -18,11 +18,13 @@ from django.db.migrations import (
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
 
 from syzygy import conf
 from syzygy.analysis.description import Description, FieldOrModel, describe, get_parts
+from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
-from syzygy.analysis.table_changes import TableChange, find_table_changes
+from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table_changes
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.drops import Drop, find_drops
@@ -140,7 +142,7 @@ class JudgedMigration(NamedTuple):
 
     def with_operations(self, operations: list[JudgedOperation]) -> "JudgedMigration":
         """Return the migration with the stage that follows from other verdicts."""
-        verdict, first_part = _decide(self.migration, operations)
+        verdict, first_part = _decide(self.migration, operations, self.replacements)
         return self._replace(
             operations=operations, verdict=verdict, first_part=first_part
         )
@@ -193,7 +195,7 @@ def _judge_and_apply(
         for position in _find_preparations(operations, new_release):
             operations[position] = operations[position]._replace(verdict=PREPARE)
 
-        verdict, first_part = _decide(migration, operations)
+        verdict, first_part = _decide(migration, operations, replacements)
         # A migration that follows a postponed one may be postponed with it.
         if first_part or verdict.stage is Stage.POST_DEPLOY:
             may_be_postponed = True
@@ -343,14 +345,16 @@ def _is_post_deploy_restriction(verdict: Verdict) -> bool:
 
 
 def _decide(
-    migration: Migration, operations: list[JudgedOperation]
+    migration: Migration,
+    operations: list[JudgedOperation],
+    replacements: list[Replacement],
 ) -> tuple[Verdict, list[int]]:
     """Return the ``verdict`` and the ``first_part`` of a :class:`JudgedMigration`.
 
     No stage is safe if a required stop would run after the rollout, or if it follows a
     post-deploy operation of its own file.
     """
-    verdict, first_part = _choose_stage(migration, operations)
+    verdict, first_part = _choose_stage(migration, operations, replacements)
     for position, item in enumerate(operations):
         if not any(part.is_stop for part in item.description.parts):
             continue
@@ -365,7 +369,9 @@ def _decide(
 
 
 def _choose_stage(
-    migration: Migration, operations: list[JudgedOperation]
+    migration: Migration,
+    operations: list[JudgedOperation],
+    replacements: list[Replacement],
 ) -> tuple[Verdict, list[int]]:
     """Return the verdict on a migration, and the positions of its first part.
 
@@ -394,6 +400,8 @@ def _choose_stage(
         first_part = find_first_part(staged) or []
     if first_part and not is_third_party:
         return SPLIT, first_part
+    if _leaves_gap(first_part, operations, replacements):
+        first_part = []
 
     verdict = next(_explain_refusals(migration, operations)).verdict
     if fallback:
@@ -401,6 +409,51 @@ def _choose_stage(
             code=FALLBACK, stage=fallback, safe_in=SafeIn.ONE_STAGE
         )
     return verdict, first_part
+
+
+def _leaves_gap(
+    first_part: list[int],
+    operations: list[JudgedOperation],
+    replacements: list[Replacement],
+) -> bool:
+    """Return whether a split separates the removal of an object from its restoration.
+
+    Both releases have such an index or constraint, and rely on it during the rollout.
+    """
+    for replacement in replacements:
+        if not (replacement.is_in_one_file and replacement.is_equal):
+            continue
+        is_removed = replacement.removal.position in first_part
+        if is_removed and replacement.addition.position not in first_part:
+            return True
+    # The altered columns: before the migration, between its parts, and after it.
+    before: dict[tuple[str, str], Field] = {}
+    between = {}
+    after = {}
+    for position, item in enumerate(operations):
+        for change in item.table_changes:
+            if isinstance(change, AlteredColumn):
+                column = change.table, change.name
+                before.setdefault(column, change.old)
+                after[column] = change.new
+                if position in first_part:
+                    between[column] = change.new
+    for column, field in between.items():
+        shared = _get_guarantees(before[column]) & _get_guarantees(after[column])
+        if shared - _get_guarantees(field):
+            return True
+    return False
+
+
+def _get_guarantees(field: Field) -> set[str]:
+    """Return the kinds of indexes and constraints that a field gives its column."""
+    kinds = {
+        "index": has_db_index(field) or field.unique,
+        "unique": field.unique,
+        "foreign key": has_constraint(field),
+        "not null": not field.null,
+    }
+    return {kind for kind, is_present in kinds.items() if is_present}
 
 
 def _with_fallback_for_rename(

@@ -3,7 +3,7 @@
 import shlex
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -21,6 +21,8 @@ _BYTES_PER_UNIT = {
     "MB": 10**6,
 }
 _BAR_WIDTH = 20
+# A long list in a message is cut off after this many items.
+_FIRST_ITEMS = 3
 _ERASE_LINE = "\r\x1b[K"
 
 
@@ -63,6 +65,7 @@ class _Output:
 
 
 _current: ContextVar[_Output | None] = ContextVar("output", default=None)
+_lists_all: ContextVar[bool] = ContextVar("lists_all", default=False)
 
 
 @contextmanager
@@ -73,6 +76,16 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
         yield
     finally:
         _current.reset(token)
+
+
+@contextmanager
+def at_verbosity(verbosity: int) -> Iterator[None]:
+    """Make :func:`cut_off` keep all items during the block, from ``-v 2`` on."""
+    token = _lists_all.set(verbosity > 1)
+    try:
+        yield
+    finally:
+        _lists_all.reset(token)
 
 
 @contextmanager
@@ -189,6 +202,24 @@ def format_database_options(alias: str) -> str:
     if schema:
         options += f" --schema {shlex.quote(schema)}"
     return options
+
+
+def cut_off(items: Iterable[str]) -> tuple[list[str], int]:
+    """Return the distinct items that a message shows, and the number of the others."""
+    distinct = list(dict.fromkeys(items))
+    omitted_count = len(distinct) - _FIRST_ITEMS
+    if omitted_count <= 1 or _lists_all.get():
+        return distinct, 0
+    return distinct[:_FIRST_ITEMS], omitted_count
+
+
+def format_names(names: Iterable[str]) -> str:
+    """Return distinct names, such as "a, b" or "a, b, c and 9 more (see -v 2)"."""
+    shown, omitted_count = cut_off(names)
+    text = ", ".join(shown)
+    if omitted_count:
+        return f"{text} and {omitted_count} more (see -v 2)"
+    return text
 
 
 def format_migration(key: tuple[str, str]) -> str:

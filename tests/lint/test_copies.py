@@ -8,7 +8,7 @@ import pytest
 from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books, migrate
 from tests.support.sources import check_migrations, refusal, write
 
 PRE = "stage = Stage.PRE_DEPLOY"
@@ -278,7 +278,7 @@ def test_drop_after_a_copy_through_a_relation_is_refused(
     migrate()
     write(shop, 3, copy, PRE)
     write(shop, 4, drop)
-    assert "shop.0003_step uses shop." in refusal()
+    assert "shop.0003_step mentions and may copy shop." in refusal()
 
 
 KEY = '("id", models.BigAutoField(primary_key=True))'
@@ -326,7 +326,7 @@ def test_copy_is_found_on_each_path_from_the_named_model(
     migrate()
     write(shop, 3, READ.format("Tag", path), PRE)
     write(shop, 4, drop)
-    assert "shop.0003_step uses shop." in refusal()
+    assert "shop.0003_step mentions and may copy shop." in refusal()
     migrate()  # Django accepts the path.
 
 
@@ -362,7 +362,7 @@ def test_copy_is_found_behind_other_names(
     migrate()
     write(shop, 3, READ.format(model, path), PRE)
     write(shop, 4, drop, POST)
-    assert "shop.0003_step uses shop." in refusal()
+    assert "shop.0003_step mentions and may copy shop." in refusal()
     migrate()  # Django accepts the path.
 
 
@@ -453,7 +453,7 @@ def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> 
     head = "from django.conf import settings"
     write(shop, 2, f"m.RunPython(lambda apps, _: {rows})", PRE, head)
     write(shop, 3, DROP)
-    assert "shop.0002_step uses shop.book.pages" in refusal()
+    assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
 
 @pytest.mark.parametrize(
@@ -492,7 +492,7 @@ def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
     write(shop, 4, DROP)
     comment = "# syzygy: ignore[copy-then-drop]"
     write(shop, 3, "m.RunPython(imports)", f"{PRE}  {comment}", FUNCTIONS)
-    assert "shop.0002_step uses shop.book.pages" in refusal()
+    assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
     write(shop, 2, CREATE_NOTE)
     assert "WARNING: shop" not in migrate("--pre-deploy")
@@ -575,7 +575,7 @@ def test_rename_does_not_hide_a_copy(shop: Books, rename: str, drop: str) -> Non
     write(shop, 2, READ.format("Book", "pages"), PRE)
     write(shop, 3, rename)
     write(shop, 4, drop)
-    assert "shop.0002_step uses shop." in refusal()
+    assert "shop.0002_step mentions and may copy shop." in refusal()
 
 
 def test_undeclared_copy_has_one_error(shop: Books) -> None:
@@ -598,51 +598,6 @@ def test_only_a_comment_accepts_the_loss(
     assert "error[copy-then-drop]" in refusal()
     write(shop, place, operations[place], "# syzygy: ignore[copy-then-drop]")
     assert "WARNING" not in migrate("--pre-deploy")
-
-
-def test_third_party_app_gets_a_warning_of_the_drop(
-    shop: Books, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    write(shop, 2, f"{ADD}, {COPY}, {DROP}")
-    for option in ("--plan", "--verbosity=0"):
-        output = migrate("--pre-deploy", option)
-        assert "shop.0002_step uses shop.book.pages, which this rollout" in output
-        assert 'stop the old release, and run "migrate" before' in output
-
-
-def test_third_party_app_gets_a_warning_of_the_required_field(
-    shop: Books, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    require = 'm.AlterField("book", "total", models.IntegerField())'
-    write(shop, 2, f"{ADD}, {COPY}, {require}")
-    output = migrate("--pre-deploy")
-    assert "backfill only the rows in which the column is NULL" in output
-    execute("INSERT INTO shop_book (title, pages) VALUES ('b', 2)")
-    execute("UPDATE shop_book SET total = pages WHERE total IS NULL")
-    migrate()
-    assert column("total") == [1, 2]
-
-
-@pytest.mark.parametrize(
-    "restriction",
-    [
-        'm.AddConstraint("book", models.UniqueConstraint(fields=["pages"], name="u"))',
-        'm.AlterField("book", "pages", models.IntegerField(null=True, unique=True))',
-        'm.AlterUniqueTogether("book", {("title", "pages")})',
-        'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")',
-    ],
-)
-def test_third_party_app_gets_a_warning_of_the_constraint(
-    shop: Books, monkeypatch: pytest.MonkeyPatch, restriction: str
-) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    write(shop, 2, 'm.RunSQL("DELETE FROM shop_book WHERE id > 1", "")')
-    write(shop, 3, restriction)
-    output = migrate("--pre-deploy")
-    assert "shop.0002_step may prepare the rows of shop.book before" in output
-    assert 'Before you run "migrate", correct these rows.' in output
 
 
 SEED = """

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate
+from tests.support.books import Books
 from tests.support.sources import check_migrations, refusal, write
 
 NAMES = ["a", "b", "c", "d"]
@@ -112,12 +112,10 @@ def test_acceptance_says_what_it_gives_up(shop: Books) -> None:
     assert "writes to the copied data may be lost" in consequences
 
 
-def test_warnings_of_migrate_give_their_advice_once(
-    shop: Books, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+def test_pair_of_migrations_is_named_once(shop: Books) -> None:
     write(shop, 2, ", ".join(COPY.replace("X", name) for name in NAMES))
     write(shop, 3, ", ".join(DROP.replace("X", name) for name in NAMES))
-    output = migrate("--pre-deploy")
-    assert output.count("which this rollout drops.") == 4
-    assert output.count("If clients change this data") == 1
+    fields = ", ".join(f"shop.book.{name}" for name in NAMES)
+    for text in (refusal(), check_migrations()):
+        assert text.count("error[copy-then-drop]") == 1
+        assert f"may copy {fields}, which shop.0003_step drops." in text

@@ -15,6 +15,7 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
+from syzygy.lint.codes import CHECK_CODES, RULE_CODES
 from syzygy.lint.registry import CHECKS
 from syzygy.lint.review import get_explanations
 from tests.support.plugin import require_program
@@ -666,6 +667,11 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
         run()
     assert error.value.returncode == 2
     assert str(error.value).endswith("without a database, use --since or --all.")
+
+
+def test_settings_know_each_code() -> None:
+    assert RULE_CODES == UNSAFE
+    assert set(get_explanations()) == CHECK_CODES
 
 
 def test_each_code_has_an_explanation_in_plain_text() -> None:

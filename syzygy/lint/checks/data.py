@@ -1,7 +1,7 @@
 """The checks on ``RunPython`` and ``RunSQL``."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from django.db.migrations import CreateModel
 
@@ -9,7 +9,7 @@ from syzygy.constants import Stage
 from syzygy.lint.copies import (
     COPY_THEN_DROP,
     WAYS_TO_MOVE,
-    describe_lost_copies,
+    find_copies_and_drops,
     find_lost_copies,
 )
 from syzygy.lint.findings import Finding
@@ -113,7 +113,7 @@ def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Fin
     if not _may_prepare_for(previous, subject, subject.model):
         return
     if any(find_lost_copies(subject, drop) for drop in subject.drops):
-        return  # No stage would help, as check_copy_then_drop() says.
+        return  # No stage would help, as report_copies() says.
     reason = f"{previous.migration} declares no stage, so it runs before the rollout."
     yield Finding(reason, _CHOOSE_STAGE, is_error=True)
 
@@ -146,14 +146,19 @@ def _find_last_operation_of_previous_migration(
     return None
 
 
-@check(COPY_THEN_DROP)
-def check_copy_then_drop(subject: LintedOperation) -> Iterator[Finding]:
-    """A data migration uses a field or a model that the same rollout drops.
+@check(COPY_THEN_DROP, per_operation=False)
+def report_copies(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[tuple[LintedOperation, Finding]]:
+    """A data migration mentions a field or a model that the same rollout drops.
 
     A copy before the rollout misses what the old release writes later. A copy after it
     overwrites what the new release has written. Use one of the moves in
     ``check_migrations --explain recipes``. If no value can get lost, ignore the finding
     at either operation.
+
+    A third-party app is refused in the same way if the drop would run after the
+    rollout. The message then prints the settings that you can choose from.
 
     The check reads the text of the SQL, or of the function and its helpers. A data
     migration that Syzygy can't read counts as using all that its app drops, and the
@@ -187,8 +192,12 @@ def check_copy_then_drop(subject: LintedOperation) -> Iterator[Finding]:
             migrations.RemoveField("product", "sku"),
         ]
     """
-    for reason in describe_lost_copies(subject):
-        yield Finding(reason, WAYS_TO_MOVE, is_error=True)
+    for pair in find_copies_and_drops(subjects):
+        reason = pair.describe()
+        yield (
+            pair.drop,
+            Finding(reason, WAYS_TO_MOVE, is_error=True, code=COPY_THEN_DROP),
+        )
 
 
 @check("stale-save")

@@ -80,7 +80,13 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
         if obstacle.depends_on:
             reason += f"\nThat depends on {obstacle.depends_on}."
         remedy = LOCK_IS_ACCEPTED if is_accepted else obstacle.remedy
-        yield Finding(reason, remedy, locked_table=table, lock_cause=obstacle.cause, runs_python=runs_python)
+        yield Finding(
+            reason,
+            remedy,
+            locked_table=table,
+            lock_cause=obstacle.cause,
+            runs_python=runs_python,
+        )
 
 
 def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:

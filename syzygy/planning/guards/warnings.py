@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from syzygy import conf
 from syzygy.journal.loader import History
 from syzygy.journal.records import EntryKind
 from syzygy.planning.backwards import is_only_recorded
@@ -53,11 +54,12 @@ def _find_overwrites(history: History, selection: Selection) -> Iterator[Occurre
             continue
         is_later = judged.migration in schedule.postponed
         when = "after the rollback" if is_later else "in this command"
+        is_editable = not conf.is_third_party(judged.migration.app_label)
         yield Occurrence(
             f"{judged.migration}: Its reverse runs {when}, and may overwrite or delete "
             f"what the old release has written by then to {tables}.",
             reason=_FINISH_FIRST if is_later else "",
-            advice=_SKIP_REVERSE,
+            advice=_SKIP_REVERSE if is_editable else "",
         )
 
 

@@ -5,6 +5,7 @@ from enum import Enum, Flag, auto
 from typing import NamedTuple
 
 from syzygy.constants import Stage
+from syzygy.utils.output import format_names
 
 
 class SafeIn(Enum):
@@ -168,7 +169,7 @@ def with_renamed_tables(verdict: Verdict, *tables: str) -> Verdict:
 
 def describe_failure(tables: Iterable[str], stage: Stage | None) -> str:
     """Return which release fails, and how long, if a rename is applied in a stage."""
-    names = ", ".join(dict.fromkeys(tables))  # Without duplicates.
+    names = format_names(tables)
     if stage is Stage.POST_DEPLOY:
         return f'The new release fails on {names} until "migrate" has run.'
     return f"The old release fails on {names} until it is replaced."

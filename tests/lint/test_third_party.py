@@ -1,0 +1,387 @@
+"""The upgrade of an app whose files the project can't edit."""
+
+from __future__ import annotations
+
+import re
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.core.management.base import SystemCheckError
+from django.db import DatabaseError, connection
+from django.db.models import IntegerField, UniqueConstraint
+
+from syzygy import Stage
+from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.sources import check_migrations, refusal, write
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
+DROP = 'm.RemoveField("book", "pages")'
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
+OLD_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('old', 2)"
+NEW_INSERT = "INSERT INTO shop_book (title, total) VALUES ('new', 3)"
+LAYOUTS = {
+    "one file": [f"{ADD}, {COPY}, {DROP}"],
+    "three files": [ADD, COPY, DROP],
+    "postponed dependency": [ADD, REQUIRE, f"{COPY}, {DROP}"],
+}
+each_layout = pytest.mark.parametrize("layout", ["one file", "three files"])
+MANY = [f"n{number}" for number in range(6)]
+
+
+@pytest.fixture(autouse=True)
+def _third_party(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: label == "shop")
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", pages=IntegerField(null=True))
+    return books
+
+
+@pytest.fixture
+def wide_shop(books: Books) -> Books:
+    fields: dict[str, Any] = {name: IntegerField(null=True) for name in MANY}
+    books.deploy("'a', 1, 1, 1, 1, 1, 1", **fields)
+    return books
+
+
+def write_upgrade(shop: Books, layout: str) -> None:
+    """Write a move, and a later migration that has nothing to do with it."""
+    unrelated = 'm.AddField("book", "weight", models.IntegerField(null=True))'
+    for number, operations in enumerate([*LAYOUTS[layout], unrelated], start=2):
+        write(shop, number, operations)
+
+
+def for_each(operation: str) -> str:
+    return ", ".join(operation.replace("X", name) for name in MANY)
+
+
+def paste(name: str, message: str, settings: Any) -> None:
+    """Run the line of a message that sets a setting, as the end of the settings."""
+    [line] = re.findall(rf"^ +({name} \|?= .*)$", message, re.MULTILINE)
+    namespace = {name: getattr(settings, name)} if hasattr(settings, name) else {}
+    exec(line, namespace)
+    setattr(settings, name, namespace[name])
+
+
+def write_own(shop: Books, operations: str, attributes: str = "") -> None:
+    """Write a migration of the project's own app, which follows the first of shop."""
+    source = (
+        "from django.db import migrations as m\n"
+        "class Migration(m.Migration):\n"
+        f"    {attributes}\n"
+        "    dependencies = [('shop', '0001_step')]\n"
+        f"    operations = [{operations}]\n"
+    )
+    shop.project.write("press", "0001_save", source)
+    shop.project.forget("press", "0001_save")
+
+
+def check() -> str:
+    output = StringIO()
+    call_command("check", tags=["syzygy"], stdout=output, stderr=output)
+    return output.getvalue()
+
+
+# A copy, and the three ways on.
+
+
+@each_layout
+@pytest.mark.parametrize("fallback", [Stage.PRE_DEPLOY, Stage.POST_DEPLOY, None])
+def test_copy_is_refused(
+    shop: Books, settings: Any, layout: str, fallback: Stage | None
+) -> None:
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = fallback
+    write_upgrade(shop, layout)
+    for text in (refusal(), check_migrations()):
+        assert text.count("error[copy-then-drop]") == 1
+        assert text.count("may copy shop.book.pages") == 1
+        assert "syzygy: ignore" not in text
+
+
+@each_layout
+def test_downtime_loses_nothing(shop: Books, layout: str) -> None:
+    write_upgrade(shop, layout)
+    assert '1. Stop the old release, run "migrate" without --pre-deploy' in refusal()
+    execute(OLD_INSERT)
+    migrate()
+    execute(NEW_INSERT)
+    assert column("total") == [1, 2, 3]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+@pytest.mark.parametrize("fallback", [Stage.PRE_DEPLOY, None])
+def test_override_makes_the_old_release_fail_instead_of_losing_its_writes(
+    shop: Books, settings: Any, layout: str, fallback: Stage | None
+) -> None:
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = fallback
+    write_upgrade(shop, layout)
+    message = refusal()
+    assert "The old release fails on shop_book until it is replaced." in message
+    paste("MIGRATION_STAGES_OVERRIDE", message, settings)
+    assert "no issues" in check()
+    execute(OLD_INSERT)
+    assert "copy-then-drop" not in migrate("--pre-deploy")
+    with pytest.raises(DatabaseError):
+        execute(OLD_INSERT)
+    execute(NEW_INSERT)
+    migrate()
+    assert column("total") == [1, 2, 3]
+
+
+@each_layout
+def test_ignored_check_loses_only_the_writes_during_the_rollout(
+    shop: Books, settings: Any, layout: str
+) -> None:
+    write_upgrade(shop, layout)
+    paste("MIGRATION_IGNORED_CHECKS", refusal(), settings)
+    assert "no issues" in check()
+    assert "0 errors" in check_migrations()
+    execute(OLD_INSERT)
+    assert "WARNING" not in migrate("--pre-deploy")
+    execute(OLD_INSERT)
+    execute(NEW_INSERT)
+    migrate()
+    assert column("total") == [1, 2, None, 3]
+
+
+def test_pasted_line_keeps_the_other_entries(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_IGNORED_CHECKS = {
+        "shop.0001_step": ["stale-save"],
+        "shop.0002_step": ["long-lock"],
+    }
+    write_upgrade(shop, "one file")
+    paste("MIGRATION_IGNORED_CHECKS", refusal(), settings)
+    assert settings.MIGRATION_IGNORED_CHECKS == {
+        "shop.0001_step": ["stale-save"],
+        "shop.0002_step": ["copy-then-drop", "long-lock"],
+    }
+
+
+def test_one_entry_accepts_all_copies_of_a_drop(shop: Books, settings: Any) -> None:
+    for number, operations in enumerate([ADD, COPY, COPY, DROP], start=2):
+        write(shop, number, operations)
+    message = refusal()
+    assert re.findall(r"shop.(\d+)_step mentions", message) == ["0004", "0003"]
+    paste("MIGRATION_IGNORED_CHECKS", message, settings)
+    migrate("--pre-deploy")
+
+
+def test_own_copy_runs_before_the_drop_as_advised(shop: Books, settings: Any) -> None:
+    write(shop, 2, DROP)
+    save = 'm.RunSQL("UPDATE shop_book SET title = pages", "")'
+    write_own(shop, save, "stage = 'post_deploy'")
+    paste("MIGRATION_STAGES_OVERRIDE", refusal(), settings)
+    execute(OLD_INSERT)
+    migrate("--pre-deploy")
+    migrate()
+    assert column("title") == ["1", "2"]
+
+
+def test_app_with_a_copy_in_its_history_is_installed(books: Books) -> None:
+    books.project.add("press", "0001_step", [])
+    migrate()
+    key = '("id", models.BigAutoField(primary_key=True))'
+    fields = f'[{key}, ("pages", models.IntegerField())]'
+    source = (
+        "from django.db import migrations as m, models\n"
+        "class Migration(m.Migration):\n"
+        f'    operations = [m.CreateModel("Book", {fields})]\n'
+    )
+    books.project.write("shop", "0001_step", source)
+    write_upgrade(books, "three files")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (total) VALUES (1)")
+
+
+def test_required_stop_is_not_passed_by_the_ways(shop: Books) -> None:
+    for number, operations in enumerate([ADD, COPY, DROP, "RequiredStop()"], start=2):
+        write(shop, number, operations)
+    message = refusal()
+    assert "is a required stop" in message
+    assert "MIGRATION_STAGES_OVERRIDE" not in message
+
+
+def test_copy_up_to_the_baseline_gets_a_warning(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0004_step"}
+    write_upgrade(shop, "three files")
+    assert "may copy shop.book.pages" in migrate("--pre-deploy")
+
+
+def test_unsafe_file_is_not_to_be_edited(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    write(shop, 2, 'm.RenameField("book", "pages", "size")')
+    message = refusal()
+    assert "MIGRATION_STAGES_OVERRIDE" in message
+    assert "db_column" not in message
+
+
+@pytest.mark.parametrize(
+    ("entries", "message"),
+    [
+        ({"shop.0009_step": ["copy-then-drop"]}, 'has no migration "0009_step"'),
+        ({"shop": ["copy-then-drop"]}, "has to name a migration"),
+        ({"shop.0001_step": ["copy-than-drop"]}, "Did you mean copy-then-drop?"),
+    ],
+)
+def test_entry_without_effect_is_reported(
+    shop: Books, settings: Any, entries: object, message: str
+) -> None:
+    settings.MIGRATION_IGNORED_CHECKS = entries
+    assert message in check()
+
+
+@pytest.mark.parametrize("value", [["shop.0001_step"], {"shop.0001_step": "long-lock"}])
+def test_malformed_setting_is_reported(
+    shop: Books, settings: Any, value: object
+) -> None:
+    settings.MIGRATION_IGNORED_CHECKS = value
+    with pytest.raises(SystemCheckError, match=r"syzygy\.E002"):
+        check()
+
+
+# A split keeps what both releases have.
+
+UNIQUE = 'models.UniqueConstraint(fields=["title", "pages"], name="once")'
+
+
+def alter(options: str) -> str:
+    return f'm.AlterField("book", "pages", models.IntegerField({options}))'
+
+
+def find_constraints() -> set[tuple[object, ...]]:
+    with connection.cursor() as cursor:
+        constraints = connection.introspection.get_constraints(cursor, "shop_book")
+    return {(*each["columns"], each["unique"]) for each in constraints.values()}
+
+
+@pytest.mark.parametrize(
+    ("field", "operations"),
+    [
+        (
+            IntegerField(unique=True, null=True),
+            [alter("null=True"), alter("unique=True")],
+        ),
+        (IntegerField(), [alter("null=True"), alter("")]),
+        (
+            IntegerField(db_index=True),
+            [alter("null=True"), alter("null=True, unique=True")],
+        ),
+        (
+            IntegerField(null=True),
+            [
+                'm.RemoveConstraint("book", "once")',
+                REQUIRE,
+                f'm.AddConstraint("book", {UNIQUE})',
+            ],
+        ),
+    ],
+    ids=["unique", "not null", "index", "constraint"],
+)
+def test_split_takes_nothing_away_that_both_releases_have(
+    books: Books, field: Any, operations: list[str]
+) -> None:
+    options = {
+        "constraints": [UniqueConstraint(fields=["title", "pages"], name="once")]
+    }
+    books.deploy("'a', 1", options=options, pages=field)
+    indexed = {columns[:-1] for columns in find_constraints()}
+    write(books, 2, ", ".join(operations))
+    output = migrate("--pre-deploy")
+    assert re.search(
+        r"fallback.* The old release (fails|may fail) on shop_book", output
+    )
+    assert applied() == ["0001", "0002"]
+    assert indexed <= {columns[:-1] for columns in find_constraints()}
+    books.assert_same_as_django()
+
+
+def test_two_alterations_of_a_field_are_still_split(shop: Books) -> None:
+    wider = 'm.AlterField("book", "title", models.CharField(max_length=200{}))'
+    write(shop, 2, f"{ADD}, {wider.format('')}, {wider.format(', unique=True')}")
+    assert "(first part)" in migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+
+
+# One cause gets one warning.
+
+
+def test_long_list_is_cut_off_unless_all_is_asked_for(wide_shop: Books) -> None:
+    write(wide_shop, 2, for_each('m.RunSQL("UPDATE shop_book SET title = X", "")'))
+    write(wide_shop, 3, for_each('m.RemoveField("book", "X")'))
+    assert "shop.book.n2 and 3 more (see -v 2), which" in refusal()
+    assert "shop.book.n5, which" in check_migrations("--verbosity=2")
+
+
+def test_override_gets_one_warning(wide_shop: Books, settings: Any) -> None:
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.PRE_DEPLOY}
+    write(wide_shop, 2, for_each('m.RemoveField("book", "X")'))
+    assert migrate("--pre-deploy").count("WARNING") == 1
+
+
+def test_renames_of_a_file_get_one_warning(wide_shop: Books) -> None:
+    write(wide_shop, 2, for_each('m.RenameField("book", "X", "X_new")'))
+    assert migrate("--pre-deploy").count("WARNING") == 1
+
+
+def test_summary_of_the_plan_counts_the_warnings(wide_shop: Books) -> None:
+    write(wide_shop, 2, for_each('m.RunSQL("UPDATE shop_book SET X = 1", "")'))
+    write(wide_shop, 3, for_each('m.AlterField("book", "X", models.IntegerField())'))
+    write(wide_shop, 4, 'm.CreateModel("A", []), m.AlterModelTable("book", "books")')
+    before, _, summary = migrate("--pre-deploy", "--plan").partition("Summary:")
+    assert f"Warnings: {before.count('WARNING')}." in summary
+
+
+def test_required_fields_get_one_warning_with_their_queries(wide_shop: Books) -> None:
+    write(wide_shop, 2, for_each('m.RunSQL("UPDATE shop_book SET X = 1", "")'))
+    write(wide_shop, 3, for_each('m.AlterField("book", "X", models.IntegerField())'))
+    complete = migrate("--pre-deploy", "--plan", "--verbosity=2")
+    assert complete.count("correct these rows") == len(MANY)
+    output = migrate("--pre-deploy")
+    assert output.count("WARNING") == 1
+    assert 'If you repeat "migrate --pre-deploy", it prints those' in output
+    execute(
+        "INSERT INTO shop_book (title, n0, n1, n2, n3, n4) VALUES ('b', 1, 1, 1, 1, 1)"
+    )
+    [sql] = re.findall("This query finds them: (.*)", migrate("--pre-deploy"))
+    [(key,)] = query(sql)
+    execute(f"UPDATE shop_book SET n5 = 2 WHERE id = {key}")
+    migrate()
+    assert column("n5") == [1, 2]
+
+
+@pytest.mark.parametrize(
+    ("restriction", "values"),
+    [
+        (alter(""), "NULL"),
+        (alter("null=True, unique=True"), "1"),
+        ('m.AlterUniqueTogether("book", {("title", "pages")})', "1"),
+        (f'm.AddConstraint("book", {UNIQUE})', "1"),
+    ],
+)
+def test_query_of_the_warning_finds_the_rows_to_correct(
+    shop: Books, restriction: str, values: str
+) -> None:
+    write(shop, 2, 'm.RunSQL("UPDATE shop_book SET pages = id", "")')
+    write(shop, 3, restriction)
+    output = migrate("--pre-deploy")
+    assert "shop.0002_step may prepare the rows before the rollout" in output
+    [sql] = re.findall("correct these rows: (.*)", output)
+    assert not query(sql)
+    execute(f"INSERT INTO shop_book (title, pages) VALUES ('a', {values})")
+    assert len(query(sql)) == 1
+    execute("UPDATE shop_book SET pages = id")
+    assert not query(sql)
+    migrate()
+
+
+def test_index_by_sql_gets_no_guessed_query(shop: Books) -> None:
+    write(shop, 2, 'm.RunSQL("DELETE FROM shop_book WHERE id > 1", "")')
+    write(shop, 3, 'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")')
+    output = migrate("--pre-deploy")
+    assert "shop.0002_step may prepare the rows" in output
+    assert "SELECT" not in output
