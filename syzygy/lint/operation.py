@@ -167,10 +167,12 @@ def describe_failing_release(
             verdict = item.verdict
             if verdict.safe and verdict.needs in {None, stage}:
                 continue
-            certain += verdict.renamed_tables
-            if stage is Stage.PRE_DEPLOY:
+            if verdict.renamed_tables:
+                certain += verdict.renamed_tables
+            elif item.drops and stage is Stage.PRE_DEPLOY:
                 certain += [get_table(drop.model, judged.models) for drop in item.drops]
-            possible += _find_changed_tables(item.description, judged)
+            else:
+                possible += _find_changed_tables(item.description, judged)
     possible = [table for table in possible if table not in certain]
     failures = []
     if certain:

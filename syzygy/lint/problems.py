@@ -17,10 +17,9 @@ from syzygy.stages.schedule import Problem, Schedule
 
 # The headline of a refusal names up to this many migrations.
 _NAMES_IN_HEADLINE = 3
-_CHOOSE_FOR_THIRD_PARTY = (
+_UPGRADE_WITH_DOWNTIME = (
     "You can't edit the file of a third-party app. Stop the old release, run "
-    '"migrate" without --pre-deploy, and start the new release. Or choose a stage in '
-    "MIGRATION_STAGES_OVERRIDE, and accept that one release fails."
+    '"migrate" without --pre-deploy, and start the new release.'
 )
 
 
@@ -62,7 +61,7 @@ def report_problems(
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
         fix = error.fix
         if refusal and conf.is_third_party(problem.migration.app_label):
-            fix = _CHOOSE_FOR_THIRD_PARTY
+            fix = _UPGRADE_WITH_DOWNTIME
         finding = Finding(error.reason, fix, is_error=True, code=code)
         yield from locate([finding], problem.migration, may_ignore=may_ignore)
 

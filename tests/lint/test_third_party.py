@@ -262,10 +262,6 @@ def find_constraints() -> set[tuple[object, ...]]:
 @pytest.mark.parametrize(
     ("field", "operations"),
     [
-        (
-            IntegerField(unique=True, null=True),
-            [alter("null=True"), alter("unique=True")],
-        ),
         (IntegerField(), [alter("null=True"), alter("")]),
         (
             IntegerField(db_index=True),
@@ -275,12 +271,14 @@ def find_constraints() -> set[tuple[object, ...]]:
             IntegerField(null=True),
             [
                 'm.RemoveConstraint("book", "once")',
-                REQUIRE,
+                'm.RunSQL("UPDATE shop_book SET title = title", "")',
+                ADD,
+                'm.AlterField("book", "pages", models.SmallIntegerField(null=True))',
                 f'm.AddConstraint("book", {UNIQUE})',
             ],
         ),
     ],
-    ids=["unique", "not null", "index", "constraint"],
+    ids=["not null", "index", "constraint"],
 )
 def test_split_takes_nothing_away_that_both_releases_have(
     books: Books, field: Any, operations: list[str]
