@@ -10,7 +10,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db import DatabaseError, connection
-from django.db.models import IntegerField, UniqueConstraint
+from django.db.models import Index, IntegerField, UniqueConstraint
 
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
@@ -271,8 +271,8 @@ def find_constraints() -> set[tuple[object, ...]]:
             IntegerField(null=True),
             [
                 'm.RemoveConstraint("book", "once")',
-                'm.RunSQL("UPDATE shop_book SET title = title", "")',
-                ADD,
+                'm.RemoveIndex("book", "sorted")',
+                'm.AddIndex("book", models.Index(fields=["title"], name="sorted"))',
                 'm.AlterField("book", "pages", models.SmallIntegerField(null=True))',
                 f'm.AddConstraint("book", {UNIQUE})',
             ],
@@ -284,7 +284,8 @@ def test_split_takes_nothing_away_that_both_releases_have(
     books: Books, field: Any, operations: list[str]
 ) -> None:
     options = {
-        "constraints": [UniqueConstraint(fields=["title", "pages"], name="once")]
+        "constraints": [UniqueConstraint(fields=["title", "pages"], name="once")],
+        "indexes": [Index(fields=["-title"], name="sorted")],
     }
     books.deploy("'a', 1", options=options, pages=field)
     indexed = {columns[:-1] for columns in find_constraints()}
