@@ -11,6 +11,7 @@ from django.db.models import (
     Field,
     ForeignKey,
     ForeignObjectRel,
+    Value,
 )
 
 from syzygy.sql.actions import get_plain_name
@@ -189,6 +190,15 @@ def has_computed_default(field: Field) -> bool:
     # A class, such as dict, always returns the same empty value.
     is_function = callable(default) and not isinstance(default, type)
     return is_function or is_automatic_timestamp(field)
+
+
+def has_one_default_for_all_rows(field: Field) -> bool:
+    """Return whether a field has a default that a migration evaluates only once."""
+    if not field.has_db_default():
+        return field.has_default()
+    # The database evaluates an expression such as RandomUUID() for each row.
+    is_expression = hasattr(field.db_default, "resolve_expression")
+    return not is_expression or isinstance(field.db_default, Value)
 
 
 def get_collation(field: Field) -> str | None:

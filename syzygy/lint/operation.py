@@ -6,12 +6,13 @@ from dataclasses import dataclass
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
-from syzygy.analysis.description import Description
+from syzygy.analysis.description import Description, FieldOrModel
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.table_changes import AlteredColumn, TableChange
 from syzygy.backends.base import Backend
 from syzygy.constants import Stage
+from syzygy.operations import Backfill, is_backfill_of
 from syzygy.sql.actions import DDLAction
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
@@ -104,6 +105,14 @@ class LintedOperation:
     def is_data_migration(self) -> bool:
         """Whether the operation runs Python or SQL, and names no model to alter."""
         return self.runs_python_or_sql and self.model is None
+
+    def may_backfill(self, field: FieldOrModel) -> bool:
+        """Return whether the operation may give a field a value in all rows."""
+        if isinstance(self.operation, Backfill):
+            return is_backfill_of(self.description, field)
+        if self.description.conversion:
+            return field in self.description.converted_fields
+        return self.runs_python_or_sql
 
 
 def get_subjects(

@@ -20,7 +20,13 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
 
 from syzygy import conf
-from syzygy.analysis.description import Description, FieldOrModel, describe, get_parts
+from syzygy.analysis.description import (
+    Description,
+    Effect,
+    FieldOrModel,
+    describe,
+    get_parts,
+)
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
 from syzygy.analysis.table_changes import TableChange, find_table_changes
 from syzygy.constants import Stage
@@ -178,6 +184,8 @@ def _judge_and_apply(
                 judged = _revise_for_conversion(judged)
             operations.append(judged)
             new_release.add(description, state)
+            if _is_post_deploy_data_migration(judged, migration):
+                new_release.add_backfill(migration.app_label)
             if known:
                 description.operation.state_forwards(migration.app_label, state)
 
@@ -239,6 +247,15 @@ def _judge_operation(
         drops=find_drops(description, state, new_release),
         table_changes=list(find_table_changes(description, state)),
     )
+
+
+def _is_post_deploy_data_migration(
+    judged: JudgedOperation, migration: Migration
+) -> bool:
+    if judged.description.effect is not Effect.DATA_ONLY:
+        return False
+    verdict = find_declared(migration) or judged.verdict
+    return verdict.needs is Stage.POST_DEPLOY
 
 
 def _revise_for_deleted_model(judged: JudgedOperation) -> JudgedOperation:

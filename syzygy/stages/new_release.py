@@ -32,6 +32,8 @@ class NewRelease:
     # The models and fields that only the new release has.
     models: set[ModelKey] = dataclasses.field(default_factory=set)
     fields: set[FieldKey] = dataclasses.field(default_factory=set)
+    # The new fields that a post-deploy data migration of their app may backfill.
+    backfilled: set[FieldKey] = dataclasses.field(default_factory=set)
     # The fields of the old release that are removed, or whose columns are renamed.
     removed: set[FieldKey] = dataclasses.field(default_factory=set)
     # The name of each of the removed fields, by its model and its column.
@@ -60,6 +62,10 @@ class NewRelease:
             self.restrictions.record(description, model, state)
         for nested in _get_nested_operations(description):
             self.add(nested, state)
+
+    def add_backfill(self, app_label: str) -> None:
+        """Record that an app has a post-deploy data migration at this point."""
+        self.backfilled.update(key for key in self.fields if key[0] == app_label)
 
     def _add(self, added: FieldOrModel) -> None:
         if added.name:

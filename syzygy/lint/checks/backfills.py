@@ -5,20 +5,21 @@ from collections.abc import Iterator, Sequence
 
 from django.db.migrations import AddField, AlterField
 from django.db.migrations.graph import MigrationGraph
-from django.db.models import Field, Q, Value
+from django.db.models import Q
 
 from syzygy.analysis.description import FieldOrModel
+from syzygy.analysis.fields import has_one_default_for_all_rows
 from syzygy.constants import Stage
 from syzygy.lint.findings import Finding
 from syzygy.lint.operation import LintedOperation
 from syzygy.lint.registry import check
+from syzygy.lint.shared_keys import find_shared_keys
 from syzygy.lint.source import locate
 from syzygy.operations import (
     BACKFILL_IS_ATOMIC,
     FIX_ATOMIC_BACKFILL,
     Backfill,
     is_atomic_backfill,
-    is_backfill_of,
 )
 from syzygy.planning.guards.empty_backfills import find_empty_backfills
 from syzygy.stages.classifier import JudgedMigration
@@ -138,7 +139,7 @@ def check_duplicate_default(subject: LintedOperation) -> Iterator[Finding]:
     if subject.verdict.has(Trait.NEEDS_BACKFILL):
         return  # check_nulls_not_filled() has the same fix.
     field = operation.field
-    if field.unique and _has_one_default_for_all_rows(field):
+    if field.unique and has_one_default_for_all_rows(field):
         yield Finding(
             reason=(
                 "All NULLs get the same default, so two of them violate the unique "
@@ -146,6 +147,63 @@ def check_duplicate_default(subject: LintedOperation) -> Iterator[Finding]:
             ),
             fix=_suggest_backfill(operation, goal="Give each row its own value"),
         )
+
+
+@check("shared-key")
+def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
+    """A unique constraint has only new fields, in which all rows get the same value.
+
+    Django evaluates a default once, even if it is a callable such as ``uuid4``. The
+    existing rows get that value, and so do the rows that the old release inserts. The
+    new release would start on these duplicates, and ``migrate`` would then fail. If the
+    constraint never applies to more than one of these rows, ignore the finding.
+
+    Bad::
+
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(default=0)),
+        ]
+
+    and in the next migration::
+
+        operations = [migrations.AlterUniqueTogether("product", {("code",)})]
+
+    Good::
+
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(null=True)),
+        ]
+
+    and in the next migration::
+
+        atomic = False
+        operations = [Backfill("product", "code", value=models.F("id"))]
+
+    and in the next migration::
+
+        operations = [
+            migrations.AlterField("product", "code", models.IntegerField()),
+            migrations.AlterUniqueTogether("product", {("code",)}),
+        ]
+    """
+    for constraint in find_shared_keys(subject):
+        _, model_name = constraint.model
+        names = list(constraint.columns)
+        name = names[0]
+        reason = (
+            "The existing rows and those that the old release inserts get the same "
+            f"{' and '.join(names)}, so they violate {constraint}."
+        )
+        fix = (
+            f"Give {name} null=True and no default in its AddField. In the next "
+            "migration, with atomic = False, give each row its own value with "
+            "syzygy.operations:\n"
+            f'Backfill("{model_name}", "{name}", from_row=...)\n'
+            f"After that, an AlterField gives {name} the options of the model, and the "
+            "constraint is added.\n"
+            f'Check the conditions of "Initialize" in "{EXPLAIN_RECIPES}".'
+        )
+        yield Finding(reason, fix, is_error=True)
 
 
 @check("default-hides-rows")
@@ -206,7 +264,7 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
             continue
         if backfill.where == Q() or backfill.value == operation.field.db_default:
             continue  # The rows get the right value anyway.
-        if _may_backfill(other, FieldOrModel(model, name)):
+        if other.may_backfill(FieldOrModel(model, name)):
             yield Finding(
                 reason=(
                     "The rows that the old release inserts get the db_default, so the "
@@ -263,26 +321,9 @@ def _get_alteration_without_backfill(subject: LintedOperation) -> AlterField | N
     field = FieldOrModel(model, subject.operation.name)
     for other in subject.earlier:
         stages = {other.verdict.stage, other.judged.verdict.stage}
-        if Stage.POST_DEPLOY in stages and _may_backfill(other, field):
+        if Stage.POST_DEPLOY in stages and other.may_backfill(field):
             return None
     return subject.operation
-
-
-def _may_backfill(subject: LintedOperation, field: FieldOrModel) -> bool:
-    """Return whether an operation may give a field a value in all rows."""
-    if isinstance(subject.operation, Backfill):
-        return is_backfill_of(subject.description, field)
-    if subject.description.conversion:
-        return field in subject.description.converted_fields
-    return subject.runs_python_or_sql
-
-
-def _has_one_default_for_all_rows(field: Field) -> bool:
-    if not field.has_db_default():
-        return field.has_default()
-    # The database evaluates an expression such as RandomUUID() for each row.
-    is_expression = hasattr(field.db_default, "resolve_expression")
-    return not is_expression or isinstance(field.db_default, Value)
 
 
 def _suggest_backfill(operation: AlterField, goal: str) -> str:

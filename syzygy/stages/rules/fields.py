@@ -364,7 +364,7 @@ def _alter_new_field(
             traits=Trait.NEEDS_DISTINCT_VALUES,
         )
     elif becomes_required:
-        yield _require_new_field(new)
+        yield _require_new_field(name, new, context)
     else:
         for verdict in _compare_fields(name, old, new, context):
             if verdict.code == "remove-default":
@@ -391,17 +391,23 @@ def _suggest_distinct_values(name: str, added: Field, context: Context) -> str:
     )
 
 
-def _require_new_field(field: Field) -> Verdict:
+def _require_new_field(name: str, field: Field, context: Context) -> Verdict:
     """Return the verdict on setting NOT NULL on a field that the same rollout adds."""
-    # Until the post-deploy stage, the field's default is the column's default.
-    has_temporary_default = field.has_default() and not field.unique
-    if field.has_db_default() or has_temporary_default:
+    if field.has_db_default():
         return REQUIRE_NEW_FIELD
-    return post(
-        "leaves-null",
-        "The old release inserts rows with NULL in the column.",
-        traits=Trait.TOLERABLE | Trait.FORBIDS_NULL | Trait.NEEDS_BACKFILL,
-    )
+    if field.unique or not field.has_default():
+        return post(
+            "leaves-null",
+            "The old release inserts rows with NULL in the column.",
+            traits=Trait.TOLERABLE | Trait.FORBIDS_NULL | Trait.NEEDS_BACKFILL,
+        )
+    if (*context.model, name) in context.new.backfilled:
+        return REQUIRE_NEW_FIELD._replace(
+            stage=Stage.POST_DEPLOY,
+            reason="It follows a post-deploy data migration, which may fill the NULLs.",
+        )
+    # Until the post-deploy stage, the field's default is the column's default.
+    return REQUIRE_NEW_FIELD
 
 
 def _compare_fields(

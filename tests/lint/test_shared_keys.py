@@ -1,0 +1,173 @@
+"""A unique constraint on new fields with one value is refused before the rollout."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import pytest
+from django.db import IntegrityError
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import IntegerField
+
+from tests.support.books import Books, column, migrate
+from tests.support.sources import check_migrations, refusal, write
+
+HEAD = """\
+import uuid
+from django.db.models import *
+from django.db.models.functions import Lower, NullIf
+"""
+POST_DEPLOY = "stage = Stage.POST_DEPLOY"
+FILL = 'm.RunSQL("UPDATE shop_book SET code = id", "")'
+
+
+def add(field: str, name: str = "code") -> str:
+    return f'm.AddField("book", "{name}", {field})'
+
+
+def alter(field: str) -> str:
+    return f'm.AlterField("book", "code", {field})'
+
+
+def unique(arguments: str = 'fields=["code"]') -> str:
+    return f'm.AddConstraint("book", UniqueConstraint({arguments}, name="one_code"))'
+
+
+def unique_if(condition: str) -> str:
+    return unique(f'fields=["code"], condition={condition}')
+
+
+def together(*names: str) -> str:
+    return f'm.AlterUniqueTogether("book", {{{names}}})'
+
+
+RANDOM = add("UUIDField(default=uuid.uuid4)")
+ZERO = add("IntegerField(default=0)")
+NULL = add("IntegerField(null=True)")
+BLANK = add("CharField(max_length=9, blank=True)")
+FLAG = add("BooleanField(default=False)", "is_hidden")
+
+# Each migration is its operations, followed by its attributes if it has any.
+REFUSED = {
+    "random": [RANDOM, unique()],
+    "one file": [f"{RANDOM}, {unique()}"],
+    "blank": [BLANK, unique('Lower("code")')],
+    "db_default": [add("IntegerField(db_default=0)"), unique()],
+    "timestamp": [add("DateTimeField(auto_now_add=True)"), unique()],
+    "together": [ZERO, FLAG, together("code", "is_hidden")],
+    "required later": [NULL, alter("IntegerField(default=0)"), unique()],
+    "renamed": [ZERO, 'm.RenameField("book", "code", "key")', together("key")],
+    "filled too early": [ZERO, f"{FILL}; stage = Stage.PRE_DEPLOY", unique()],
+    "other backfill": [ZERO, 'Backfill("book", "pages", 1); atomic = False', unique()],
+    "earlier data migration": [f"{FILL}; {POST_DEPLOY}", ZERO, unique()],
+    "condition on an old field": [RANDOM, unique_if("Q(pages=1)")],
+    "condition has the default": [RANDOM, FLAG, unique_if("Q(is_hidden=False)")],
+    "condition is not null": [RANDOM, unique_if("Q(code__isnull=False)")],
+    "condition excludes another value": [ZERO, unique_if("~Q(code=1)")],
+    "equal nulls": [NULL, unique('fields=["code"], nulls_distinct=False')],
+}
+ACCEPTED = {
+    "new model": [
+        'm.CreateModel("Tag", [("id", AutoField(primary_key=True))])',
+        ZERO.replace("book", "tag"),
+        unique().replace("book", "tag"),
+    ],
+    "null": [NULL, unique()],
+    "default is none": [add("IntegerField(null=True, default=None)"), unique()],
+    "one field is null": [NULL, FLAG, together("code", "is_hidden")],
+    "one field is old": [ZERO, together("code", "title")],
+    "condition excludes blank": [BLANK, unique_if('~Q(code="")')],
+    "condition excludes zero": [ZERO, unique_if("Q(code__gt=0)")],
+    "condition excludes the flag": [ZERO, FLAG, unique_if("Q(is_hidden=True)")],
+    "expression excludes zero": [ZERO, unique('NullIf("code", Value(0))')],
+    "backfill": [
+        ZERO,
+        'Backfill("book", "code", F("id"), where=Q(code=0)); atomic = False',
+        unique(),
+    ],
+    "post-deploy sql": [ZERO, f"{FILL}; {POST_DEPLOY}", unique()],
+}
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", "'b', 1", pages=IntegerField(null=True))
+    return books
+
+
+def write_files(shop: Books, files: list[str]) -> None:
+    for number, file in enumerate(files, start=2):
+        operations, _, attributes = file.partition("; ")
+        write(shop, number, operations, attributes, HEAD)
+
+
+def get_books() -> Any:
+    """Return the manager of the release whose migrations are written."""
+    return MigrationLoader(None).project_state().apps.get_model("shop.Book").objects
+
+
+@pytest.mark.parametrize("name", REFUSED)
+def test_shared_key_is_refused(shop: Books, name: str) -> None:
+    write_files(shop, REFUSED[name])
+    assert "error[shared-key]" in refusal()
+    assert "error[shared-key]" in check_migrations()
+
+
+@pytest.mark.parametrize("name", ACCEPTED)
+def test_constraint_that_the_rows_obey_is_deployed(shop: Books, name: str) -> None:
+    write_files(shop, ACCEPTED[name])
+    migrate("--pre-deploy")
+    shop.execute_in_both("INSERT INTO shop_book (title) VALUES ('c'), ('d')")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_constraint_that_the_rollout_removes_again_is_skipped(shop: Books) -> None:
+    write_files(shop, [ZERO, unique(), 'm.RemoveConstraint("book", "one_code")'])
+    migrate("--pre-deploy")
+    migrate()
+    assert column("code") == [0, 0]
+
+
+def test_plain_migrate_applies_a_shared_key_to_an_empty_table(books: Books) -> None:
+    books.deploy()
+    write_files(books, REFUSED["random"])
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("declares", [False, True], ids=["inferred", "declared"])
+@pytest.mark.parametrize("separator", [", ", "\n"], ids=["one file", "two files"])
+@pytest.mark.parametrize(
+    "constraint", [unique(), together("code")], ids=["meta", "set"]
+)
+def test_advised_files_deploy(
+    shop: Books, constraint: str, separator: str, declares: bool
+) -> None:
+    old = get_books()
+    write_files(shop, [RANDOM, constraint])
+    [backfill] = re.findall(r"Backfill\(.*", refusal())
+    backfill = backfill.replace("...", "lambda book: uuid.uuid4()")
+    required = alter("UUIDField(default=uuid.uuid4)")
+    # makemigrations writes both operations into one file, and calls it post-deploy.
+    last_files = f"{required}{separator}{constraint}".splitlines()
+    if declares:
+        last_files = [f"{file}; {POST_DEPLOY}" for file in last_files]
+    addition = add("UUIDField(null=True)")
+    write_files(shop, [addition, f"{backfill}; atomic = False", *last_files])
+    new = get_books()
+    assert "0 errors, 0 warnings" in check_migrations()
+
+    assert "WARNING" not in migrate("--pre-deploy")
+    old.create(title="c")
+    code = new.create(title="d").code
+    old.create(title="e")
+    old.filter(title="d").update(pages=2)
+    new.filter(title="a").delete()
+    migrate()
+
+    assert len(set(column("code"))) == 4
+    assert new.get(title="d", pages=2).code == code
+    with pytest.raises(IntegrityError):
+        new.create(title="f", code=code)
