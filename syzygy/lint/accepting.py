@@ -9,16 +9,17 @@ from syzygy import conf
 from syzygy.analysis.description import Effect
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.lint.checks.backfills import ATOMIC_BACKFILL
+from syzygy.lint.checks.backfills import report_empty_backfills
 from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
+from syzygy.lint.gaps import report_gaps
 from syzygy.lint.linter import lint, select_own
 from syzygy.lint.source import get_path
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.ordering import find_blockers
 from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
-from syzygy.stages.schedule import Schedule
+from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_whole_key
 from syzygy.stages.stops import has_stop
 
@@ -31,15 +32,22 @@ _DROPPED_IN_USE = (
     "The old release fails on it until it is replaced."
 )
 _WRITES_REJECTED = "The database may reject writes of the old release."
-# What a project gives up by ignoring an error that isn't about an operation's stage.
-_RISKS_BY_CODE = {
-    COPY_THEN_DROP: "What a release writes to the copied data may be lost.",
-    "default-hides-rows": "The rows that the old release inserts keep the default.",
-    "nulls-not-filled": 'An INSERT of the old release fails, or makes "migrate" fail.',
-    "undeclared-stage": (
-        "The preceding data migration misses the rows that the old release writes "
-        "after it."
-    ),
+_COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
+
+# The errors that have an offer. A test pastes each offer, and deploys it while both
+# releases write. Any other error could cost more than the offer says, such as a command
+# that fails, or values that change.
+OFFERED_CODES = {
+    "adds-and-drops",
+    "ambiguous-plan",
+    "ambiguous-stage",
+    "copy-then-drop",
+    "rename-by-sql",
+    "rename-column",
+    "rename-field",
+    "rename-model",
+    "rename-table",
+    "wrong-stage",
 }
 
 
@@ -49,35 +57,34 @@ def find_acceptances(
     """Return all stages, comments and settings that accept the errors of a schedule.
 
     The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause. Return nothing if that
-    would pass a required stop, or advance a post-deploy migration that only changes
-    rows: the price would be wrong rows, and not failing requests.
+    That includes the errors which only these stages cause. Return nothing unless all
+    errors have one of the ``OFFERED_CODES``. Also return nothing if the offer would
+    pass a required stop, or advance a post-deploy migration that only changes rows: the
+    price would be wrong rows, and not failing requests.
     """
     if any(has_stop(problem.error.migration) for problem in schedule.problems):
         return []
     pre_deploy = _find_migrations_to_declare(schedule)
     declared = [judged for judged in schedule.judged if judged.key in pre_deploy]
-    if any(map(_only_changes_rows_after_rollout, declared)):
+    if not all(map(_may_be_declared, declared)):
         return []
-    own_migrations = []
-    for judged in select_own(loader, schedule.judged):
-        if judged.key in pre_deploy:
-            own_migrations.append(judged._replace(verdict=_PRE_DEPLOY, first_part=[]))
-        else:
-            own_migrations.append(judged)
-    verdicts = schedule.verdicts | dict.fromkeys(pre_deploy, _PRE_DEPLOY)
-    findings = lint(own_migrations, verdicts, connection)
-    errors = group_by_migration(
-        finding
-        for finding in findings
-        if finding.is_error and finding.code != ATOMIC_BACKFILL
-    )
+    accepted = _declare(schedule, pre_deploy)
+    own_migrations = select_own(loader, accepted.judged)
+    findings = [
+        *lint(own_migrations, accepted.verdicts, connection),
+        *report_gaps(accepted, own_migrations),
+        *report_empty_backfills(loader.graph, own_migrations),
+    ]
+    errors = [finding for finding in findings if finding.is_error]
+    if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
+        return []
 
+    errors_by_migration = group_by_migration(errors)
     own_keys = {judged.key for judged in own_migrations}
     acceptances = []
     for judged in schedule.judged:
         migration = judged.migration
-        ignored = errors.get(str(migration), [])
+        ignored = errors_by_migration.get(str(migration), [])
         is_declared = judged.key in pre_deploy
         # A stage in the file would have no effect next to an override.
         is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
@@ -86,7 +93,7 @@ def find_acceptances(
         if needs_override:
             codes &= {COPY_THEN_DROP}
         if codes or is_declared:
-            risks = _find_risks(judged, verdicts[judged.key].stage, ignored)
+            risks = _find_risks(judged, accepted.verdicts[judged.key].stage, ignored)
             if is_declared and any(part.is_about_rows for part in judged.parts):
                 risks[ROWS_ARE_MISSED] = []
             acceptance = Acceptance(
@@ -120,6 +127,26 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
     return pre_deploy
 
 
+def _may_be_declared(judged: JudgedMigration) -> bool:
+    """Return whether the offer can state the price of making a migration pre-deploy."""
+    # These verdicts also count where no check reports them, as in a third-party app.
+    verdicts = [each for item in judged.operations for each in item.verdict.changes]
+    if any(not each.safe and each.code not in OFFERED_CODES for each in verdicts):
+        return False
+    return not _only_changes_rows_after_rollout(judged)
+
+
+def _declare(schedule: Schedule, pre_deploy: set[MigrationKey]) -> Schedule:
+    """Return the schedule that results if these migrations are declared pre-deploy."""
+    rollout = []
+    for judged in schedule.judged:
+        if judged.key in pre_deploy:
+            rollout.append(judged._replace(verdict=_PRE_DEPLOY, first_part=[]))
+        else:
+            rollout.append(judged)
+    return make_schedule(schedule.written_graph, rollout)
+
+
 def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
     """Return whether a migration has post-deploy work, and changes no schema."""
     stages = {judged.verdict.stage, *(item.verdict.needs for item in judged.operations)}
@@ -149,11 +176,8 @@ def _find_risks(
             risks[_WRITES_REJECTED] = []
         else:
             risks.setdefault(failure, []).extend(verdict.renamed_tables)
-    for finding in ignored:
-        if finding.code in _RISKS_BY_CODE:
-            risks[_RISKS_BY_CODE[finding.code]] = []
-        if finding.rounds_values:
-            risks[finding.reason] = []
+    if any(finding.code == COPY_THEN_DROP for finding in ignored):
+        risks[_COPIED_WRITES_LOST] = []
     return risks or {failure: []}
 
 

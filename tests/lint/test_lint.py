@@ -141,6 +141,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         "wrong-stage",
         "nulls-not-filled",
         "default-hides-rows",
+        "shared-key",
         "copy-then-drop",
         "atomic-backfill",
     }
@@ -151,7 +152,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert bool(found) == (kind == "bad")
     *findings, counts = report.strip().split("\n\n")
     assert counts.count("\n") == 1
-    if kind == "bad" and is_error and code != "atomic-backfill":
+    if kind == "bad" and code in {"unsafe", "wrong-stage", "copy-then-drop"}:
         assert findings.pop().startswith("To accept these risks")
     if "[new-foreign-key]" in report:
         assert findings.pop().startswith("The old release can't delete")

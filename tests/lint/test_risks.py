@@ -313,8 +313,9 @@ def test_declared_stage_does_not_round_values(
     assert "shop_book.n may round" in refusal()
     operation = f'm.AlterField("book", "n", {new})'
     write(books, 2, operation, declaration)
-    _, _, consequences = refusal().partition("ignore[alter-type]")
-    assert "shop_book.n may round" in consequences
+    message = refusal()
+    assert "shop_book.n may round" in message
+    assert "To accept" not in message
     write(books, 2, operation, f"{declaration}  # syzygy: ignore[alter-type]")
     migrate("--pre-deploy")
 
