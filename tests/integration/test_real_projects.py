@@ -19,7 +19,9 @@ from django.db import connections
 
 from tests.settings import DATABASES, VENDOR
 from tests.support import ROOT
+from tests.support.databases import empty_database
 from tests.support.real_projects import (
+    ACCEPTED_COPIES,
     COMMON_SETTINGS,
     OSCAR_SETTINGS,
     PRETALX_SETTINGS,
@@ -58,7 +60,10 @@ RANDOM_UUID = re.compile(
 )
 # pretix creates a user, with a salted password and random tokens.
 RANDOM_SECRET = re.compile(r'(?:(?<=password": ")|(?<=_token": "))[^"]+')
+SALTED_HASH = re.compile(r'pbkdf2_sha256\$[^"]+')
 CURRENT_TIME = re.compile(r"20[2-9]\d-\d\d-\d\dT[\d:.+]+")
+# The IDs in these tables depend on when "migrate" has sent its signal.
+FILLED_BY_SIGNAL = {"auth_permission", "django_content_type"}
 
 
 class Installation:
@@ -80,13 +85,17 @@ class Installation:
             "DJANGO_SETTINGS_MODULE": "settings",
             "PYTHONPATH": str(ROOT),
         }
-        # If the test fails, pytest shows the output.
-        subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", module, *arguments],
             cwd=self.directory,
             env=environment,
-            check=True,
+            stdout=subprocess.PIPE,
+            text=True,
+            check=False,
         )
+        # If the test fails, pytest shows the output.
+        sys.stdout.write(process.stdout)
+        process.check_returncode()
 
     def migrate(self, *options: str) -> None:
         self.run("django", "migrate", *options)
@@ -103,8 +112,18 @@ class Installation:
         """Return the definitions of the tables, and the applied migrations."""
         return snapshot(self.alias)
 
-    def rows(self) -> dict[str, list[str]]:
-        """Return each table's rows as JSON, without the values that vary by run."""
+    def rows(self, old_values: str = "") -> dict[str, list[str]]:
+        """Return each table's rows as JSON, without the values that vary by run.
+
+        A value that occurs in the text ``old_values`` isn't masked.
+        """
+        return {
+            table: sorted(mask(row, old_values) for row in rows)
+            for table, rows in self.unmasked_rows().items()
+        }
+
+    def unmasked_rows(self) -> dict[str, list[str]]:
+        """Return each table's rows as JSON."""
         connection = connections[self.alias]
         tables = [
             name
@@ -117,14 +136,17 @@ class Installation:
         with connection.cursor() as cursor:
             for table in tables:
                 cursor.execute(f'SELECT to_jsonb(t)::text FROM "{table}" AS t')
-                rows_by_table[table] = sorted(mask(row) for (row,) in cursor.fetchall())
+                rows_by_table[table] = [row for (row,) in cursor.fetchall()]
         return rows_by_table
 
 
-def mask(row: str) -> str:
-    row = RANDOM_UUID.sub("<random UUID>", row)
-    row = RANDOM_SECRET.sub("<random secret>", row)
-    return CURRENT_TIME.sub("<current time>", row)
+def mask(row: str, old_values: str) -> str:
+    def replace(match: re.Match[str]) -> str:
+        return match[0] if match[0] in old_values else "<varies by run>"
+
+    for pattern in (RANDOM_UUID, RANDOM_SECRET, SALTED_HASH, CURRENT_TIME):
+        row = pattern.sub(replace, row)
+    return row
 
 
 def mask_key_names(schema: list[str]) -> list[str]:
@@ -222,19 +244,44 @@ def test_wagtail_6_0_keeps_serving_during_its_upgrade(tmp_path: Path) -> None:
     assert with_syzygy.rows() == plain.rows()
 
 
+def upgrade_with_django(module: str, plain: Installation, copy: Installation) -> None:
+    """Install an early release with rows, copy its database, and upgrade the original.
+
+    A data migration may fail on generated rows, such as text that should be JSON. The
+    upgrade then starts again, from the release that has this migration.
+    """
+    failed: list[str] = []
+    while True:
+        plain.run("tests.support.first_release", module, *failed)
+        copy_database(source=plain.alias, target=copy.alias)
+        try:
+            plain.migrate("--skip-checks")
+        except subprocess.CalledProcessError as error:
+            *_, migration = re.findall(r"Applying (\w+\.\w+)", error.stdout)
+            failed.append(migration)
+            empty_database(plain.alias)
+        else:
+            return
+
+
 @pytest.mark.parametrize(
     "module", [pytest.param(name, marks=only_with(name)) for name in RELEASED_APPS]
 )
 def test_released_app_is_upgraded_in_both_stages(module: str, tmp_path: Path) -> None:
-    plain, with_syzygy = install_twice(tmp_path, RELEASED_APPS[module])
-    plain.run("tests.support.first_release", module)
-    copy_database(source=plain.alias, target=with_syzygy.alias)
-    old_schema = plain.schema()
+    ignored = {name: ["copy-then-drop"] for name in ACCEPTED_COPIES.get(module, [])}
+    settings = f"{RELEASED_APPS[module]}MIGRATION_IGNORED_CHECKS = {ignored!r}\n"
+    plain, with_syzygy = install_twice(tmp_path, settings)
+    upgrade_with_django(module, plain, copy=with_syzygy)
+    old_schema = with_syzygy.schema()
+    old_values = str(with_syzygy.unmasked_rows())
 
     # The apps' checks ask for settings that only requests need.
     with_syzygy.migrate("--skip-checks", "--pre-deploy")
     with_syzygy.migrate("--skip-checks", "--wait=0")
-    plain.migrate("--skip-checks")
 
     assert plain.schema() != old_schema
     assert mask_key_names(with_syzygy.schema()) == mask_key_names(plain.schema())
+    rows = with_syzygy.rows(old_values)
+    expected_rows = plain.rows(old_values)
+    for table in sorted(expected_rows.keys() - FILLED_BY_SIGNAL):
+        assert rows[table] == expected_rows[table], table

@@ -113,3 +113,6 @@ RELEASED_APPS = {
     "todo": install("todo"),
     "viewflow": install("viewflow", "viewflow.workflow"),
 }
+# For each of these packages, the migrations that copy what a later operation drops.
+# "migrate --pre-deploy" refuses them, unless MIGRATION_IGNORED_CHECKS names them.
+ACCEPTED_COPIES: dict[str, list[str]] = {}
