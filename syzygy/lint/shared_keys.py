@@ -145,8 +145,8 @@ def _may_select_rows(
         return True
     match term:
         case Q(negated=True, children=[(name, excluded)]) if name in values:
-            return values[name] != excluded
-        case (path, expected):
+            return bool(values[name] != excluded)
+        case (str(path), expected):
             name, _, lookup = path.partition("__")
             if name in values and lookup == "isnull":
                 return (values[name] is None) == bool(expected)
