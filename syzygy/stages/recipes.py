@@ -39,6 +39,12 @@ It takes an expression on one row, or from_row=function. It has to be idempotent
 can't keep a counter in memory, which would start again after an interruption.
 Whatever a release's save() has to do, its update() and bulk_create() have to do too.
 Give a RunPython the reverse RunPython.noop, unless its recipe has one.
+Each query and transaction of a RunPython names the database that is being migrated:
+      alias = schema_editor.connection.alias
+      products = apps.get_model("shop.Product").objects.using(alias)
+A save() that writes to two models names the database of its row in the same way:
+      using = using or router.db_for_write(Product, instance=self)
+      with transaction.atomic(using):
 
 Seed: create a fixed set of rows. It isn't for a row for each existing row.
   1. A RunPython with get_or_create(), by a field that clients don't change. Declare:
@@ -47,12 +53,14 @@ Seed: create a fixed set of rows. It isn't for a row for each existing row.
 A row for each row: give each existing row a related one, such as a user's profile.
   1. The new model, with a OneToOneField.
   2. A RunPython. Its file has atomic = False and stage = Stage.POST_DEPLOY:
+      stocks = apps.get_model("shop.Stock").objects.using(alias)
       no_key = schema_editor.connection.vendor == "postgresql"
-      locking = Product.objects.select_for_update(no_key=no_key)
-      for pk in Product.objects.values_list("pk", flat=True):
-          with transaction.atomic():
+      locking = products.select_for_update(no_key=no_key)
+      for pk in products.filter(stock=None).values_list("pk", flat=True):
+          with transaction.atomic(alias):
               for product in locking.filter(pk=pk):
-                  Stock.objects.get_or_create(product=product)
+                  stocks.get_or_create(product=product)
+  A million rows take about two hours, and longer over a network.
   The new release calls get_or_create() whenever it saves a product or uses its stock.
   For Django's User, a receiver of post_save takes the place of save().
   Until "migrate" has run, its joins miss the products that have no stock yet.
@@ -109,11 +117,12 @@ Move in three releases: any other move. Finish each rollout with "migrate".
 Move to another model: the same three releases, with the same stops.
   In release 1, the Backfill becomes a RunPython. Its file has atomic = False and
   stage = Stage.POST_DEPLOY:
-      for pk in Product.objects.values_list("pk", flat=True):
-          with transaction.atomic():
-              for product in Product.objects.select_for_update().filter(pk=pk):
+      offers = apps.get_model("shop.Offer").objects.using(alias)
+      for pk in products.values_list("pk", flat=True):
+          with transaction.atomic(alias):
+              for product in products.select_for_update().filter(pk=pk):
                   values = {"price": product.price}
-                  Offer.objects.update_or_create(product=product, defaults=values)
+                  offers.update_or_create(product=product, defaults=values)
   Its save() loads the saved row in its transaction, and makes the same call, never
   get_or_create(). For a many-to-many field, that call is set(), and never add():
       product.tags.set([product.tag] if product.tag else [])

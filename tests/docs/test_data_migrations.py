@@ -8,8 +8,10 @@ from datetime import UTC, datetime
 
 import pytest
 from django.core.management import CommandError
+from django.db import DatabaseError, connection
+from django.test.utils import CaptureQueriesContext
 
-from tests.support.books import Books, migrate, query
+from tests.support.books import Books, execute, migrate, query
 from tests.support.recipes import (
     EARLIER_REQUEST,
     LATER_REQUEST,
@@ -89,8 +91,8 @@ def move_to_links(method: str) -> Recipe:
     """Return the move to another model, as the page adapts it to links."""
     [set_tags] = re.findall(r"product\.tags\.set.*", PAGE)
     _, copy = DERIVE_OFFER.files
-    copy = re.sub(r" +Offer = .*\n", "", copy)
-    call = r"Offer\.objects\.update_or_create.*"
+    copy = re.sub(r" +offers = .*\n", "", copy)
+    call = r"\S+\.update_or_create.*"
     old = Release(read="row.tag_id", write="assign(row, 'tag_id', value)")
     first = replace(
         old,
@@ -388,6 +390,66 @@ def test_automatic_timestamp_is_initialized(books: Books, option: str) -> None:
 
     current = {row.name for row in new.exclude(created_at=published)}
     assert current == ({"new", "saved"} if option == "auto_now" else {"new"})
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_recipe_is_deployed_on_a_second_database(books: Books, name: str) -> None:
+    """The default database has the same tables, and no rows."""
+    recipe = RECIPES[name]
+    deployment = Deployment(
+        books, recipe, turns=2, examples=Examples(name), alias="other"
+    )
+    migrate()
+    for release in recipe.releases[1:]:
+        deployment.develop(release)
+        migrate()
+        deployment.roll_out()
+    assert not deployment.wrong_rows
+
+
+def test_seed_is_created_in_each_database(books: Books) -> None:
+    deployment = Deployment(books, Recipe([OLD, SEED]), turns=0)
+    deployment.develop(SEED)
+    for alias in ("default", "other"):
+        migrate("--database", alias)
+        assert query("SELECT name FROM shop_product", alias) == [("Voucher",)]
+
+
+@pytest.mark.parametrize(
+    ("name", "number", "table"),
+    [
+        ("a row for each row", 1, "shop_stock"),
+        ("move to another model", 1, "shop_offer"),
+        ("move to another model", 2, "shop_offer"),
+    ],
+)
+def test_save_is_atomic_on_a_second_database(
+    books: Books, name: str, number: int, table: str
+) -> None:
+    recipe = RECIPES[name]
+    deployment = Deployment(books, recipe, turns=0, alias="other")
+    for release in recipe.releases[1 : number + 1]:
+        deployment.write_files(release.files)
+    migrate("--database", "other")
+    client = Client(recipe.releases[number], alias="other")
+    execute(f"DROP TABLE {table}", "other")
+    with pytest.raises(DatabaseError, match=table):
+        client.write(client.make(1), 7)
+    assert query("SELECT id FROM shop_product", "other") == []
+
+
+def test_row_for_each_row_skips_the_rows_that_are_done(books: Books) -> None:
+    deployment = Deployment(books, add_rows(ADD_STOCK), turns=0)
+    deployment.develop(ADD_STOCK)
+    migrate("--pre-deploy")
+    deployment.old.model.objects.create()
+    for _ in range(3):
+        deployment.new.model.objects.create()
+    with CaptureQueriesContext(connection) as queries:
+        migrate()
+    stock_id = f"SELECT {connection.ops.quote_name('shop_stock')}."
+    assert sum(each["sql"].startswith(stock_id) for each in queries) == 1
+    assert query("SELECT COUNT(*) FROM shop_stock") == [(4,)]
 
 
 def test_each_wrong_form_of_the_page_is_tested() -> None:

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from textwrap import indent
 from typing import Any
 
-from django.db import IntegrityError, transaction
+from django.db import IntegrityError, router, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import Model
 
@@ -131,9 +131,14 @@ def assign(row: Any, name: str, value: object) -> None:
 class Client:
     """A running release, with the fields of the migrations that are written so far."""
 
-    def __init__(self, release: Release) -> None:
+    def __init__(self, release: Release, alias: str = "default") -> None:
         self.release = release
-        self.names: dict[str, Any] = {"assign": assign, "transaction": transaction}
+        self.alias = alias
+        self.names: dict[str, Any] = {
+            "assign": assign,
+            "router": router,
+            "transaction": transaction,
+        }
         exec(f"class Methods:\n{indent(release.methods or 'pass', '    ')}", self.names)
         exec(f"def write(row, value): {release.write}", self.names)
         state = MigrationLoader(None).project_state()
@@ -142,11 +147,17 @@ class Client:
         self.model = self.names["Product"]
         self.write = self.names["write"]
 
+    def make(self, key: int) -> Any:
+        """Return an unsaved product, which belongs to the client's database."""
+        row = self.model(pk=key)
+        row._state.db = self.alias
+        return row
+
     def load(self, first_key: int = 0) -> dict[int, Any]:
         related = [
             name for name in ("offer", "stock", "tags") if name in self.release.read
         ]
-        rows = self.model.objects.filter(name="", pk__gte=first_key)
+        rows = self.model.objects.using(self.alias).filter(name="", pk__gte=first_key)
         rows = rows.prefetch_related(*related)
         return {row.pk: row for row in rows.iterator(chunk_size=500)}
 
@@ -159,8 +170,14 @@ class Deployment:
     """Runs the commands of a recipe's rollouts, and the writes in between."""
 
     def __init__(
-        self, books: Books, recipe: Recipe, turns: int, examples: Examples | None = None
+        self,
+        books: Books,
+        recipe: Recipe,
+        turns: int,
+        examples: Examples | None = None,
+        alias: str = "default",
     ) -> None:
+        self.alias = alias
         self.project = books.project
         self.recipe = recipe
         self.turns = turns
@@ -170,8 +187,8 @@ class Deployment:
         self.latest_keys = range(100)  # On PostgreSQL, a seed gets one of these.
         self.wrong_rows: list[str] = []
         self.write_files([INITIAL])
-        migrate()
-        self.old = self.new = Client(recipe.releases[0])
+        migrate("--database", alias)
+        self.old = self.new = Client(recipe.releases[0], alias)
 
     def write_files(self, bodies: Sequence[str]) -> None:
         for body in bodies:
@@ -188,7 +205,7 @@ class Deployment:
         if len(self.names) == 1:
             files = [EARLIER_REQUEST, *files, LATER_REQUEST]
         self.write_files(files)
-        self.old, self.new = self.new, Client(release)
+        self.old, self.new = self.new, Client(release, self.alias)
         report = check_migrations()
         assert "0 errors, 0 warnings" in report, report
 
@@ -226,7 +243,7 @@ class Deployment:
             dict(zip(keys, each, strict=True)) for each in zip(*sequences, strict=True)
         ]
         self.take_turn(leaving, writes[0], value=10)
-        migrate(*options)
+        migrate("--database", self.alias, *options)
         for turn in range(1, 1 + turns):
             # The last turn is always that of the release that is leaving.
             client = arriving if (turns - turn) % 2 else leaving
@@ -235,12 +252,12 @@ class Deployment:
     def take_turn(self, client: Client, writes: dict[int, Write], value: int) -> None:
         values = {Write.VALUE: value, Write.ZERO: 0, Write.NULL: None}
         rows = client.load(min(writes))
-        with transaction.atomic():
+        with transaction.atomic(self.alias):
             for key, write in writes.items():
                 if write is Write.SAVE_UNCHANGED:
                     rows[key].save()
                 elif write in values:
-                    client.write(rows.get(key) or client.model(pk=key), values[write])
+                    client.write(rows.get(key) or client.make(key), values[write])
                     if client.release.read or not self.recipe.initial:
                         self.ledger[key] = values[write]
                     else:
@@ -262,10 +279,10 @@ class Deployment:
     def finish(self, client: Client, *options: str) -> None:
         """Run ``migrate`` between the loading and the saving of the latest rows."""
         rows = client.load(self.latest_keys.start)
-        migrate("--wait", "0", *options)
+        migrate("--database", self.alias, "--wait", "0", *options)
         self.compare(client)
         # This is rolled back, so that it repairs no row for the next rollout.
-        with transaction.atomic():
+        with transaction.atomic(self.alias):
             for row in rows.values():
                 row.save()
             # One row changes, and a client with an older copy then saves another field.
@@ -276,7 +293,7 @@ class Deployment:
             rows[key].save(update_fields=["name"])
             self.compare(client)
             self.ledger[key] = value
-            transaction.set_rollback(True)
+            transaction.set_rollback(True, self.alias)
 
     def compare(self, client: Client) -> None:
         expression = client.release.read

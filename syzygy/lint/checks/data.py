@@ -201,7 +201,8 @@ def check_stale_save(subject: LintedOperation) -> Iterator[Finding]:
     Bad::
 
         def clean(apps, schema_editor):
-            for product in apps.get_model("shop", "Product").objects.all():
+            alias = schema_editor.connection.alias
+            for product in apps.get_model("shop", "Product").objects.using(alias):
                 product.name = product.name.strip()
                 product.save()
 
