@@ -44,6 +44,7 @@ CHECK_CODES = {
     "removed-foreign-key",
     "rename-content-type",
     "shared-default",
+    "shared-key",
     "staged-rename",
     "stale-save",
     "third-party",
