@@ -34,6 +34,8 @@ class _WithOptions(Field):
         Django's method calls the constructor, which may lose options.
         """
         copy = deepcopy(self.unbound or self)
+        # In a state, Django caches the label of the related model, and not its class.
+        vars(copy).pop("related_model", None)
         copy.creation_counter = Field().creation_counter
         return copy
 
