@@ -3,16 +3,18 @@
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
 from django.core.management import CommandError
 from django.db.backends import ddl_references
-from django.db.models import Field, Model
+from django.db.models import NOT_PROVIDED, Field, Model, Value
 
 from syzygy.analysis.fields import has_computed_default
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.statements import Statement
+from syzygy.utils import internals
 from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
 
 # The arguments of a schema editor's execute().
@@ -85,6 +87,24 @@ class EditorOptions:
     # While SQL is collected, each statement is added to both of these.
     collected: list[Statement] = field(default_factory=list)
     forecast: Forecast = field(default_factory=Forecast)
+
+
+def has_temporary_default(field: Field) -> bool:
+    """Return whether the ``db_default`` of a field is a temporary change."""
+    # Only temporary defaults have a purpose. Their classes are in a higher layer.
+    return hasattr(field.db_default, "purpose")
+
+
+def _defaults_to_current_time(field: Field) -> bool:
+    """Return whether the temporary default of a field reads the server's clock."""
+    return getattr(field.db_default, "is_current_time", False)
+
+
+def _with_db_default(field: Field, db_default: object) -> Field:
+    """Return a copy of a model's field, with another ``db_default``."""
+    changed = copy(field)
+    internals.set_field_options(changed, {"db_default": db_default})
+    return changed
 
 
 class Editor(EditorHooks):
@@ -182,6 +202,29 @@ class Editor(EditorHooks):
             self._refuse_if_used_by_view(model._meta.db_table, column=None)
         super().delete_model(model, **options)
 
+    def add_field(self, model: type[Model], field: Field) -> None:
+        """Add a column. Only later rows get the current time of the server."""
+        if not _defaults_to_current_time(field):
+            super().add_field(model, field)
+            return
+        initial_field = self._with_initial_value(field)
+        super().add_field(model, initial_field)
+        self.change_temporary_default(initial_field, field)
+
+    def _with_initial_value(self, field: Field) -> Field:
+        """Return a field whose default is the value that Django gives to existing rows.
+
+        That value may be a one-off default, NULL, or a date in the project's time zone.
+        """
+        value = self.effective_default(field)
+        if value is None:
+            return _with_db_default(field, NOT_PROVIDED)
+        return _with_db_default(field, Value(value))
+
+    def change_temporary_default(self, old_field: Field, new_field: Field) -> None:
+        """Alter a column of which nothing but the temporary default changes."""
+        super().alter_field(new_field.model, old_field, new_field)
+
     def remove_field(self, model: type[Model], field: Field) -> None:
         """Drop a column. Raises ``CommandError`` if a view uses the column."""
         if field.column and not field.many_to_many:
@@ -195,9 +238,15 @@ class Editor(EditorHooks):
         new_field: Field,
         strict: bool = False,
     ) -> None:
-        """Alter a column."""
+        """Alter a column. Its NULLs never get the current time of the server."""
+        replaces_nulls = old_field.null and not new_field.null
         with self._protecting_objects(old_field, new_field):
-            super().alter_field(model, old_field, new_field, strict)
+            if replaces_nulls and _defaults_to_current_time(new_field):
+                initial_field = self._with_initial_value(new_field)
+                super().alter_field(model, old_field, initial_field, strict)
+                self.change_temporary_default(initial_field, new_field)
+            else:
+                super().alter_field(model, old_field, new_field, strict)
 
     def _protecting_objects(
         self, old_field: Field, new_field: Field

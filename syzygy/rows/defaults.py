@@ -5,6 +5,7 @@ distinguishes them from a declared ``db_default``. From one command to the next,
 journal distinguishes them.
 """
 
+from functools import cached_property
 from typing import TypeAlias
 
 from django.db.models import Field, Func, Value
@@ -32,11 +33,19 @@ class TemporaryValue(Value):
         super().__init__(value, output_field)
         self.purpose = purpose
 
+    @cached_property
+    def identity(self) -> tuple[object, ...]:
+        """What Django compares. For a column, ``True`` isn't the same default as 1."""
+        return (*super().identity, type(self.value))
+
 
 class TemporaryExpression(Func):
     """An expression as a temporary default."""
 
     template = "%(expressions)s"
+    # Whether the expression reads the server's clock. The schema editor then gives
+    # Django's value to the existing rows before it sets the default.
+    is_current_time = False
 
     def __init__(self, expression: Func, purpose: DefaultPurpose) -> None:
         # With a decimal field as the output, SQLite would add another cast each time

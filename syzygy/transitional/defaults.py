@@ -111,6 +111,7 @@ def _with_current_time(field: Field, purpose: DefaultPurpose) -> Field:
     output_field = with_options(field, name=None)
     current_time = Cast(Now(), output_field)
     default = TemporaryExpression(current_time, purpose)
+    default.is_current_time = True
     return with_options(field, db_default=default)
 
 

@@ -7,20 +7,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django.db.models import (
-    NOT_PROVIDED,
-    DateField,
-    Field,
-    ForeignKey,
-    Model,
-    TimeField,
-    Value,
-)
-from django.utils import timezone
+from django.db.models import NOT_PROVIDED, Field, ForeignKey, Model, Value
 
 from syzygy.analysis.column_types import get_kind
 from syzygy.backends.base import Backend
-from syzygy.backends.editor import Editor, EditorSQL, Params
+from syzygy.backends.editor import Editor, EditorSQL, Params, has_temporary_default
 from syzygy.backends.mysql import online, server
 from syzygy.backends.timeouts import get_lock_timeouts
 from syzygy.sql.text import find_table, unquote
@@ -59,21 +50,6 @@ def _with_default(field: Field, sql: str, *, null: bool) -> Field:
     }
     internals.set_field_options(changed, options)
     return changed
-
-
-def _defaults_to_now(field: Field) -> bool:
-    # DateTimeField is a subclass of DateField.
-    if not isinstance(field, (DateField, TimeField)):
-        return False
-    if field.auto_now or field.auto_now_add:
-        return True
-    return field.default is timezone.now
-
-
-def has_temporary_default(field: Field) -> bool:
-    """Return whether the ``db_default`` of a field is a temporary change."""
-    # Only temporary defaults have a purpose. Their classes are in a higher layer.
-    return hasattr(field.db_default, "purpose")
 
 
 def is_empty_relation(field: Field) -> bool:
@@ -135,12 +111,8 @@ class MySQLEditor(Editor):
         default = field.db_default
         if is_empty_relation(field):
             self._add_empty_relation(model, field)
-        elif not has_temporary_default(field):
-            super().add_field(model, field)
-        elif isinstance(default, Value):
+        elif has_temporary_default(field) and isinstance(default, Value):
             self._add_with_constant(model, field, default.value)
-        elif _defaults_to_now(field):
-            self._add_timestamp(model, field)
         else:
             super().add_field(model, field)
 
@@ -170,17 +142,6 @@ class MySQLEditor(Editor):
         """Add a column with this SQL in place of the field's default."""
         changed_field = _with_default(field, sql, null=field.null)
         super().add_field(model, changed_field)
-
-    def _add_timestamp(self, model: type[Model], field: Field) -> None:
-        # The existing rows get the constant that Django computes, and so do the rows
-        # that are inserted before the second statement.
-        timestamp = self.effective_default(field)
-        self._add_with_default(model, field, self.quote_value(timestamp))
-
-        default, params = self.db_default_sql(field)
-        column = self._quote_column(field)
-        set_default = f"ALTER COLUMN {column} SET DEFAULT {default}"
-        self._alter_table(model, set_default, params)
 
     def _add_empty_text(self, model: type[Model], field: Field) -> None:
         if server.is_mariadb(self.connection):

@@ -38,7 +38,8 @@ from syzygy.analysis.table_changes import (
     TableChange,
     is_index_on_expression,
 )
-from syzygy.backends.mysql.editor import has_temporary_default, is_empty_relation
+from syzygy.backends.editor import has_temporary_default
+from syzygy.backends.mysql.editor import is_empty_relation
 from syzygy.backends.statements import Obstacle
 
 ACCEPT_COPY = (

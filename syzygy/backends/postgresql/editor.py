@@ -1,6 +1,6 @@
 """What Syzygy adds to Django's schema editor on PostgreSQL."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
 
@@ -9,11 +9,13 @@ from django.db.backends import ddl_references
 from django.db.backends.utils import split_identifier
 from django.db.models import Field, Model
 
+from syzygy.analysis.column_types import get_kind
 from syzygy.analysis.fields import has_constraint
 from syzygy.backends.base import Backend
-from syzygy.backends.editor import Editor, EditorSQL, Params
+from syzygy.backends.editor import Editor, EditorSQL, Params, has_temporary_default
 from syzygy.backends.forecast import UNKNOWN_VALUE
 from syzygy.backends.postgresql import partitions
+from syzygy.utils.internals import Fragment
 
 # The parameters are the name of a constraint, and a table of its schema.
 _FIND_CONSTRAINT_IN_SCHEMA = """
@@ -72,6 +74,28 @@ class PostgreSQLEditor(Editor):
             statement = self.get_foreign_key_statement(model, new_field)
             self.deferred_sql.append(statement)
             self._note_separate_key(statement)
+
+    def get_default_change(
+        self,
+        build: Callable[[], Fragment],
+        model: type[Model],
+        fields: tuple[Field, Field],
+        *,
+        drop: bool,
+    ) -> Fragment:
+        """Return the clauses that change the default of a column.
+
+        ``build`` returns Django's own clause. ``fields`` are the old and the new field.
+        """
+        old_field, new_field = fields
+        clause, params = build()
+        changes_kind = get_kind(old_field) != get_kind(new_field)
+        if drop or not changes_kind or not has_temporary_default(old_field):
+            return clause, params
+        # PostgreSQL may be unable to cast the temporary default to the new type. It
+        # drops a default before it changes the type, whatever the order of the clauses.
+        column = self.quote_name(str(new_field.column))
+        return f"ALTER COLUMN {column} DROP DEFAULT, {clause}", params
 
     def execute(self, sql: EditorSQL, params: Params = ()) -> None:
         """Run a statement. A foreign key supersedes a separate one that still waits."""

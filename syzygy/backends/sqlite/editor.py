@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any, Self
 
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -76,6 +77,15 @@ class SQLiteEditor(Editor):
         if isinstance(field, _UnknownColumn):
             return field.definition, []
         return super().column_sql(model, field, include_default)
+
+    def change_temporary_default(self, old_field: Field, new_field: Field) -> None:
+        """Copy a table with another default, and keep its undeclared objects."""
+        options = self.syzygy_options
+        self.syzygy_options = replace(options, is_temporary=True)
+        try:
+            super().change_temporary_default(old_field, new_field)
+        finally:
+            self.syzygy_options = options
 
     @property
     def _backend(self) -> Backend:
