@@ -6,7 +6,7 @@ relies on that: after it has removed the change that adds a field, the other cha
 that field are skipped.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from typing import ClassVar
 
@@ -585,6 +585,28 @@ class HandWritten(FieldChange):
 
 
 @dataclass(frozen=True)
+class ReviseNewField(HandWritten):
+    """Alter a field that the same rollout has added, as a third-party app might.
+
+    A foreign key becomes required, a ``BooleanField`` becomes an ``IntegerField``, and
+    a ``DateTimeField`` gets ``auto_now_add`` with a one-off default.
+    """
+
+    def get_revised_field(self, design: Design) -> Field:
+        """Return the field after the change, or raise ``Impossible``."""
+        field = self.get_field(design)
+        if field.kind is Kind.FOREIGN_KEY:
+            return replace(field, null=False, default=1)
+        if field.kind is Kind.BOOLEAN:
+            return replace(field, kind=Kind.INTEGER, default=1)
+        require(field.kind is Kind.DATETIME)
+        return replace(field, kind=Kind.TIMESTAMP, null=False, default=None)
+
+    def apply(self, design: Design) -> None:
+        self.get_model(design).fields[self.name] = self.get_revised_field(design)
+
+
+@dataclass(frozen=True)
 class RenameColumn(HandWritten):
     """Rename a field and its column, with Syzygy's ``RenameField``.
 
@@ -785,6 +807,7 @@ CHANGE_CLASSES: list[type[Change]] = [
     RenameKeepingColumn,
     RenameModel,
     Resize,
+    ReviseNewField,
     SaveAllRows,
     SetDatabaseDefault,
     SetDefault,

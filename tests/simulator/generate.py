@@ -43,6 +43,7 @@ CHANGES_IN_FIRST_KEYS = 5
 FIRST_CONSTRAINTS = 3
 # How often the arguments of a change are drawn before another type of change is tried.
 ATTEMPTS = 20
+TIME_ZONES = ["UTC", "Pacific/Auckland", "America/Lima"]
 # Most themes have no proxies and no through model.
 ORDINARY_MODELS = ["Brand", "Product", "Lead", "Offer", "Book"]
 # The other kinds occur only where constraints are replaced.
@@ -321,7 +322,19 @@ def generate_history(
     rollouts = [
         replace(rollout, runs_backfill=random.random() < 0.3) for rollout in rollouts
     ]
-    return History(first_release, rollouts, has_large_tables, extra, has_partitions)
+    time_zone = random.choice(TIME_ZONES)
+    use_tz = random.random() < 0.6
+    if random.random() < 0.2:
+        rollouts[-1].pull_requests.extend(team.invent_revised_field())
+    return History(
+        first_release,
+        rollouts,
+        has_large_tables,
+        extra,
+        has_partitions,
+        time_zone=time_zone,
+        use_tz=use_tz,
+    )
 
 
 def _plan_rollout(
@@ -411,6 +424,22 @@ class Team:
             ):
                 pull_requests += self._invent_conversion(pull_request[0])
         return pull_requests
+
+    def invent_revised_field(self) -> list[PullRequest]:
+        """Return a pull request that adds a field, and one that alters the field."""
+        name = "revised"
+        addition = self.random.choice(
+            [
+                changes.AddRelation("Product", name, Kind.FOREIGN_KEY, to="Brand"),
+                changes.AddField("Product", name, Kind.BOOLEAN, Initial.DEFAULT),
+                changes.AddField("Product", name, Kind.DATETIME, Initial.NULL),
+            ]
+        )
+        # Only the first table of brands has the row that a foreign key defaults to.
+        brand = self.design.models.get("Brand")
+        if brand is None or brand.identity != 1:
+            return []
+        return [[addition], [changes.ReviseNewField("Product", name)]]
 
     def _drop_forgotten_columns(self) -> list[PullRequest]:
         """Return a pull request for each column that an earlier release has left."""

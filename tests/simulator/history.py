@@ -74,6 +74,9 @@ class History:
     has_large_tables: bool = False
     extra: Extra = Extra.NONE
     has_partitions: bool = False
+    # The settings TIME_ZONE and USE_TZ.
+    time_zone: str = "UTC"
+    use_tz: bool = True
 
 
 def dump_history(history: History) -> dict[str, Any]:
@@ -82,6 +85,8 @@ def dump_history(history: History) -> dict[str, Any]:
         "has_large_tables": history.has_large_tables,
         "extra": history.extra,
         "has_partitions": history.has_partitions,
+        "time_zone": history.time_zone,
+        "use_tz": history.use_tz,
         "first_release": _dump_changes(history.first_release),
         "rollouts": [_dump_rollout(rollout) for rollout in history.rollouts],
     }
@@ -112,6 +117,8 @@ def load_history(data: dict[str, Any]) -> History:
         has_large_tables=data["has_large_tables"],
         extra=Extra(data["extra"]),
         has_partitions=data.get("has_partitions", False),
+        time_zone=data.get("time_zone", "UTC"),
+        use_tz=data.get("use_tz", True),
     )
 
 

@@ -7,7 +7,6 @@ databases.
 
 import logging
 from contextlib import closing
-from datetime import UTC, datetime
 
 from tests.simulator.commands import Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
@@ -17,9 +16,6 @@ from tests.simulator.release import KEY_IDENTITY, Cell, Release
 from tests.simulator.results import Outcome, Stop
 
 logger = logging.getLogger(__name__)
-
-# Later times come from timezone.now(), and differ between the databases.
-RECENT = datetime(2020, 1, 1, tzinfo=UTC)
 
 
 class Reference:
@@ -91,12 +87,11 @@ class Reference:
                 raise Stop(Outcome.ROWS, message)
 
     def _read_resting_rows(self, release: Release) -> dict[Cell, object]:
-        values = {}
-        for cell, value in release.read().items():
-            if cell.key in self.resting_keys:
-                is_now = isinstance(value, datetime) and value > RECENT
-                values[cell] = "now" if is_now else value
-        return values
+        return {
+            cell: value
+            for cell, value in release.read().items()
+            if cell.key in self.resting_keys
+        }
 
 
 def compare_schemas(actual: Schema, expected: Schema, step: str) -> None:

@@ -20,6 +20,7 @@ from unittest import mock
 from uuid import UUID
 
 from django.apps.registry import Apps
+from django.conf import settings
 from django.db import DataError, IntegrityError, transaction
 from django.db.migrations.state import AppConfigStub
 from django.db.models.options import Options
@@ -89,9 +90,12 @@ def get_value(field: Field, key: int, number: int) -> object:
     number = key if field.is_key else number + field.offset
     if field.kind in TEXTS:
         return str(number)
+    moment = EPOCH + timedelta(days=number)
+    if not settings.USE_TZ:
+        moment = moment.replace(tzinfo=None)
     values = {
         Kind.BOOLEAN: number % 2 == 1,
-        Kind.DATETIME: EPOCH + timedelta(days=number),
+        Kind.DATETIME: moment,
         Kind.UUID: UUID(int=number),
         Kind.TOKEN: UUID(int=number),
         Kind.JSON: {"number": number},
@@ -102,7 +106,7 @@ def get_value(field: Field, key: int, number: int) -> object:
         Kind.DURATION: timedelta(seconds=number),
         Kind.IP_ADDRESS: str(IPv4Address(number)),
         Kind.BINARY: str(number).encode(),
-        Kind.TIMESTAMP: EPOCH + timedelta(days=number),
+        Kind.TIMESTAMP: moment,
     }
     return values.get(field.kind, number)
 

@@ -133,6 +133,10 @@ def _without_unused_fields(history: History) -> Iterator[History]:
 def _with_simpler_circumstances(history: History) -> Iterator[History]:
     if history.extra is not Extra.NONE:
         yield replace(history, extra=Extra.NONE)
+    if history.time_zone != "UTC":
+        yield replace(history, time_zone="UTC")
+    if not history.use_tz:
+        yield replace(history, use_tz=True)
     if history.has_partitions:
         yield replace(history, has_partitions=False)
     if history.has_large_tables:

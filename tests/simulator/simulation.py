@@ -8,6 +8,8 @@ from functools import partial
 from itertools import chain
 from pathlib import Path
 
+from django.test import override_settings
+
 from tests.simulator import extras, source
 from tests.simulator.changes import (
     DecideReplacement,
@@ -34,6 +36,7 @@ from tests.simulator.restrictions import find_shared_restrictions
 from tests.simulator.results import Outcome, Result, Stop
 from tests.simulator.traffic import Traffic
 from tests.support import resuming
+from tests.support.clock import frozen_clock, frozen_defaults
 
 logger = logging.getLogger(__name__)
 
@@ -93,7 +96,15 @@ class Simulation:
         self.is_half_applied = False
 
     def run(self) -> Result:
-        """Play the history on empty databases."""
+        """Play the history on empty databases, in its time zone."""
+        history = self.history
+        with (
+            override_settings(TIME_ZONE=history.time_zone, USE_TZ=history.use_tz),
+            frozen_defaults(),
+        ):
+            return self._play()
+
+    def _play(self) -> Result:
         self.database.reset()
         self.reference.database.reset()
         try:
@@ -374,7 +385,7 @@ class Simulation:
     def _add_resting_rows(self) -> None:
         full_key = next(self.traffic.numbers)
         sparse_key = next(self.traffic.numbers)
-        with self.traffic.expecting_success("old", "write"):
+        with self.traffic.expecting_success("old", "write"), frozen_clock():
             self.reference.add_resting_rows(
                 self.traffic.releases["old"], full_key, sparse_key
             )

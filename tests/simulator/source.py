@@ -3,6 +3,8 @@
 from collections import defaultdict
 from dataclasses import replace
 
+from django.conf import settings
+
 from tests.settings import VENDOR
 from tests.simulator import changes
 from tests.simulator.changes import CONVERSION_OFFSET, Change, DeclaredStage
@@ -90,6 +92,9 @@ def save_all_rows(apps, schema_editor, *, model):
 def fill_nulls(apps, schema_editor, *, model, name, value):
     apps.get_model(model).objects.filter(**{name: None}).update(**{name: value})
 """
+
+# The key of a row that the tables of the first release have in both databases.
+FIRST_RESTING_KEY = 1002
 
 FIELD_CLASSES = {
     Kind.CHAR_10: "CharField",
@@ -222,7 +227,9 @@ def _render_column_options(field: Field) -> list[str]:
         options.append(f"verbose_name={field.db_column!r}")
     if not field.db_constraint:
         options.append("db_constraint=False")
-    if field.default is not None:
+    if field.default == 1 and field.kind in {Kind.DATE, Kind.TIME}:
+        options.append("default=timezone.now")
+    elif field.default is not None:
         options.append(f"default={_render_default(field.kind, field.default)}")
     if field.db_default is not None:
         options.append(f"db_default={_render_default(field.kind, field.db_default)}")
@@ -234,6 +241,7 @@ def _render_default(kind: Kind, number: int) -> str:
         return f"'{number}'"
     if kind in DECIMALS:
         return f"decimal.Decimal('{number}')"
+    offset = "Z" if settings.USE_TZ else ""
     defaults = {
         Kind.BOOLEAN: str(number == 1),
         Kind.DATETIME: "timezone.now",
@@ -245,6 +253,8 @@ def _render_default(kind: Kind, number: int) -> str:
         Kind.DURATION: f"datetime.timedelta(seconds={number})",
         Kind.IP_ADDRESS: f"'0.0.0.{number}'",
         Kind.BINARY: f"b'{number}'",
+        Kind.FOREIGN_KEY: str(FIRST_RESTING_KEY),
+        Kind.TIMESTAMP: f"'1900-01-{number:02} 12:00{offset}'",
     }
     return defaults.get(kind, str(number))
 
@@ -296,6 +306,8 @@ def render_migration(
             operations = f"operations.RenameModel({names}, stage=Stage.PRE_DEPLOY)"
         case changes.RenameByConversion():
             operations = _render_rename(change, before)
+        case changes.ReviseNewField():
+            operations = _render_revision(change, before)
         case changes.ConvertByHand():
             operations = _render_conversion(change, subject)
         case changes.FillWithBackfill(name=name, value=value, stage=stage):
@@ -379,6 +391,17 @@ def _render_rename(change: changes.RenameByConversion, design: Design) -> str:
         f"forwards={{{change.new_name!r}: models.F({change.name!r})}}, "
         f"backwards={{{change.name!r}: models.F({change.new_name!r})}}), "
         f"migrations.RemoveField({model_name!r}, {change.name!r})"
+    )
+
+
+def _render_revision(change: changes.ReviseNewField, design: Design) -> str:
+    model_name = design.models[change.model].class_name.lower()
+    field = change.get_revised_field(design)
+    has_one_off_default = field.default is None
+    definition = _render_field(design, replace(field, default=1))
+    return (
+        f"migrations.AlterField({model_name!r}, {change.name!r}, {definition}, "
+        f"preserve_default={not has_one_off_default})"
     )
 
 

@@ -1,0 +1,48 @@
+"""Stops Python's clock, so that a time from the server's clock stands out."""
+
+import datetime as dt
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest import mock
+
+from django.db.backends.base import schema
+from django.db.models import Field
+from django.utils import timezone
+
+# East of Greenwich, the next day has begun.
+FROZEN_TIME = dt.datetime(2001, 2, 3, 23, 30, 15, 123456, tzinfo=dt.UTC)
+
+
+def _now(tz: dt.tzinfo | None = None) -> dt.datetime:
+    moment = FROZEN_TIME.astimezone(tz)
+    return moment if tz else moment.replace(tzinfo=None)
+
+
+@contextmanager
+def frozen_clock() -> Iterator[None]:
+    """Freeze ``timezone.now()``, and the clock of Django's schema editor."""
+    clock = type("FrozenClock", (dt.datetime,), {"now": staticmethod(_now)})
+    with (
+        mock.patch.object(timezone, "datetime", clock),
+        mock.patch.object(schema, "datetime", clock),
+    ):
+        yield
+
+
+@contextmanager
+def frozen_defaults() -> Iterator[None]:
+    """Freeze the clock whenever Django computes the value for the existing rows.
+
+    The journal and ``django_migrations`` keep the real clock, which orders rollouts.
+    """
+    editor: Any = schema.BaseDatabaseSchemaEditor
+    get_default = editor._effective_default
+
+    def get_frozen_default(field: Field) -> object:
+        with frozen_clock():
+            return get_default(field)
+
+    replacement = staticmethod(get_frozen_default)
+    with mock.patch.object(editor, "_effective_default", replacement):
+        yield
