@@ -1,0 +1,197 @@
+"""Existing rows get Django's value, whatever the temporary default."""
+
+import datetime as dt
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from django.db import connections, models
+from django.db import migrations as m
+from django.db.migrations.executor import MigrationExecutor
+from django.db.models import DateField, DateTimeField, Field, TimeField
+from django.test import override_settings
+from django.utils import timezone
+
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_mysql,
+)
+from tests.support.clock import FROZEN_TIME, frozen_defaults
+from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.planned import migrate_as_planned
+
+SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
+both_sizes = pytest.mark.parametrize("size", SIZES)
+DAY = dt.date(2019, 3, 1)
+
+
+@pytest.fixture(autouse=True)
+def _frozen_defaults() -> Iterator[None]:
+    with frozen_defaults():
+        yield
+
+
+@pytest.fixture(params=[True, False], ids=["use-tz", "no-tz"])
+def _in_auckland(request: pytest.FixtureRequest) -> Iterator[None]:
+    with override_settings(TIME_ZONE="Pacific/Auckland", USE_TZ=request.param):
+        yield
+
+
+def get_timestamps() -> dict[str, Field]:
+    """Return a field for each way of getting the current time."""
+    return {
+        "made": DateTimeField(default=timezone.now, db_index=True),
+        "listed": DateField(default=timezone.now),
+        "opens": TimeField(default=timezone.now),
+        "changed": DateTimeField(auto_now=True),
+        "seen": DateField(auto_now_add=True),
+    }
+
+
+def insert_as_old_release(*names: str) -> None:
+    """Check that an INSERT without these columns gets the time of the server."""
+    execute("INSERT INTO shop_book (title) VALUES ('during')")
+    for name in names:
+        assert str(column(name)[-1]) > "2020", name
+    execute("DELETE FROM shop_book WHERE title = 'during'")
+
+
+@both_sizes
+@pytest.mark.usefixtures("_in_auckland")
+def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
+    books.deploy("'before'")
+    if size == "large":
+        books.count_as_large()
+    one_off = DateField(auto_now_add=True, default=DAY)
+    unknown = DateTimeField(auto_now_add=True, null=True, default=None)
+    books.add(
+        *(m.AddField("Book", *item) for item in get_timestamps().items()),
+        m.AddField("Book", "founded", one_off, preserve_default=False),
+        m.AddField("Book", "sold", unknown, preserve_default=False),
+    )
+    migrate_as_planned("--pre-deploy", verbosity=0)
+    insert_as_old_release("made", "listed", "changed", "seen", "founded", "sold")
+    migrate()
+    assert column("founded") == [DAY]
+    assert column("sold") == [None]
+    books.assert_same_as_django()
+
+
+@both_sizes
+@pytest.mark.usefixtures("_in_auckland")
+def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
+    books.deploy("'before'", "'earlier'")
+    if size == "large":
+        books.count_as_large()
+    books.add(
+        m.AddField("Book", "made", DateTimeField(null=True)),
+        m.AddField("Book", "founded", DateField(null=True)),
+    )
+    one_off = DateField(auto_now_add=True, default=DAY)
+    books.add(
+        m.AlterField("Book", "made", DateTimeField(default=timezone.now)),
+        m.AlterField("Book", "founded", one_off, preserve_default=False),
+    )
+    plan = migrate_as_planned("--pre-deploy", verbosity=0)
+    descriptions = [step["description"] for step in plan]
+    is_batched = "Replace the NULLs in shop_book.founded" in descriptions
+    assert is_batched is (size == "large")
+    insert_as_old_release("made", "founded")
+    migrate()
+    assert column("founded") == [DAY, DAY]
+    books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("_in_auckland")
+def test_restored_timestamp_has_djangos_value(books: Books) -> None:
+    fields: dict[str, Any] = get_timestamps()
+    books.deploy(**fields)
+    books.add(*(m.RemoveField("Book", name) for name in fields))
+    migrate("--pre-deploy")
+    migrate()
+    migrate_with_django()
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('before')")
+
+    migrate_as_planned("--pre-deploy", "--undo", verbosity=0)
+    insert_as_old_release("made", "listed", "changed", "seen")
+    migrate("--undo")
+    MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
+    for name in fields:
+        assert column(name) == column(name, "other"), name
+
+
+@only_mysql
+def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> None:
+    books.deploy("'before'")
+    books.add(m.AddField("Book", "made", DateTimeField(default=timezone.now)))
+    with (
+        before_statement("ALTER TABLE `shop_book` ALTER COLUMN", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate("--pre-deploy")
+    assert column("made") == [FROZEN_TIME.replace(tzinfo=None)]
+    migrate("--pre-deploy")
+    insert_as_old_release("made")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
+    """On SQLite, Django adds such a column without copying the table."""
+    books.deploy("'before'")
+    books.execute_in_both("CREATE INDEX by_hand ON shop_book (title)")
+    unknown = DateTimeField(auto_now_add=True, null=True, default=None)
+    books.add(m.AddField("Book", "sold", unknown))
+    migrate("--pre-deploy")
+    migrate()
+    books.assert_same_as_django()
+
+
+# A new field that the same rollout alters.
+
+
+@both_sizes
+def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
+    books.deploy("'first'", "'second'")
+    if size == "large":
+        books.count_as_large()
+    nullable = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    required = models.ForeignKey("shop.Book", models.CASCADE, default=1)
+    books.add(m.AddField("Book", "original", nullable))
+    books.add(m.AlterField("Book", "original", required))
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
+    migrate()
+    assert column("original_id") == [1, 1, 1]
+    books.assert_same_as_django()
+
+
+@both_sizes
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (models.BooleanField(default=True), models.IntegerField(default=0)),
+        (models.BooleanField(default=True), models.IntegerField(default=1)),
+        (models.CharField(max_length=5, default="7"), models.IntegerField(default=0)),
+    ],
+    ids=["boolean", "equal-in-python", "text"],
+)
+def test_new_field_gets_another_kind_of_type(
+    books: Books, size: str, first: Field, second: Field
+) -> None:
+    books.deploy("'before'")
+    if size == "large":
+        books.count_as_large()
+    books.add(m.AddField("Book", "state", first))
+    books.add(m.AlterField("Book", "state", second))
+    migrate_as_planned("--pre-deploy", verbosity=0)
+    execute("INSERT INTO shop_book (title) VALUES ('during')")
+    assert column("state")[-1] == second.default
+    execute("DELETE FROM shop_book WHERE title = 'during'")
+    migrate()
+    books.assert_same_as_django()
