@@ -165,7 +165,7 @@ class Planner(ABC):
 
     def _validate(self, schema: TransitionalSchema) -> None:
         """Raise an error if the schedule can't run on this database."""
-        refusals.check_database(schema, self.history, self.selection)
+        refusals.check_database(schema, self.history, self.selection, self.stage)
 
     def _begin(self) -> Steps:
         yield from journal_steps.create_tables(

@@ -562,6 +562,46 @@ def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -
     migrate()
 
 
+@pytest.mark.parametrize("squashed", [None, "0003", "0004"])
+def test_plain_migrate_catches_up_on_a_later_backfill_of_a_default(
+    books: Books, squashed: str | None
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(m.AddField("Book", "other", IntegerField(null=True)))
+    migrate()
+    if squashed == "0003":
+        call_command("squashmigrations", "shop", "0002", "0003", "--noinput", "-v0")
+        previous = "0002_step_squashed_0003_step"
+    else:
+        previous = "0003_step"
+    books.add(Backfill("Book", "n", 7), atomic=False, dependencies=[("shop", previous)])
+    migrate("--pre-deploy")
+    migrate()
+    if squashed == "0004":
+        call_command("squashmigrations", "shop", "0002", "0004", "--noinput", "-v0")
+        path = books.project.path("shop", "0002_step_squashed_0004_step")
+        path.write_text(f"{path.read_text()}    atomic = False\n")
+
+    migrate("shop", "0001")
+    migrate("--plan")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
+    books: Books, settings: Any
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    with pytest.raises(CommandError, match="The rows get the default"):
+        migrate()
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_step"}
+    migrate()
+    books.assert_same_as_django()
+
+
 def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> None:
     books.deploy("'a'")
     books.add(m.AddField("Book", "code", char(blank=True)))

@@ -94,7 +94,11 @@ def _find_fix_for_default(
     if backfill.where is not None:
         return None
     migration = get_migration(graph, key)
-    recent = {key, *migration.dependencies}
+    recent = {key}
+    for dependency in graph.nodes.keys() & migration.dependencies:
+        # A squashed migration spans many releases, so its fields may be old.
+        if not get_migration(graph, dependency).replaces:
+            recent.add(dependency)
     # The history of an app that is being installed spans many releases, and no rows.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)

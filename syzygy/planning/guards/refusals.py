@@ -18,8 +18,9 @@ from django.db.migrations import CreateModel, Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
 
 from syzygy.analysis.fields import has_table
-from syzygy.analysis.graph import find_squashes
+from syzygy.analysis.graph import find_exempt_migrations, find_squashes
 from syzygy.backends import get_backend
+from syzygy.constants import Stage
 from syzygy.journal.loader import History, Loader
 from syzygy.journal.records import Status
 from syzygy.journal.tables import Journal
@@ -179,7 +180,7 @@ def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
 
 
 def check_database(
-    schema: TransitionalSchema, history: History, selection: Selection
+    schema: TransitionalSchema, history: History, selection: Selection, stage: Stage
 ) -> None:
     """Refuse a schedule that can't run on the database as it is."""
     loader = history.loader
@@ -189,7 +190,7 @@ def check_database(
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_irreversible(selection)
     refuse_conversion_of_kept_field(loader, selection)
-    refuse_empty_backfill(loader, selection)
+    refuse_empty_backfill(loader, selection, stage)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
     refuse_index_on_text(history, selection.schedule)
 
@@ -272,12 +273,22 @@ def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> Non
             raise CommandError(f"{migration}: {error}\nNothing was changed.")
 
 
-def refuse_empty_backfill(loader: Loader, selection: Selection) -> None:
-    """Refuse to apply a ``Backfill`` that can select no row."""
-    if not selection.schedule.is_backward:
-        keys = [get_graph_key(migration) for migration in selection.migrations]
-        for error in find_empty_backfills(loader.graph, keys):
-            raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
+def refuse_empty_backfill(loader: Loader, selection: Selection, stage: Stage) -> None:
+    """Refuse to apply a ``Backfill`` that can select no row.
+
+    The migrations of ``--pre-deploy`` are one rollout. A plain ``migrate`` may catch up
+    on many releases, so it judges the files as the system check does: each alone, and
+    without the baseline and the squashed migrations.
+    """
+    if selection.schedule.is_backward:
+        return
+    keys = [get_graph_key(migration) for migration in selection.migrations]
+    each_alone = stage is Stage.POST_DEPLOY
+    if each_alone and keys:
+        exempt = find_exempt_migrations(loader)
+        keys = [key for key in keys if key not in exempt]
+    for error in find_empty_backfills(loader.graph, keys, each_alone=each_alone):
+        raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
 
 
 def refuse_losing_temporary_changes(
