@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
@@ -122,6 +123,58 @@ def test_time_limit_ends_the_wait(is_recorded: bool) -> None:
         execute(DISABLE)
     with client(*REPORT) as holder:
         assert f"process {get_id(holder)} " in give_up(seconds=3).lower()
+
+
+@pytest.mark.parametrize(
+    ("is_old_here", "has_clients", "seconds"),
+    [(True, True, 60), (True, False, 4), (False, True, 4)],
+    ids=["busy", "no clients", "other database"],
+)
+def test_retry_is_early_unless_it_would_cause_deadlocks(
+    is_old_here: bool, has_clients: bool, seconds: int
+) -> None:
+    execute(DISABLE)
+    name = connection.settings_dict["NAME"]
+    database = name if is_old_here else name.removesuffix("default") + "other"
+    # InnoDB doesn't list a transaction that has read no row.
+    holding = "BEGIN", "SELECT * FROM shop_book LIMIT 0"
+    clock = SimpleNamespace(seconds=0)
+
+    def sleep(_: float) -> None:
+        if not clock.seconds:
+            holder.execute("COMMIT")
+            if has_clients:
+                for statement in BYSTANDER:
+                    busy.execute(statement)
+        clock.seconds += 2
+        time.sleep(0.15)  # InnoDB updates its list after a pause of 0.1 seconds.
+
+    fast_time = SimpleNamespace(sleep=sleep, monotonic=lambda: clock.seconds)
+    with (
+        client(f"USE {database}", *BYSTANDER),
+        client(*holding) as holder,
+        client() as busy,
+        patch("syzygy.backends.mysql.blockers.time", fast_time),
+    ):
+        migrate()
+    assert clock.seconds == seconds
+
+
+@pytest.mark.parametrize("is_recorded", [True, False], ids=["holder", "candidates"])
+def test_binary_data_of_another_session_is_harmless(is_recorded: bool) -> None:
+    if not is_recorded:
+        execute(DISABLE)
+    # As UTF-8, these bytes are a surrogate, which only the server accepts.
+    sql = b"UPDATE shop_book SET title = 'b' WHERE title <> _binary'\xed\xa0\x80'"
+    with (
+        ThreadPoolExecutor() as threads,
+        client("BEGIN") as writer,
+        client("BEGIN", "SELECT * FROM shop_book FOR UPDATE") as holder,
+    ):
+        written = threads.submit(writer.execute, sql)
+        assert "process" in give_up().lower()
+        holder.execute("COMMIT")
+        written.result()
 
 
 def test_ctrl_c_ends_the_wait(books: Books) -> None:

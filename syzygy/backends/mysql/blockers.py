@@ -16,9 +16,10 @@ from syzygy.backends.base import Backend, Blocker
 from syzygy.backends.mysql import online, server
 from syzygy.sql import text
 
+# The text of a query may contain binary values, which the driver would fail to decode.
 _FIND_HOLDERS = """
     SELECT processlist_id, owner_event_id, coalesce(processlist_time, 0),
-        processlist_info, object_name
+        object_name, true, convert(processlist_info USING ascii)
     FROM performance_schema.metadata_locks
     JOIN performance_schema.threads ON thread_id = owner_thread_id
     WHERE object_type = 'TABLE' AND object_schema = database() AND object_name IN %s
@@ -27,7 +28,7 @@ _FIND_HOLDERS = """
 # The likeliest candidate comes first. The query requires the PROCESS privilege.
 _FIND_TRANSACTIONS = """
     SELECT id, trx_started, timestampdiff(SECOND, trx_started, now()) AS age,
-        trx_query, coalesce(db, 'no database')
+        coalesce(db, 'no database'), coalesce(db = database(), true)
     FROM information_schema.innodb_trx
     JOIN information_schema.processlist ON id = trx_mysql_thread_id
     WHERE id <> connection_id() ORDER BY age = 0, db <=> database() DESC, age DESC
@@ -38,7 +39,7 @@ _FIND_TABLES_IN_USE = """
 _SINGLE_DDL = r"^(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) [^;]*$"
 _LISTED_CANDIDATES = 3
 _POLL_SECONDS = 0.5
-# The holder may be none of the candidates, so a retry follows after this many seconds.
+# The holder may be none of the candidates, so a retry follows within this many seconds.
 _MAX_WAIT_FOR_CANDIDATES = 60
 
 
@@ -47,13 +48,15 @@ class _Activity:
     """A lock or a transaction of a session. It compares equal for as long as it lasts.
 
     ``place`` is the table of a lock, or the default database of a transaction.
+    ``is_local`` is false if that is another database than the one being migrated.
     """
 
     process: int
     start: object
     seconds: int = field(compare=False)
-    query: str | None = field(compare=False)
     place: str = field(compare=False)
+    is_local: bool = field(compare=False)
+    query: str | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,12 +94,19 @@ class _Candidates(Blocker):
         if not watched:
             return
         watched |= set(self.transactions) & set(_read_transactions(backend))
-        deadline = min(deadline, time.monotonic() + _MAX_WAIT_FOR_CANDIDATES)
-        while time.monotonic() < deadline:
-            if not watched.issubset(_read_transactions(backend)):
+        has_likely_holder = self.was_in_use or any(each.is_local for each in watched)
+        began = time.monotonic()
+        seconds = min(2**attempts, _MAX_WAIT_FOR_CANDIDATES)
+        while time.monotonic() < min(began + seconds, deadline):
+            transactions = set(_read_transactions(backend))
+            if not watched.issubset(transactions):
                 return
             if self.was_in_use and not _is_in_use(backend, self.tables):
                 return
+            has_clients = any(each.is_local for each in transactions - watched)
+            if has_likely_holder and has_clients:
+                # An early retry would probably fail, and give these clients deadlocks.
+                seconds = _MAX_WAIT_FOR_CANDIDATES
             time.sleep(_POLL_SECONDS)
 
 
