@@ -1,6 +1,6 @@
 """Django's loader, which allows for migrations that ran out of order, or in part."""
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from copy import copy
 from functools import cached_property, partial
 from typing import Any, NamedTuple, Self, cast
@@ -176,16 +176,21 @@ class Loader(MigrationLoader):
                 loader = type(self)(connection)
             if loader.has_forbidden_overtaking():
                 raise
+            loader.refuse_renamed_migration()
+
+    def _find_overtaken(self) -> Iterator[tuple[MigrationKey, list[MigrationKey]]]:
+        """Yield each pending migration that applied ones depend on, with those."""
+        applied = self.applied_migrations
+        for key in sorted(self.graph.nodes.keys() - applied.keys()):
+            descendants = self.graph.backwards_plan(key)
+            overtaking = [each for each in descendants if each in applied]
+            if overtaking:
+                yield key, overtaking
 
     def has_forbidden_overtaking(self) -> bool:
         """Return whether a migration is applied before one that it may not overtake."""
-        applied = self.applied_migrations
-        for key in self.graph.nodes.keys() - applied.keys():
+        for key, overtaking in self._find_overtaken():
             pending = self.get_node(key)
-            descendants = self.graph.backwards_plan(key)
-            overtaking = [each for each in descendants if each in applied]
-            if overtaking and self._may_be_renamed(key):
-                return True
             for later_key in overtaking:
                 later = self.get_node(later_key)
                 if may_overtake(later, pending, self.graph):
@@ -194,8 +199,15 @@ class Loader(MigrationLoader):
                     return True
         return False
 
-    def _may_be_renamed(self, key: MigrationKey) -> bool:
-        """Return whether a pending data migration may have run under another name.
+    def refuse_renamed_migration(self) -> None:
+        """Raise ``InconsistentMigrationHistory`` if a data migration may run twice."""
+        for key, _ in self._find_overtaken():
+            earlier_names = self._find_earlier_names(key)
+            if earlier_names:
+                raise _make_renamed_error(key, earlier_names) from None
+
+    def _find_earlier_names(self, key: MigrationKey) -> set[MigrationKey]:
+        """Return the names under which a pending data migration may have run.
 
         The evidence is a record of its app that has no file, and that isn't older than
         the migration's dependencies. Older records usually remain from a squash. A
@@ -206,7 +218,7 @@ class Loader(MigrationLoader):
         orphans = {(app, name) for app, name in unknown if app == app_label}
         parts = describe_parts(self.get_node(key))
         if not orphans or not any(part.may_write_rows for part in parts):
-            return False
+            return set()
         records = MigrationRecorder(self.journal.connection).applied_migrations()
         ancestors = set(self.graph.forwards_plan(key)) - self.replacements.keys()
         times = {each: record.applied for each, record in records.items()}
@@ -216,7 +228,9 @@ class Loader(MigrationLoader):
         # Within a rollout, the migration may have overtaken its dependencies.
         for rollout in self.journal.get_open_since(since):
             recent.update(rollout.migrations)
-        return key not in recent and not orphans.isdisjoint(recent)
+        if key in recent:
+            return set()
+        return orphans & recent
 
     def _is_clean_up(self, key: MigrationKey, later_key: MigrationKey) -> bool:
         """Return whether only a data migration was added before an overtaken migration.
@@ -243,6 +257,21 @@ class Loader(MigrationLoader):
         parts = describe_parts(self.get_node(key))
         schema_changes = [part for part in parts if part.effect is not Effect.DATA_ONLY]
         return can_swap(describe_parts(self.get_node(later_key)), schema_changes)
+
+
+def _make_renamed_error(
+    key: MigrationKey, earlier_names: Iterable[MigrationKey]
+) -> InconsistentMigrationHistory:
+    name = format_migration(key)
+    records = " or ".join(format_migration(each) for each in sorted(earlier_names))
+    return InconsistentMigrationHistory(
+        f"The data migration {name} may already have run as {records}, which is "
+        "recorded as applied, and has no file. Nothing was changed.\n"
+        "If the file was renamed, restore its name.\n"
+        f"If {name} is a new clean-up, move its operations to the beginning of the "
+        "pending migration that needs them, and delete its file. Give that migration "
+        "stage = Stage.POST_DEPLOY and atomic = False."
+    )
 
 
 def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> CommandError:

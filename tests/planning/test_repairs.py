@@ -92,8 +92,8 @@ def insert_before(books: Books, number: int, operations: str = CLEAN) -> None:
     books.project.write("shop", "0009_clean", source)
 
 
-def assert_inconsistent() -> None:
-    with pytest.raises(CommandError, match="is applied before its dependency"):
+def assert_inconsistent(message: str = "is applied before its dependency") -> None:
+    with pytest.raises(CommandError, match=message):
         migrate("--wait=0")
 
 
@@ -174,7 +174,12 @@ def test_renamed_data_migration_is_inconsistent(
     source = project.path("shop", "0004_step").read_text()
     project.write("shop", "0004_step", source.replace("0003_step", "0003_cents"))
     project.forget("shop", "0004_step")
-    assert_inconsistent()
+    assert_inconsistent("shop.0003_cents may already have run as shop.0003_step")
+    assert column("n") == [100, 200]
+
+    project.path("shop", "0003_cents").rename(project.path("shop", "0003_step"))
+    write(books, 4, UNIQUE)
+    migrate("--wait=0")
     assert column("n") == [100, 200]
 
 
@@ -184,6 +189,9 @@ def test_clean_up_beside_a_record_without_a_file(books: Books, is_recent: bool) 
     recorder = MigrationRecorder(connection)
     recorder.record_applied("shop", "0000_gone")
     if is_recent:
+        insert_before(books, 2)
+        assert_inconsistent("shop.0009_clean may already have run as shop.0000_gone")
+        books.project.path("shop", "0009_clean").unlink()
         write(books, 2, f"{CLEAN}, {UNIQUE}", f"{POST}; atomic = False", FUNCTION)
     else:
         recorder.migration_qs.filter(name="0000_gone").update(applied="2020-01-01T00Z")
