@@ -57,7 +57,7 @@ def _format_table_row(summary: MigrationSummary) -> str:
 
 def as_github(report: Report) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    return "\n".join(annotate_for_github(report.findings))
+    return "\n".join(annotate_for_github(report.findings, report.possible_copies))
 
 
 def annotate_for_github(

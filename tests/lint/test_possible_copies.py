@@ -55,6 +55,7 @@ def test_one_line_names_both(books: Books, files: Files) -> None:
     [line] = [line for line in report.splitlines() if LINE in line]
     assert "shop.0003_step" in line
     assert "shop.book.pages" in line
+    assert f"::notice::{line}" in check_migrations("--format=github")
     assert migrate("--pre-deploy").count(f"WARNING: {line}") == 1
 
 
