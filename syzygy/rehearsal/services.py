@@ -1,6 +1,7 @@
 """Keep the data migrations of a rehearsal away from real files, mail and tasks.
 
-They run on generated rows, whose keys are also those of real rows.
+They run on generated rows, whose keys are also those of real rows. The static files
+stay real, because they are part of the code.
 """
 
 import gc
@@ -13,7 +14,9 @@ from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import django
-from django.conf import settings
+from django.conf import STATICFILES_STORAGE_ALIAS, settings
+from django.contrib.staticfiles.finders import get_finder
+from django.contrib.staticfiles.storage import StaticFilesStorage
 from django.core.files.storage import FileSystemStorage, Storage
 from django.db.models import FileField
 from django.test.utils import override_settings
@@ -35,7 +38,11 @@ def scratch_services() -> Iterator[None]:
 @contextmanager
 def _redirect_existing_storages(folder: str) -> Iterator[None]:
     """Redirect the storages that fields and modules hold, which no setting reaches."""
-    storages = _find_instances(Storage)
+    storages = [
+        storage
+        for storage in _find_instances(Storage)
+        if not isinstance(storage, StaticFilesStorage)
+    ]
     scratch = FileSystemStorage(folder)
     names = [name for name in vars(Storage) if not name.startswith("_")]
     methods = {name: getattr(scratch, name) for name in names}
@@ -51,6 +58,8 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
                 stack.enter_context(
                     patch.object(field, "_storage_callable", lambda: scratch)
                 )
+        # The finders of static files have ordinary storages. New finders get real ones.
+        get_finder.cache_clear()
         yield
 
 
@@ -62,10 +71,14 @@ def _find_instances(cls: type) -> list[object]:
 def _override_storages(folder: str) -> override_settings:
     # Without options, this backend uses MEDIA_ROOT.
     storage = {"BACKEND": "django.core.files.storage.FileSystemStorage"}
+    storages = {
+        alias: real if alias == STATICFILES_STORAGE_ALIAS else storage
+        for alias, real in settings.STORAGES.items()
+    }
     real_root: object = settings.MEDIA_ROOT
     return override_settings(
         MEDIA_ROOT=Path(folder) if isinstance(real_root, Path) else folder,
-        STORAGES=dict.fromkeys(settings.STORAGES, storage),
+        STORAGES=storages,
     )
 
 

@@ -19,7 +19,9 @@ Patches in other modules:
 - ``backends/postgresql/editor.py`` changes the ``parts`` of a deferred ``Statement``.
 - ``backends/sqlite/editor.py`` adds fields to a model class while its table is copied.
 - ``rehearsal/services.py`` replaces the methods and the ``_location`` of the storages
-  that exist, and the ``_storage_callable`` of fields.
+  that exist, and the ``_storage_callable`` of fields. It clears the cache of
+  ``get_finder()``.
+- ``rehearsal/releases.py`` replaces the ``on_delete`` of historical models' keys.
 - Commands get another ``autodetector``, and loaders another ``graph`` and other
   ``applied_migrations``.
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 from contextlib import suppress
 from io import StringIO
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import django
 import pytest
+from django.apps import AppConfig
 from django.core import mail
 from django.core.files.storage import storages
 from django.core.management import call_command
@@ -121,6 +123,37 @@ def test_callable_storage_and_location_are_not_real(
     assert {path.name for path in folder.iterdir()} == {"by_field", "by_location"}
 
 
+READS_STATIC_FILES = """
+from django.contrib.staticfiles import finders
+from django.contrib.staticfiles.storage import staticfiles_storage
+from django.core.files.storage import storages
+
+existing = storages["staticfiles"]
+finders.find("admin/css/base.css")
+
+def code(apps, editor):
+    for storage in staticfiles_storage, existing:
+        storage.open("names.txt").close()
+    assert finders.find("admin/css/base.css")
+"""
+
+
+def test_static_files_are_real(books: Books, settings: Any, tmp_path: Path) -> None:
+    books.deploy()
+    admin = AppConfig.create("django.contrib.admin.apps.SimpleAdminConfig")
+    # An app with static files, which only the finders get to see.
+    apps = SimpleNamespace(get_app_configs=lambda: [admin])
+    books.monkeypatch.setattr("django.contrib.staticfiles.finders.apps", apps)
+    settings.STATICFILES_DIRS = []
+    settings.STATIC_URL = "/static/"
+    settings.STATIC_ROOT = tmp_path
+    (tmp_path / "names.txt").touch()
+    write(books, 2, RUN, head=READS_STATIC_FILES)
+    migrate()
+    write(books, 3, 'm.AddField("book", "n", models.IntegerField(null=True))')
+    assert "No problems found.\n" in rehearse()
+
+
 def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
     books.deploy(address=char())
     write(books, 2, RUN, head=NEEDS_ADDRESS)
@@ -179,3 +212,19 @@ def test_prevented_deletion_is_found_among_many_relations(
     migrate()
     books.add(m.AddField("Shelf", "book", key))
     assert "The old release can't delete rows of shop.Book" in rehearse()
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> None:
+    books.deploy()
+    view = make_model("Report", models.ForeignKey("shop.Book", models.DO_NOTHING))
+    view.options = {"managed": False}
+    loan = make_model("Loan", models.ForeignKey("shop.Book", models.DO_NOTHING))
+    books.add(loan, view)
+    if is_deployed:
+        migrate()
+    books.add(m.AddField("Book", "n", models.IntegerField(null=True)))
+    report = rehearse()
+    assert "error[" not in report
+    assert "Not tested" not in report
+    assert ("can't delete rows of shop.Book" in report) is not is_deployed
