@@ -16,7 +16,7 @@ from syzygy.constants import Stage
 from syzygy.exceptions import AmbiguousStage, StageError
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
-from syzygy.stages.rules.verdicts import DECLARED, PREPARE
+from syzygy.stages.rules.verdicts import DECLARED, INSTALLATION, PREPARE
 from syzygy.stages.schedule import Problem, Schedule
 from syzygy.stages.split import get_key
 from syzygy.stages.stops import has_stop, make_stop_error
@@ -41,6 +41,7 @@ def find_early_squashes(
         if judged.migration.replaces
         and judged.key in running
         and not find_declared(judged.migration)
+        and judged.verdict != INSTALLATION
     ]
     if not squashes:
         return

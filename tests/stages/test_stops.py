@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
 from django.db.models import Index, IntegerField
 
 from syzygy.operations import RequiredStop
-from tests.support.books import Books, applied, migrate
+from tests.support.books import Books, applied, migrate, query
 from tests.support.sources import check_migrations, refusal, remove, write
 
 STOP = "RequiredStop()"
@@ -237,3 +239,49 @@ def test_status_does_not_lead_around_a_stop(shop: Books) -> None:
     migrate("--pre-deploy")
     write(shop, 3, STOP)
     assert "Don't apply them with the code of a later release" in migrate("--status")
+
+
+def write_third_party_app(books: Books, *last_operations: Operation) -> None:
+    """Write three releases of "press", whose post-deploy migration writes a row."""
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "press")
+    add = partial(books.project.add, "press")
+    fields: list[Any] = [("id", IntegerField(primary_key=True))]
+    model = m.CreateModel("Post", fields)
+    add("0001_initial", [model], dependencies=[("shop", "0001_step")])
+    insert = m.RunSQL("INSERT INTO press_post (id) VALUES (1)", "")
+    add("0002_seed", [insert], stage="post_deploy")
+    add("0003_stop", [RequiredStop()])
+    add("0004_last", last_operations)
+
+
+@pytest.mark.parametrize("is_squashed", [False, True])
+def test_third_party_app_with_a_stop_is_installed(
+    shop: Books, is_squashed: bool
+) -> None:
+    write_third_party_app(shop, m.AddField("Post", "n", IntegerField(null=True)))
+    if is_squashed:
+        call_command("squashmigrations", "press", "0004", "--noinput", "-v0")
+    for _ in range(2):
+        assert "WARNING" not in migrate("--pre-deploy")
+        migrate("--pre-deploy", "--check")
+        assert query("SELECT id, n FROM press_post") == [(1, None)]
+    migrate()
+    shop.assert_same_as_django()
+
+    migrate("--pre-deploy", "--undo")
+    assert query("SELECT id, n FROM press_post") == [(1, None)]
+    migrate("--undo")
+    assert applied() == ["0001"]
+
+
+def test_stop_holds_in_an_upgrade_of_a_third_party_app(shop: Books) -> None:
+    write_third_party_app(shop)
+    migrate("press", "0001_initial")
+    assert "waits for the post-deploy migration press.0002_seed" in refusal()
+
+
+def test_stop_holds_in_a_new_app_that_drops_what_the_old_release_uses(
+    shop: Books,
+) -> None:
+    write_third_party_app(shop, m.RunSQL("ALTER TABLE shop_book DROP COLUMN pages"))
+    assert "waits for the post-deploy migration press.0002_seed" in refusal()

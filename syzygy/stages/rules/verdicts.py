@@ -280,6 +280,9 @@ REMOVE_CONSTRAINT = pre(
     traits=Trait.TOLERABLE | Trait.EXPANDABLE,
 )
 SPLIT = pre("split", "The remaining operations run after the rollout.")
+INSTALLATION = pre(
+    "installation", "The app is being installed, and its required stop depends on it."
+)
 COMMENT = either(
     "comment",
     Stage.PRE_DEPLOY,
