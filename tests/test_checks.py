@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import subprocess
+import sys
 from io import StringIO
 from typing import Any
 
@@ -514,3 +516,22 @@ def test_each_hidden_command_gets_a_warning(name: str, project: Project) -> None
     command = "from django.core.management import *\nclass Command(BaseCommand): pass"
     files = {"__init__.py": "", f"management/commands/{name}.py": command}
     assert f'The "{name}" command' in run_with_package(project, files, position=1)
+
+
+CHECK_AND_LIST_MODULES = """
+import sys
+from django.core.management import execute_from_command_line
+execute_from_command_line(["manage.py", "check"])
+print(*sys.modules)
+"""
+
+
+def test_check_imports_neither_the_planner_nor_the_journal(shop: Project) -> None:
+    # The processes of Project.run() have imported the commands already.
+    command = [sys.executable, "-c", CHECK_AND_LIST_MODULES]
+    environment = shop.environment(SYZYGY_TEST_APPS="syzygy tests.shop")
+    modules = subprocess.check_output(command, env=environment, text=True).split()
+    assert "syzygy.stages.classifier" in modules
+    assert "syzygy.management.commands.migrate" in modules
+    assert "syzygy.planning" not in modules
+    assert "syzygy.journal" not in modules

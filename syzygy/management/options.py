@@ -7,13 +7,15 @@ reaches the command as it is, under the option's ``dest``.
 import re
 from argparse import OPTIONAL, Action, ArgumentTypeError
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core.management import CommandError, CommandParser
 
 from syzygy.constants import Stage
-from syzygy.steps.database import ResumeAt
 from syzygy.utils import internals
+
+if TYPE_CHECKING:
+    from syzygy.steps.database import ResumeAt
 
 # The texts that a flag accepts. Any other text, such as "false", would count as true.
 _TRUE_TEXTS = {"1", "true", "yes"}
@@ -36,8 +38,11 @@ def read_name(text: str) -> str:
     return text
 
 
-def read_place(text: str) -> ResumeAt:
+def read_place(text: str) -> "ResumeAt":
     """Return where a migration is to continue. This is the ``type`` of an option."""
+    # Imported here, because the system checks import this module with the commands.
+    from syzygy.steps.database import ResumeAt
+
     match = _PLACE.fullmatch(text)
     if match is None:
         raise ArgumentTypeError(f"{text} isn't a place such as shop.0002_order:3.")

@@ -58,11 +58,16 @@ PRELOADED_MODULES = [
     "django.test.signals",
     "django.utils.translation.trans_null",
     "syzygy.apps",
+    "syzygy.autodetector.announcing",
+    "syzygy.autodetector.rewriting",
     "syzygy.backends.sqlite.backend",
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
+    "syzygy.management.summary",
     "syzygy.operations",
+    "syzygy.preview.verdicts",
+    "syzygy.quorum.barrier",
 ]
 
 

@@ -32,6 +32,9 @@ for module in sys.argv[2:]:
 from syzygy.management.commands import (
     backfill, check_migrations, makemigrations, migrate, rehearse
 )
+# The commands import these modules only when they run.
+import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
+import syzygy.management.summary, syzygy.preview.verdicts, syzygy.quorum.barrier
 # As in tests/settings.py, for the projects that have settings of their own.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
