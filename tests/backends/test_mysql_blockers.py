@@ -165,16 +165,18 @@ def test_binary_data_of_another_session_is_harmless(is_recorded: bool) -> None:
     if not is_recorded:
         execute(DISABLE)
     # As UTF-8, these bytes are a surrogate, which only the server accepts.
-    sql = b"UPDATE shop_book SET title = 'b' WHERE title <> _binary'\xed\xa0\x80'"
+    sql = b"UPDATE shop_book SET title = hex(_binary'\xed\xa0\x80')"
     with (
         ThreadPoolExecutor() as threads,
         client("BEGIN") as writer,
         client("BEGIN", "SELECT * FROM shop_book FOR UPDATE") as holder,
     ):
         written = threads.submit(writer.execute, sql)
-        assert "process" in give_up().lower()
-        holder.execute("COMMIT")
-        written.result()
+        try:
+            assert "process" in give_up().lower()
+        finally:
+            holder.execute("COMMIT")
+            written.result()
 
 
 def test_ctrl_c_ends_the_wait(books: Books) -> None:
