@@ -81,8 +81,9 @@ def _describe_ways(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Iterator
 
     advanced_keys = _find_migrations_to_advance(pairs, schedule)
     advanced = [judged for judged in schedule.judged if judged.key in advanced_keys]
-    stages = {str(judged.migration): Stage.PRE_DEPLOY.value for judged in advanced}
+    stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
     yield "  2. Drop the data before the rollout, as Django does. Add to the settings:"
+    yield "       from syzygy import Stage"
     yield f"       {_format_setting('MIGRATION_STAGES_OVERRIDE', stages)}"
     yield (
         f"     {describe_failing_release(advanced, Stage.PRE_DEPLOY)} What it writes "
@@ -92,7 +93,7 @@ def _describe_ways(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Iterator
     codes = {}
     for pair in pairs:
         ignored = conf.get_ignored_codes(*pair.drop.judged.key)
-        codes[str(pair.drop.migration)] = sorted({*ignored, COPY_THEN_DROP})
+        codes[str(pair.drop.migration)] = json.dumps(sorted({*ignored, COPY_THEN_DROP}))
     yield "  3. If nothing is copied, or no client changes the data, add instead:"
     yield f"       {_format_setting('MIGRATION_IGNORED_CHECKS', codes)}"
     yield (
@@ -113,7 +114,11 @@ def _find_migrations_to_advance(
     return add_dependencies(keys, schedule)
 
 
-def _format_setting(name: str, entries: Mapping[str, object]) -> str:
-    """Return a line for the end of the settings, which keeps the existing entries."""
+def _format_setting(name: str, entries: Mapping[str, str]) -> str:
+    """Return a line for the end of the settings, which keeps the existing entries.
+
+    The values of ``entries`` are Python code.
+    """
     operator = "|=" if conf.get(name) else "="
-    return f"{name} {operator} {json.dumps(entries)}"
+    items = ", ".join(f'"{key}": {code}' for key, code in entries.items())
+    return f"{name} {operator} {{{items}}}"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from io import StringIO
+from textwrap import dedent
 from typing import Any
 
 import pytest
@@ -61,10 +62,10 @@ def for_each(operation: str) -> str:
 
 
 def paste(name: str, message: str, settings: Any) -> None:
-    """Run the line of a message that sets a setting, as the end of the settings."""
-    [line] = re.findall(rf"^ +({name} \|?= .*)$", message, re.MULTILINE)
+    """Run the lines of a message that set a setting, as the end of the settings."""
+    [lines] = re.findall(rf"\n((?: +from .*\n)? +{name} \|?= .*)", message)
     namespace = {name: getattr(settings, name)} if hasattr(settings, name) else {}
-    exec(line, namespace)
+    exec(dedent(lines), namespace)
     setattr(settings, name, namespace[name])
 
 
