@@ -298,15 +298,21 @@ class _Reader:
             if type(value) is FunctionType and self._is_own(value.__module__):
                 codes += _get_code_objects(value.__code__)
         used_names = {name for code in codes for name in code.co_names}
-        values = list(self._seen.values())
-        for model, model_state in judged.models.items():
-            if model_state.managers and self.mentions.has_model(model, judged.models):
-                values += [manager for _, manager in model_state.managers]
-        for value in values:
-            for name in self._find_unread(value, used_names):
-                return Explanation(f"it uses {name}, which Syzygy doesn't read")
+        for name in self._find_all_unread(judged.models, used_names):
+            return Explanation(f"it uses {name}, which Syzygy doesn't read")
         field_names = _get_field_names(judged)
         return dynamic_code.explain_python(codes, self._is_own, field_names)
+
+    def _find_all_unread(self, models: Models, used_names: set[str]) -> Iterator[str]:
+        """Yield the unread code of the values, and of the used models' managers."""
+        for value in self._seen.values():
+            yield from self._find_unread(value, used_names)
+        for model, model_state in models.items():
+            for _, manager in model_state.managers:
+                names = list(self._find_unread(manager, used_names))
+                # has_model() searches all relations, so it is asked last.
+                if names and self.mentions.has_model(model, models):
+                    yield from names
 
     def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
         """Yield the names of the project's code in a value that :meth:`read` skips."""
