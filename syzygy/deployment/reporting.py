@@ -5,7 +5,7 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from django.core.management.base import OutputWrapper
 from django.db import DatabaseError
@@ -25,6 +25,7 @@ from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.steps.step import MigrationRun, Step, StepKind
 from syzygy.utils import output
+from syzygy.utils.provenance import is_djangos
 
 T = TypeVar("T")
 
@@ -132,8 +133,19 @@ class Reporter:
                 yield
             self.stdout.write(" OK")
         duration = time.monotonic() - start
-        if duration > SLOW_STEP_SECONDS:
+        if duration > SLOW_STEP_SECONDS and not self._has_printed_duration(step):
             self.stdout.write(f"    Took {output.format_duration(duration)}.")
+
+    def _has_printed_duration(self, step: Step) -> bool:
+        """Return whether a migration's line may have its duration already.
+
+        Django adds the duration at verbosity 2. If a project has a callback of its own,
+        that callback decides how migrations are reported.
+        """
+        callback: Any = self.progress_callback
+        if step.migration_run is None or callback is None:
+            return False
+        return not is_djangos(callback) or callback.__self__.verbosity > 1
 
     @contextmanager
     def _calling_back(self, step: Step) -> Iterator[None]:

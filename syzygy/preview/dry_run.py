@@ -172,7 +172,8 @@ def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
     plan = []
     with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
         for step in steps:
-            show_progress(f"Planning {step.migration or step.description}")
+            subject = step.migration or step.description
+            show_progress(f"Planning {subject}", repeats=False)
             plan.append(assess(preview.database, step))
     return plan
 

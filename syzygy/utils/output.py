@@ -151,11 +151,14 @@ def say_once(topic: str, message: str) -> None:
     say(message)
 
 
-def show_progress(message: str, fraction: float | None = None) -> None:
+def show_progress(
+    message: str, fraction: float | None = None, *, repeats: bool = True
+) -> None:
     """Show the progress of a step, unless the last report is too recent.
 
     On a terminal, each report overwrites the previous one, and has a bar if the
     ``fraction`` of the work that is done is known. In a log, each report is a new line.
+    Without ``repeats``, a log gets the same message only once.
     """
     output = _current.get()
     if output is None:
@@ -166,8 +169,10 @@ def show_progress(message: str, fraction: float | None = None) -> None:
     if elapsed < interval:
         return
     output.last_progress_at = time.monotonic()
-    if not is_terminal:
+    if not is_terminal and repeats:
         say(message)
+    elif not is_terminal:
+        say_once(message, message)
     elif fraction is None:
         output.write_progress(message)
     else:

@@ -14,6 +14,7 @@ from django.db import migrations as m
 from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
 
 from syzygy.deployment import reporting
+from syzygy.management.commands.migrate import Command as MigrateCommand
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.support.books import (
@@ -129,6 +130,36 @@ def test_log_keeps_the_lines_of_django(
         "    shop_book: 0 of 1 rows\n"
         "  Applying shop.0003_step... OK\n"
     ) in text
+
+
+def test_duration_is_printed_once_at_verbosity_2(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.deploy()
+    books.add(ADD_SIZE)
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    text = migrate(PRE, "--verbosity", "2")
+    assert re.search(r"Applying shop.0002_step... OK \([\d.]+s\)\n(?!    Took)", text)
+    # Django doesn't report the other steps.
+    assert "book.size... OK\n    Took " in migrate("--verbosity", "2")
+
+
+def test_callback_of_the_project_prints_the_only_duration(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Command(MigrateCommand):
+        def migration_progress_callback(
+            self, action: str, migration: Any = None, fake: bool = False
+        ) -> None:
+            if action == "apply_success":
+                self.stdout.write("Applied in 21.01s")
+
+    books.deploy()
+    books.add(*add_fields(1))
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    stdout = StringIO()
+    call_command(Command(), stdout=stdout)
+    assert re.search(r"Applied in 21.01s\n(?!    Took)", stdout.getvalue())
 
 
 # The last lines.

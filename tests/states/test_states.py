@@ -373,6 +373,17 @@ def test_deployment_renders_other_models_only_for_the_signals(shop: Books) -> No
         assert ("Stranger", True) not in renders
 
 
+def test_log_announces_each_migration_once(
+    shop: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop.add(*[m.AddField("Book", name, IntegerField(default=1)) for name in "ab"])
+    shop.add(m.AddField("Review", "n", IntegerField(default=1)))
+    monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
+    text = migrate("--pre-deploy", "--plan")
+    assert text.count("Planning shop.0003_step\n") == 1
+    assert text.count("Planning shop.0004_step\n") == 1
+
+
 def test_long_work_says_what_it_is_doing(
     shop: Books, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
