@@ -35,7 +35,7 @@ from syzygy.states.binding import (
     get_state_before,
     with_own_state,
 )
-from syzygy.states.reduced import get_model, get_models
+from syzygy.states.reduced import get_model, get_models, get_models_by_key
 from syzygy.states.references import ModelKey, model_key
 from syzygy.states.rendering import Renderer
 from syzygy.states.state import State, advance, copy_models
@@ -50,6 +50,7 @@ __all__ = [
     "copy_models",
     "get_model",
     "get_models",
+    "get_models_by_key",
     "get_state_before",
     "model_key",
     "with_own_state",

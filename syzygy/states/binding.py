@@ -22,7 +22,12 @@ from syzygy.states.reduced import (
     find_needed_models,
     reduce_state,
 )
-from syzygy.states.references import affects_referrers, get_own_key, get_related
+from syzygy.states.references import (
+    ModelKey,
+    affects_referrers,
+    get_own_key,
+    get_related,
+)
 from syzygy.states.rendering import Renderer, claim_classes
 from syzygy.states.state import State, copy_models
 from syzygy.utils.provenance import get_implementing_class, get_package, has_own_apply
@@ -63,6 +68,14 @@ class _States(NamedTuple):
     before: ProjectState
     after: ProjectState
     is_reduced: bool = False
+
+
+class _Reduction(NamedTuple):
+    """A whole state, some of its models, and the reduced state for those models."""
+
+    whole: State
+    keys: set[ModelKey]
+    reduced: ProjectState
 
 
 class BoundMigration(NamedTuple):
@@ -162,6 +175,8 @@ class _Binder:
     may_reduce: bool
     is_backward: bool
     renders_for_python: bool
+    # The state after the last operation that has got reduced states.
+    last_reduction: _Reduction | None = None
 
     def bind_all(self, operations: Iterable[Operation]) -> list[Operation]:
         return [self._bind(operation) for operation in operations]
@@ -245,13 +260,25 @@ class _Binder:
         if fallback.needs_whole_state(operation, self.app_label, self.state):
             raise CannotReduce
         keys = find_needed_models(operation, self.app_label, self.state)
-        before = reduce_state(self._with_former_targets(operation) or self.state, keys)
+        before = self._reduce(self._with_former_targets(operation) or self.state, keys)
         advanced = self.state.fork(keys)
         operation.state_forwards(self.app_label, advanced)
         _forget_deleted_targets(advanced, operation, self.app_label)
         after = reduce_state(advanced, keys)
         self.state = advanced
+        self.last_reduction = _Reduction(advanced, keys, after)
         return _States(before, after, is_reduced=True)
+
+    def _reduce(self, state: State, keys: set[ModelKey]) -> ProjectState:
+        """Return the reduced state before an operation.
+
+        As in Django, an operation begins with the classes that the previous operation
+        has ended with, if both operations need the same models.
+        """
+        last = self.last_reduction
+        if last and last.whole is state and last.keys == keys:
+            return last.reduced
+        return reduce_state(state, keys)
 
     def _with_former_targets(self, operation: Operation) -> State | None:
         """Return the state in which a changed field has its former target, if any.

@@ -66,6 +66,16 @@ def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
     return _render_at_least(state, {key}).get_model(*key)
 
 
+def get_models_by_key(
+    state: ProjectState, keys: set[ModelKey]
+) -> dict[ModelKey, type[Model]]:
+    """Return what :func:`get_model` returns for each key, with only one rendering."""
+    if not keys:
+        return {}
+    apps = _render_at_least(state, keys)
+    return {key: apps.get_model(*key) for key in keys}
+
+
 def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model]]:
     """Return those of the models that exist, and their automatic join tables.
 

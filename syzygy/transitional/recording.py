@@ -17,7 +17,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.analysis.graph import MigrationKey
 from syzygy.journal.records import Entry, EntryKey, EntryStatus
 from syzygy.journal.tables import Journal
-from syzygy.states import ModelKey, advance, get_model
+from syzygy.states import ModelKey, advance, get_models_by_key
 from syzygy.transitional.translation import (
     TemporaryChange,
     TemporaryChanges,
@@ -31,18 +31,16 @@ def select_local(
 ) -> TemporaryChanges:
     """Return the temporary changes of the models whose tables are in this database."""
     models = {change.model for change in changes.values()}
-    local = {model for model in models if _is_local(connection, model, state)}
-    return {key: change for key, change in changes.items() if change.model in local}
-
-
-def _is_local(
-    connection: BaseDatabaseWrapper, model: ModelKey, state: ProjectState
-) -> bool:
-    if model not in state.models:
-        # The model only exists in the database operations of SeparateDatabaseAndState.
-        return True
-    model_class = get_model(state, model)
-    return Operation().allow_migrate_model(connection.alias, model_class)
+    # A model may only exist in the database operations of SeparateDatabaseAndState.
+    classes = get_models_by_key(state, models & state.models.keys())
+    excluded = {
+        model
+        for model, model_class in classes.items()
+        if not Operation().allow_migrate_model(connection.alias, model_class)
+    }
+    return {
+        key: change for key, change in changes.items() if change.model not in excluded
+    }
 
 
 def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:

@@ -8,7 +8,7 @@ from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import BaseConstraint, Field
+from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.graph import MigrationKey
@@ -17,7 +17,7 @@ from syzygy.backends import get_backend
 from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
 from syzygy.rows.defaults import get_purpose, is_null_default
-from syzygy.states import copy_models, get_model
+from syzygy.states import ModelKey, copy_models, get_models_by_key
 from syzygy.transitional import catalog
 from syzygy.transitional.elements import (
     Element,
@@ -149,10 +149,17 @@ class TransitionalSchema:
         After an interruption, only the catalog can tell.
         """
         if entry.status in _UNCERTAIN:
-            return self._find_discrepancy(entry) is None
+            return self._find_discrepancy(entry, self._render_models([entry])) is None
         return True
 
-    def _find_discrepancy(self, entry: Entry) -> str | None:
+    def _render_models(self, entries: Iterable[Entry]) -> dict[ModelKey, type[Model]]:
+        """Return the classes of the declared models that these entries are about."""
+        keys = [self._locate(entry.key) for entry in entries]
+        return get_models_by_key(self.models, {key.model for key in keys if key})
+
+    def _find_discrepancy(
+        self, entry: Entry, classes: Mapping[ModelKey, type[Model]]
+    ) -> str | None:
         """Return how the catalog contradicts an entry, or ``None`` if it doesn't."""
         if entry.key.kind is EntryKind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
@@ -160,7 +167,7 @@ class TransitionalSchema:
         key = self._locate(entry.key)
         if key is None:
             return None
-        model = get_model(self.models, key.model)
+        model = classes[key.model]
         return catalog.find_discrepancy(self.backend, entry, model, key.name)
 
     def _has_column(self, key: EntryKey) -> bool:
@@ -175,11 +182,13 @@ class TransitionalSchema:
 
         ``pending`` has the migrations that aren't applied.
         """
+        entries = [
+            entry for entry in self._read_entries() if entry.status is EntryStatus.DONE
+        ]
+        classes = self._render_models(entries)
         discrepancies = []
-        for entry in self._read_entries():
-            if entry.status is not EntryStatus.DONE:
-                continue
-            discrepancy = self._find_discrepancy(entry)
+        for entry in entries:
+            discrepancy = self._find_discrepancy(entry, classes)
             # No model has the column yet, if its migration was lost in a restore.
             may_be_lost = entry.owner in pending and entry.key.kind in _OF_NEW_COLUMNS
             if may_be_lost and not self._has_column(entry.key):

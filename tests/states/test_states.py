@@ -55,6 +55,16 @@ HISTORIES: dict[str, tuple[list[Any], list[Any]]] = {
         ],
         [WIDEN_KEY, m.AddField("Tail", "more", link_to("Third", null=True))],
     ),
+    "operations-on-one-model": (
+        [create("Head"), create("Tail", head=link_to("Head"))],
+        [
+            m.AddField("Tail", "n", IntegerField(default=1), preserve_default=False),
+            m.AlterField("Tail", "n", models.BigIntegerField(db_index=True)),
+            m.RenameField("Tail", "n", "number"),
+            m.AlterModelTable("Tail", "shop_end"),
+            m.RemoveField("Tail", "head"),
+        ],
+    ),
     "inheritance": (
         [
             create("Head"),
@@ -371,6 +381,31 @@ def test_deployment_renders_other_models_only_for_the_signals(shop: Books) -> No
             migrate(*arguments)
         assert renders.count(("Stranger", False)) == 2
         assert ("Stranger", True) not in renders
+
+
+def test_consecutive_operations_on_a_model_share_the_state_between_them(
+    shop: Books,
+) -> None:
+    def count_renders(names: str) -> int:
+        shop.add(*[m.AddField("Book", name, IntegerField(null=True)) for name in names])
+        with watching_renders() as renders:
+            migrate()
+        return [name for name, _ in renders].count("Book")
+
+    with_one_operation = count_renders("a")
+    assert count_renders("bcde") == with_one_operation + 3
+
+
+def test_journal_is_compared_with_one_rendering(shop: Books) -> None:
+    def count_renders(names: str) -> int:
+        shop.add(*[m.AddField("Book", name, IntegerField(default=1)) for name in names])
+        migrate("--pre-deploy")
+        with watching_renders() as renders:
+            migrate("--status")
+        migrate()
+        return len(renders)
+
+    assert count_renders("a") == count_renders("bcde")
 
 
 def test_log_announces_each_migration_once(

@@ -32,7 +32,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.description import Description, describe, flatten, get_parts
 from syzygy.operations import ConvertFields
-from syzygy.states import ModelKey, get_model, model_key
+from syzygy.states import ModelKey, get_models_by_key, model_key
 from syzygy.transitional.elements import Elements
 from syzygy.transitional.strategies.add_field import AddFieldStrategy
 from syzygy.transitional.strategies.alter_field import AlterFieldStrategy
@@ -139,7 +139,7 @@ def relax(
 
     context = RelaxContext(connection, models)
     model_keys = {located.model for located in located_operations}
-    model_classes = {key: get_model(models, key) for key in model_keys}
+    model_classes = get_models_by_key(models, model_keys)
     for located in located_operations:
         operation = located.operation
         app_label, _ = located.model
