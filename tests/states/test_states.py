@@ -401,7 +401,7 @@ def test_journal_is_compared_with_one_rendering(shop: Books) -> None:
         shop.add(*[m.AddField("Book", name, IntegerField(default=1)) for name in names])
         migrate("--pre-deploy")
         with watching_renders() as renders:
-            migrate("--status")
+            migrate("--pre-deploy")
         migrate()
         return len(renders)
 
@@ -412,10 +412,11 @@ def test_log_announces_each_migration_once(
     shop: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shop.add(*[m.AddField("Book", name, IntegerField(default=1)) for name in "ab"])
-    shop.add(m.AddField("Review", "n", IntegerField(default=1)))
+    migrate()
+    # Each of the two columns has a step that allows NULL.
+    shop.add(m.RemoveField("Book", "a"), m.RemoveField("Book", "b"))
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
     text = migrate("--pre-deploy", "--plan")
-    assert text.count("Planning shop.0003_step\n") == 1
     assert text.count("Planning shop.0004_step\n") == 1
 
 
