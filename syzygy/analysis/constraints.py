@@ -15,6 +15,7 @@ from django.db.models import (
     CheckConstraint,
     F,
     GeneratedField,
+    Index,
     Q,
     UniqueConstraint,
 )
@@ -157,6 +158,28 @@ def read_constraint(
         columns={name: _resolve(name, model, state) for name in names},
         sources=_find_sources(names, model, state),
     )
+
+
+def get_field_names(definition: Index | BaseConstraint) -> set[str]:
+    """Return the fields in the keys and the condition of an index or a constraint."""
+    expressions = []
+    condition = getattr(definition, "condition", None)
+    if condition:
+        expressions.append(condition)
+    items = getattr(definition, "expressions", ())
+    expressions += [_as_expression(item) for item in items]
+    names = {name.removeprefix("-") for name in getattr(definition, "fields", ())}
+    return names | Q(*expressions).referenced_base_fields
+
+
+def _as_expression(item: object) -> object:
+    """Return the expression in an item of a constraint's ``expressions``."""
+    if isinstance(item, tuple | list):
+        # ExclusionConstraint has pairs of an expression and an operator.
+        item = item[0]
+    if isinstance(item, str):
+        return F(item)
+    return item
 
 
 def _read_unique_fields(

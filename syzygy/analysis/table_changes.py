@@ -79,9 +79,13 @@ def _get_database_options(field: Field) -> dict[str, object]:
 
 @dataclass(frozen=True)
 class RetypedReference:
-    """A foreign key in ``table`` gets the new type of the key in ``target_table``."""
+    """A foreign key in ``table`` gets the new type of the key in ``target_table``.
+
+    ``name`` is that of the foreign key, or "" in an automatic join table.
+    """
 
     table: str
+    name: str
     target_table: str
 
 
@@ -218,14 +222,14 @@ def _find_alterations(
         is_referenced=is_stored_differently and is_referenced(name, old, model, state),
     )
     if is_retyped and old.unique:
-        for referring_table in _find_referring_tables(name, old, model, state):
-            yield RetypedReference(referring_table, table)
+        for referring_table, key_name in _find_referring_keys(name, old, model, state):
+            yield RetypedReference(referring_table, key_name, table)
 
 
-def _find_referring_tables(
+def _find_referring_keys(
     name: str, field: Field, model: ModelKey, state: ProjectState
-) -> Iterator[str]:
-    """Yield the tables with a column that has the type of a unique field."""
+) -> Iterator[tuple[str, str]]:
+    """Yield the table and the name of each key that has the type of a unique field."""
     models = state.models
     for model_state, other_name, other, _ in get_references(
         state, model, (name, field)
@@ -233,11 +237,12 @@ def _find_referring_tables(
         owner = model_state.app_label, model_state.name_lower
         if other.many_to_many or not has_table(model_state.options):
             continue
-        yield get_table(owner, models)
+        yield get_table(owner, models), other_name
         if other.primary_key and owner != model:
-            yield from _find_referring_tables(other_name, other, owner, state)
+            yield from _find_referring_keys(other_name, other, owner, state)
     if field.primary_key:
-        yield from find_join_tables(model, state)
+        for join_table in find_join_tables(model, state):
+            yield join_table, ""
 
 
 def is_referenced(

@@ -33,6 +33,7 @@ class Conflict(StrEnum):
     EXTENSION = "its migration also creates an extension"
     RENAME = "its migration also renames a table or a column"
     INDEX_RENAME = "its migration also renames an index"
+    EARLIER_CHANGE = "its migration first changes the column in another way"
     READDED_COLUMN = "its migration drops a column and adds it again"
     DEPENDENT_BACKFILL = "its backfill depends on another statement of the migration"
     NEW_TARGET = "its migration also creates the target of its foreign key"

@@ -108,7 +108,13 @@ class OnlinePlanner:
             for shadow in swap.columns:
                 yield self._swap_steps.make_verification_step(shadow)
         lock_sql = self._get_lock_sql(collected.statements)
-        return Takeover(self._substitutes, lock_sql, self._obstacle, self._caveats)
+        return Takeover(
+            substitutes=self._substitutes,
+            lock_sql=lock_sql,
+            check_locked_tables=partial(self._swap_steps.check_originals, swaps),
+            obstacle=self._obstacle,
+            caveats=self._caveats,
+        )
 
     def _creates_extension(self, statement: Statement) -> bool:
         is_planned = self.forecast.mentions(statement.table, statement.sql)
@@ -220,21 +226,8 @@ class OnlinePlanner:
             if renames_index:
                 self._block(table, Conflict.INDEX_RENAME)
                 continue
-            try:
-                swap = shadow_columns.find_column_swap(
-                    self.backend, self._statements, table, self.forecast
-                )
-            except shadow_columns.CannotReplace as error:
-                # The new type may change the values, so nothing else is done online.
-                self._block(table, str(error), _REMOVE_OR_CONVERT)
-                continue
-            except errors.CannotProbe as error:
-                self._obstacle = Obstacle(
-                    f"the new type can't be tried on a temporary table: {error}",
-                    "Let the role that migrates create temporary tables.",
-                )
-                continue
-            if not swap.columns:
+            swap = self._try_swap(table)
+            if swap is None or not swap.columns:
                 continue
             current_name = unquote(self._get_current_name(table))
             missing = self.backend.triggers.find_missing_privilege(current_name)
@@ -249,6 +242,24 @@ class OnlinePlanner:
                 caveat = f"what depends on the columns of {name} is looked up later"
                 self._caveats.append(caveat)
             yield swap
+
+    def _try_swap(self, table: str) -> ColumnSwap | None:
+        """Return the swap of a table, or note an obstacle and return ``None``."""
+        try:
+            return shadow_columns.find_column_swap(
+                self.backend, self._statements, table, self.forecast
+            )
+        except shadow_columns.ChangedEarlier:
+            self._block(table, Conflict.EARLIER_CHANGE)
+        except shadow_columns.CannotReplace as error:
+            # The new type may change the values, so nothing else is done online.
+            self._block(table, str(error), _REMOVE_OR_CONVERT)
+        except errors.CannotProbe as error:
+            self._obstacle = Obstacle(
+                f"the new type can't be tried on a temporary table: {error}",
+                "Let the role that migrates create temporary tables.",
+            )
+        return None
 
     def _find_retyped_tables(self) -> list[str]:
         tables = []
@@ -279,9 +290,11 @@ class OnlinePlanner:
         recipes = shadow_columns.get_recipes(
             self.backend, self.editor, swap, self._shadow_columns
         )
+        copies = []
         # The recipes read the catalog, so get all of them before the first build.
         for shadow, recipe in list(recipes):
             yield from self.builder.build(recipe.build)
+            copies.append(recipe.build)
             finish_sql[shadow.key] += recipe.finish
         # The migration swaps in the shadow columns instead of changing types.
         for shadow in swap.columns:
@@ -289,11 +302,8 @@ class OnlinePlanner:
             self._shadow_columns[swap.table, shadow.column] = shadow.name
             self._substitutes[shadow.key] = Substitute(
                 planned=shadow_columns.get_swap_sql(self.backend, shadow, finish),
-                confirm=partial(self._swap_steps.confirm, shadow, finish),
+                confirm=partial(self._swap_steps.confirm, shadow, copies, finish),
             )
-        for statement in swap.late_drops:
-            drop_sql = shadow_columns.get_late_drop_sql(statement)
-            self._substitutes[statement.key] = Substitute.fixed([drop_sql])
 
     # Replacing NULLs. A ``backfill`` is Django's UPDATE that sets them to the default.
 

@@ -3,12 +3,14 @@
 :mod:`~syzygy.backends.postgresql.shadow_columns` explains the method, and has its SQL.
 """
 
+from collections.abc import Sequence
 from functools import partial
 
 from django.core.management import CommandError
 
 from syzygy.analysis.graph import MigrationKey
 from syzygy.backends.postgresql import online, shadow_columns, snapshots
+from syzygy.backends.postgresql.online import Build
 from syzygy.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.rows.backfills import backfill_table
 from syzygy.rows.verification import find_unverified_row
@@ -85,10 +87,33 @@ class SwapSteps:
                 "Run the command again to start over."
             )
 
-    def confirm(self, shadow: ShadowColumn, finish: list[str]) -> list[str]:
+    def check_originals(self, swaps: Sequence[ColumnSwap]) -> None:
+        """Raise ``CommandError`` if a column has changed since its swap was planned.
+
+        Call this method when the tables are locked, and before the migration's first
+        statement. At that point, only another client can have made a change.
+        """
+        for swap in swaps:
+            for shadow in swap.columns:
+                if self._read_original(shadow) != shadow.original:
+                    raise CommandError(
+                        f"Another client has altered {shadow.table}.{shadow.column}, "
+                        "or its indexes or constraints, while its shadow column was "
+                        "built. The column wasn't replaced, and nothing was dropped.\n"
+                        "Run the command again to start over."
+                    )
+
+    def _read_original(self, shadow: ShadowColumn) -> shadow_columns.CatalogColumn:
+        return shadow_columns.read_column(self.backend, shadow.table, shadow.column)
+
+    def confirm(
+        self, shadow: ShadowColumn, copies: Sequence[Build], finish: list[str]
+    ) -> list[str]:
         """Return the SQL by which a shadow column replaces its column.
 
-        Raise ``CommandError`` if the sync trigger no longer works.
+        ``copies`` are the indexes and constraints that were built for the table's
+        shadow columns. Raise ``CommandError`` if the sync trigger no longer works, or
+        if an index or a constraint of the column has no copy.
         """
         if not shadow_columns.is_in_sync(self.backend, shadow):
             raise CommandError(
@@ -97,6 +122,26 @@ class SwapSteps:
                 "changed.\n"
                 "Run the command again to start over."
             )
+        dependents = sorted(self._read_original(shadow).dependents)
+        missing = [name for name in dependents if not self._has_copy(name, copies)]
+        if missing:
+            raise CommandError(
+                f"The shadow column of {shadow.table}.{shadow.column} has no copy of "
+                f"{', '.join(missing)}. The column wasn't replaced, and nothing was "
+                "dropped.\n"
+                "Run the command again to start over. If this error recurs, move the "
+                "change of the type to a migration of its own."
+            )
         # The planned SQL has an outdated value of the column's sequence. The table is
         # locked now, so the sequence no longer advances.
         return shadow_columns.get_swap_sql(self.backend, shadow, finish)
+
+    def _has_copy(self, name: str, copies: Sequence[Build]) -> bool:
+        """Return whether the catalog has a valid copy of an index or a constraint."""
+        for copy in copies:
+            if copy.name == f'"{name}"':
+                found = online.find_objects(
+                    self.backend, copy.table, copy.temporary_name
+                )
+                return any(catalog_object.is_valid for catalog_object in found)
+        return False

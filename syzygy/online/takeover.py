@@ -36,6 +36,8 @@ class Takeover:
     substitutes: Mapping[str, Substitute] = field(default_factory=dict)
     # The SQL that locks the altered tables at the start of the migration.
     lock_sql: Sequence[str] = ()
+    # Raises CommandError if the prebuilt objects don't fit the tables once locked.
+    check_locked_tables: Callable[[], None] = lambda: None
     # Why some of the work wasn't done online. It has no remedy if the cause is another
     # operation of the same migration.
     obstacle: Obstacle | None = None

@@ -230,10 +230,17 @@ class AlterationPlanner:
         taking_over = partial(
             online_planner.taking_over, is_backward=alteration.is_backward
         )
+        run = partial(
+            self.runner.run,
+            options,
+            prologue,
+            taking_over,
+            takeover.check_locked_tables,
+        )
         return Step(
             kind=StepKind.MIGRATION if alteration.migration_run else StepKind.SCHEMA,
             description=alteration.description,
-            run=partial(self.runner.run, options, prologue, taking_over),
+            run=run,
             owner=alteration.owner,
             table=self._find_table(),
             statements=statements,

@@ -6,11 +6,12 @@ from django.db.models import (
     AutoField,
     BaseConstraint,
     CompositePrimaryKey,
-    F,
     Model,
     Q,
     UniqueConstraint,
 )
+
+from syzygy.analysis.constraints import get_field_names
 
 
 def get_constraints(model: type[Model]) -> list[BaseConstraint]:
@@ -29,28 +30,6 @@ def get_constraints(model: type[Model]) -> list[BaseConstraint]:
         name = "unique " + ", ".join(names)
         constraints.append(UniqueConstraint(fields=names, name=name))
     return constraints
-
-
-def get_field_names(constraint: BaseConstraint) -> set[str]:
-    """Return the names of the fields that a constraint refers to."""
-    expressions = []
-    condition = getattr(constraint, "condition", None)
-    if condition:
-        expressions.append(condition)
-    items = getattr(constraint, "expressions", ())
-    expressions += [_as_expression(item) for item in items]
-    names = set(getattr(constraint, "fields", ()))
-    return names | Q(*expressions).referenced_base_fields
-
-
-def _as_expression(item: object) -> object:
-    """Return the expression in an item of a constraint's ``expressions``."""
-    if isinstance(item, tuple | list):
-        # ExclusionConstraint has pairs of an expression and an operator.
-        item = item[0]
-    if isinstance(item, str):
-        return F(item)
-    return item
 
 
 def get_literals(constraint: BaseConstraint) -> Iterator[object]:

@@ -13,9 +13,9 @@ from django.db.models import AutoField, BaseConstraint, Field, ForeignKey, Model
 from django.db.models.fields.proxy import OrderWrt
 
 from syzygy.analysis.column_types import get_size
+from syzygy.analysis.constraints import get_field_names
 from syzygy.rehearsal.constraints import (
     get_constraints,
-    get_field_names,
     get_literals,
     is_constrained,
 )

@@ -51,8 +51,9 @@ class Runner:
         options: EditorOptions,
         prologue: Sequence[str],
         taking_over: Callable[[], AbstractContextManager[None]],
+        after_prologue: Callable[[], None],
     ) -> None:
-        """Run the statements of ``prologue``, and then the migration.
+        """Run the SQL of ``prologue``, then ``after_prologue()`` and the migration.
 
         ``taking_over()`` encloses each attempt, inside of its transaction. Raises
         ``DatabaseError``, ``LockNotGranted``, and whatever the project's code raises.
@@ -86,6 +87,7 @@ class Runner:
             ):
                 for statement in prologue:
                     backend.execute_ddl(statement)
+                after_prologue()
                 returned_state = self._run_operations(bound, running)
             self._result = bound.result or returned_state
 

@@ -12,15 +12,19 @@ from django.core.management import CommandError
 from django.db import OperationalError, connection, transaction
 from django.db import migrations as m
 from django.db.models import (
+    CASCADE,
     AutoField,
     BigAutoField,
     BigIntegerField,
+    CharField,
     CheckConstraint,
     F,
     FloatField,
+    ForeignKey,
     GeneratedField,
     Index,
     IntegerField,
+    PositiveIntegerField,
     Q,
     SmallIntegerField,
     UniqueConstraint,
@@ -49,11 +53,13 @@ from tests.support.interference import (
     press_ctrl_c,
 )
 from tests.support.schema import schema
+from tests.support.sources import check_migrations
 
 PRE = "--pre-deploy"
 WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
 WIDEN_KEY = m.AlterField("Book", "id", BigAutoField(primary_key=True))
 USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
+CHANGED_EARLIER = "its migration first changes the column in another way"
 
 # SQL that gives the table something that Django doesn't know of, and how the output
 # names it.
@@ -343,6 +349,160 @@ def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
         migrate(PRE)
     assert column("n") == [1, 2]
     assert schema() == before
+
+
+# What another client does to a column that has the check "small" and the index "by_n".
+CONCURRENT_CHANGES = {
+    "index": "CREATE UNIQUE INDEX by_hand ON shop_book (n)",
+    "predicate": "CREATE INDEX by_hand ON shop_book (title) WHERE n > 0",
+    "foreign-key": "ALTER TABLE shop_book ADD FOREIGN KEY (n) REFERENCES shop_book",
+    "not-null": "ALTER TABLE shop_book ALTER n SET NOT NULL",
+    "same-name": "ALTER TABLE shop_book DROP CONSTRAINT small, "
+    "ADD CONSTRAINT small CHECK (n < 5)",
+    "index-to-constraint": "ALTER TABLE shop_book ADD UNIQUE USING INDEX by_n",
+    "drop": "DROP INDEX by_n",
+}
+
+
+@only_postgresql
+@pytest.mark.parametrize("sql", CONCURRENT_CHANGES.values(), ids=CONCURRENT_CHANGES)
+def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> None:
+    large.execute_in_both("""
+        ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9);
+        CREATE UNIQUE INDEX by_n ON shop_book (n)
+    """)
+    execute(sql, "other")
+    large.add(WIDEN)
+    with (
+        other_session() as client,
+        before_statement('LOCK TABLE "shop_book"', lambda: client(sql)),
+        pytest.raises(CommandError, match="Another client has altered"),
+    ):
+        migrate(PRE)
+    assert schema() == schema("other")
+    migrate(PRE)
+    large.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "ALTER TABLE shop_book RENAME CONSTRAINT small TO unplanned",
+        "ALTER TABLE shop_book DROP CONSTRAINT {copy}",
+    ],
+    ids=["unplanned", "lost"],
+)
+def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> None:
+    """The migration's own transaction makes the change, after the table is locked."""
+
+    def interfere() -> None:
+        [(copy,)] = query("SELECT conname FROM pg_constraint WHERE conname ~ '_ahead_'")
+        execute(sql.format(copy=copy))
+
+    large.execute_in_both("ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9)")
+    before = schema()
+    large.add(m.AddField("Book", "note", char(null=True)), WIDEN)
+    with (
+        before_statement('ALTER TABLE "shop_book" ADD COLUMN "note"', interfere),
+        pytest.raises(CommandError, match=r"has no copy of (small|unplanned)\."),
+    ):
+        migrate(PRE)
+    assert schema() == before
+    assert USES_SHADOW_COLUMN in migrate(PRE)
+    large.assert_same_as_django()
+
+
+def alter_n(field_class: Any = IntegerField, **options: Any) -> m.AlterField:
+    return m.AlterField("Book", "n", field_class(**options))
+
+
+WIDEN_N = alter_n(BigIntegerField)
+WIDEN_ROW = m.AlterField("Book", "row", BigIntegerField())
+UNIQUE_PAIR = UniqueConstraint(fields=["title", "n"], name="pair")
+NOT_TOGETHER = m.AlterUniqueTogether("Book", set())
+# The operations of one file, and whether they run online.
+LONG_FILES = {
+    "null-first": ([alter_n(null=True), alter_n(BigIntegerField, null=True)], False),
+    "comment-first": ([alter_n(db_comment="pages"), WIDEN_N], False),
+    "type-first": ([alter_n(SmallIntegerField), WIDEN_N], False),
+    "check-first": ([alter_n(PositiveIntegerField), WIDEN_N], False),
+    "unique-first": ([m.AddConstraint("Book", UNIQUE_PAIR), WIDEN_N], False),
+    "included-first": (
+        [m.AddIndex("Book", Index(fields=["id"], include=["n"], name="i")), WIDEN_N],
+        False,
+    ),
+    "no-sql-first": ([alter_n(default=1, help_text="Pages."), WIDEN_N], True),
+    "other-column-first": (
+        [m.AddIndex("Book", Index(fields=["-title"], name="i")), WIDEN_N],
+        True,
+    ),
+    "drop-first": ([NOT_TOGETHER, WIDEN_N], True),
+    "column-drop-first": ([NOT_TOGETHER, m.RemoveField("Book", "row"), WIDEN_N], True),
+    "unique-last": ([WIDEN_N, m.AddConstraint("Book", UNIQUE_PAIR)], True),
+    "drop-last": ([WIDEN_N, NOT_TOGETHER, m.RemoveField("Book", "row")], True),
+    "drop-between": ([WIDEN_N, NOT_TOGETHER, WIDEN_ROW], True),
+    "two-columns": ([WIDEN_N, WIDEN_ROW], True),
+}
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("operations", "is_online"), LONG_FILES.values(), ids=LONG_FILES
+)
+def test_long_file_loses_nothing_and_its_lock_is_predicted(
+    books: Books, operations: list[Any], is_online: bool
+) -> None:
+    options = {"unique_together": {("n", "row")}}
+    books.deploy("'a', 1, 1", options=options, n=IntegerField(), row=IntegerField())
+    # Only "syzygy_ahead_" is the prefix of prebuilt objects.
+    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
+    books.count_as_large()
+    books.add(*operations, stage="post_deploy")
+    assert (CHANGED_EARLIER not in check_migrations("--all")) == is_online
+    output = migrate()
+    assert (CHANGED_EARLIER not in output) == is_online
+    assert (USES_SHADOW_COLUMN in output) == is_online
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize("alters_foreign_key", [False, True])
+def test_keys_of_related_models_are_widened_online_unless_changed_first(
+    books: Books, alters_foreign_key: bool
+) -> None:
+    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.add(
+        m.CreateModel("Author", [("id", AutoField(primary_key=True))]),
+        m.AddField("Book", "author", ForeignKey("Author", CASCADE, null=True)),
+    )
+    migrate()
+    execute("INSERT INTO shop_author VALUES (1)")
+    books.count_as_large()
+    operations = [
+        m.AlterField("Author", "id", BigAutoField(primary_key=True)),
+        WIDEN_KEY,
+    ]
+    if alters_foreign_key:
+        foreign_key = ForeignKey("Author", CASCADE, null=True, default=None)
+        operations.insert(0, m.AlterField("Book", "author", foreign_key))
+    books.add(*operations)
+    assert (CHANGED_EARLIER in check_migrations("--all")) == alters_foreign_key
+    output = migrate(PRE)
+    assert (CHANGED_EARLIER in output) == alters_foreign_key
+    assert ("is locked" in output) == alters_foreign_key
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_new_column_that_is_extended_leaves_others_online(large: Books) -> None:
+    large.add(
+        m.AddField("Book", "note", CharField(max_length=5, null=True)),
+        m.AlterField("Book", "note", CharField(max_length=9, null=True)),
+        WIDEN,
+    )
+    assert USES_SHADOW_COLUMN in migrate(PRE)
+    large.assert_same_as_django()
 
 
 @only_postgresql

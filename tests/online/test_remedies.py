@@ -318,6 +318,11 @@ CONFLICTS = {
     ],
     Conflict.RENAME: [[ADD, 'm.RenameField("book", "total", "sum")', NOTE, INDEX]],
     Conflict.INDEX_RENAME: [[ADD, 'm.RenameIndex("book", "new", "old")', WIDEN, NOTE]],
+    Conflict.EARLIER_CHANGE: [
+        [INDEX.replace('"title"', '"pages"'), WIDEN],
+        [WIDEN.replace("Big", "").replace("null", "db_default=1, null"), WIDEN],
+        [ADD, WIDEN.replace("pages", "total")],
+    ],
     Conflict.READDED_COLUMN: [
         [
             ADD,

@@ -15,11 +15,13 @@ from syzygy.analysis.column_types import (
     has_check,
     has_same_type,
 )
+from syzygy.analysis.constraints import get_field_names
 from syzygy.analysis.fields import get_collation, has_constraint, has_db_index
 from syzygy.analysis.table_changes import (
     AlteredColumn,
     NewColumn,
     NewIndexOrConstraint,
+    RetypedReference,
     TableChange,
 )
 from syzygy.backends.statements import Obstacle
@@ -74,7 +76,7 @@ def _collates_index_again(change: AlteredColumn) -> bool:
     old = change.old
     new = change.new
     # If the values have to be rewritten, a shadow column gets the new indexes online.
-    if get_collation(old) == get_collation(new) or _rewrites_column(old, new):
+    if get_collation(old) == get_collation(new) or rewrites_column(old, new):
         return False
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
 
@@ -114,7 +116,36 @@ def needs_online_ddl(change: TableChange) -> bool:
     if has_constraint(new) and (change.is_renamed or change.altered_options):
         return True
     becomes_required = old.null and not new.null
-    return becomes_required or _builds_index(old, new) or _rewrites_column(old, new)
+    return becomes_required or _builds_index(old, new) or rewrites_column(old, new)
+
+
+def rules_out_shadow_column(change: TableChange, name: str) -> bool:
+    """Return whether a field gets no shadow column after a change in its table.
+
+    Both are in the same migration. Dropping an index or a constraint does no harm.
+    """
+    if isinstance(change, NewIndexOrConstraint):
+        included = getattr(change.definition, "include", ())
+        return name in {*get_field_names(change.definition), *included}
+    if isinstance(change, AlteredColumn):
+        return change.name == name and _alters_column(change)
+    if isinstance(change, NewColumn | RetypedReference):
+        # The two keys of an automatic join table have no names to tell them apart.
+        return bool(name) and change.name == name
+    return False
+
+
+def _alters_column(change: AlteredColumn) -> bool:
+    """Return whether Django's SQL for a change does more than drop other objects."""
+    old = change.old
+    new = change.new
+    if needs_online_ddl(change):
+        return True
+    if get_kind(old) != "integer" and not has_same_type(old, new):
+        # Such as a longer varchar. An integer has only lost its check.
+        return True
+    options = ("null", "db_default", "db_collation", "db_comment")
+    return any(getattr(old, each, None) != getattr(new, each, None) for each in options)
 
 
 def _is_indexed(field: Field) -> bool:
@@ -130,7 +161,7 @@ def _builds_index(old: Field, new: Field) -> bool:
     return isinstance(new, TextField) and not isinstance(old, TextField)
 
 
-def _rewrites_column(old: Field, new: Field) -> bool:
+def rewrites_column(old: Field, new: Field) -> bool:
     """Return whether a new type does more than raise a limit, which needs no scan."""
     if has_same_type(old, new):
         return False

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from django.db import DatabaseError, transaction
 
 from syzygy.backends import errors
-from syzygy.backends.base import PROBE_TABLE, Backend
+from syzygy.backends.base import PREBUILT_PREFIX, PROBE_TABLE, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import privileges
 from syzygy.backends.statements import Statement
@@ -19,17 +19,18 @@ from syzygy.sql.text import parse
 
 COPY = f"pg_temp.{PROBE_TABLE}"
 
-_FIND_INDEXES_AND_CHECKS = """
+_FIND_INDEXES_AND_CHECKS = f"""
     SELECT
         CASE WHEN indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END,
         relname,
         substring(pg_get_indexdef(indexrelid) FROM ' USING (.*)')
     FROM pg_index JOIN pg_class c ON c.oid = indexrelid
-    WHERE indrelid = to_regclass(%s) AND indislive AND relname !~ '^syzygy_'
+    WHERE indrelid = to_regclass(%s) AND indislive AND relname !~ '^{PREBUILT_PREFIX}'
     UNION ALL
     SELECT '', conname, pg_get_expr(conbin, conrelid)
     FROM pg_constraint
-    WHERE conrelid = to_regclass(%s) AND contype = 'c' AND conname !~ '^syzygy_'
+    WHERE conrelid = to_regclass(%s) AND contype = 'c'
+        AND conname !~ '^{PREBUILT_PREFIX}'
 """
 _CHANGES_COLUMNS = (
     r"^ALTER TABLE\b(?!.*\bREFERENCES\b).*\b(ADD|ALTER|DROP|RENAME) COLUMN\b"
@@ -72,8 +73,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
         with transaction.atomic(connection.alias):
             _create_copy(backend, original)
             for statement in forecast.get_statements(table):
-                if _is_replayed(statement):
-                    backend.execute(_redirect(statement))
+                replay(backend, statement)
             yield
             transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
@@ -93,6 +93,12 @@ def _create_copy(backend: Backend, original: str) -> None:
     for create_index, name, definition in indexes_and_checks:
         if create_index:
             backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
+
+
+def replay(backend: Backend, statement: Statement) -> None:
+    """Run a statement on the copy if it changes columns, and can run there."""
+    if _is_replayed(statement):
+        backend.execute(_redirect(statement))
 
 
 def _is_replayed(statement: Statement) -> bool:

@@ -4,7 +4,8 @@ PostgreSQL would rewrite the table, and lock it meanwhile. Instead the column ge
 shadow column of the new type, which a sync trigger and a backfill keep equal to it. Its
 indexes and constraints are built again for the shadow column. Once the server has
 confirmed that both columns are equal in every row, the migration's transaction drops
-the column, and gives its name to the shadow column.
+the column, and gives its name to the shadow column. Just before that drop, the catalog
+has to confirm that each index and constraint of the column has its copy.
 
 An empty copy of the table tells what PostgreSQL makes of Django's statements: whether
 it rewrites the table, and which indexes, constraints and defaults the column has
@@ -18,10 +19,10 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from django.db import DataError, ProgrammingError
+from django.db import DataError, ProgrammingError, transaction
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
-from syzygy.backends.base import Backend
+from syzygy.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.backends.forecast import Forecast
 from syzygy.backends.postgresql import allowlist, online, probe, triggers
 from syzygy.backends.postgresql.online import Recipe
@@ -82,6 +83,32 @@ _FIND_COLUMN = """
         = to_regclass(pg_get_serial_sequence(attrelid::regclass::text, attname))
     WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s)::name[])[1]
 """
+# The name and the definition of each object that would be dropped with a column. The
+# index of a constraint depends on the constraint, and has the same name. Since
+# PostgreSQL 18, NOT NULL is a constraint too, but _FIND_COLUMN has that.
+_FIND_DEPENDENTS = """
+    SELECT
+        coalesce(relname, conname, stxname),
+        coalesce(pg_get_indexdef(rel.oid), pg_get_constraintdef(con.oid), '')
+    FROM pg_attribute
+    JOIN pg_depend ON (refclassid, refobjid, refobjsubid)
+        = ('pg_class'::regclass, attrelid, attnum)
+    LEFT JOIN pg_class rel
+        ON (classid, objid) = ('pg_class'::regclass, rel.oid) AND relkind = 'i'
+    LEFT JOIN pg_constraint con
+        ON (classid, objid) = ('pg_constraint'::regclass, con.oid) AND contype <> 'n'
+    LEFT JOIN pg_statistic_ext stx
+        ON (classid, objid) = ('pg_statistic_ext'::regclass, stx.oid)
+    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s)::name[])[1]
+        AND NOT starts_with(coalesce(relname, conname, stxname), %s)
+"""
+
+
+class ChangedEarlier(Exception):
+    """The migration changes a column in another way before it changes the type.
+
+    The shadow column is built before the migration, so it would lack that change.
+    """
 
 
 class CannotReplace(Exception):
@@ -112,12 +139,20 @@ class _Definition:
 
 
 @dataclass(frozen=True)
+class CatalogColumn:
+    """A column, and the definitions of its indexes and constraints by unquoted name."""
+
+    definition: _Definition
+    dependents: dict[str, str]
+
+
+@dataclass(frozen=True)
 class ShadowColumn:
     """A column called ``name`` that is going to replace ``column``.
 
     The sync trigger has the same name, and calls ``function``. ``key`` is the key of
     Django's statement that changes the type. ``cast`` is the explicit cast in that
-    statement, or "".
+    statement, or "". ``original`` is ``column`` as it was when the swap was planned.
     """
 
     key: str
@@ -128,6 +163,7 @@ class ShadowColumn:
     old_type: str
     new: _Definition
     cast: str
+    original: CatalogColumn
 
     @property
     def can_reject_writes(self) -> bool:
@@ -172,16 +208,14 @@ class ShadowColumn:
 class ColumnSwap:
     """The shadow columns of one table.
 
-    ``indexes_and_checks`` are those of the table after the migration, with the shadow
-    columns in place of their originals. ``late_drops`` are the statements that drop a
-    constraint after a change of type. By then, the constraint may have been dropped
-    with its column.
+    ``indexes_and_checks`` has each index and check that exists when a column is
+    swapped, by name, and with the shadow columns in place of their originals. That
+    includes those that the migration drops later, because Django may look them up.
     """
 
     table: str
     columns: list[ShadowColumn] = field(default_factory=list)
-    indexes_and_checks: list[IndexOrCheck] = field(default_factory=list)
-    late_drops: list[Statement] = field(default_factory=list)
+    indexes_and_checks: dict[str, IndexOrCheck] = field(default_factory=dict)
 
 
 def find_retyped_column(statement: Statement) -> str | None:
@@ -199,8 +233,8 @@ def find_column_swap(
     """Return the shadow columns with which a migration doesn't rewrite a table.
 
     ``statements`` are those of the migration, and ``forecast`` has the statements that
-    are planned before them. Changes nothing. Raises :class:`CannotReplace` and
-    ``CannotProbe``.
+    are planned before them. Changes nothing. Raises :class:`ChangedEarlier`,
+    :class:`CannotReplace` and ``CannotProbe``.
     """
     trial = _Trial(backend, table, forecast)
     with probe.empty_copy(backend, unquote(table), forecast):
@@ -218,51 +252,47 @@ class _Trial:
         current_name = forecast.get_current_name(unquote(table))
         self.current_table = backend.quote(current_name)
         # The unquoted names of indexes and constraints.
-        existing = probe.find_indexes_and_checks(backend, self.current_table)
-        self.existing_names = {index_or_check.name for index_or_check in existing}
         self.dropped_names = _get_dropped_names(forecast)
+        # The statements so far that have changed the table, apart from drops.
+        self.changes: list[Statement] = []
 
     def run(self, statements: Sequence[Statement]) -> None:
         """Try the statements of a migration. The copy has to exist."""
-        backend = self.backend
-        swap = self.swap
         for name in self.dropped_names:
-            _drop_from_copy(backend, name)
+            _drop_from_copy(self.backend, name)
         for statement in statements:
             if _drops_by_name(statement):
                 self._try_drop(statement)
-            elif statement.quoted_table == swap.table:
-                self._try_type_change(statement)
-        # After the renaming, the catalog defines each index and check in terms of the
-        # shadow columns.
-        for shadow in swap.columns:
-            alter = f"ALTER TABLE {probe.COPY}"
-            # An interrupted run may have added the shadow column to the real table.
-            backend.execute(f"{alter} DROP COLUMN IF EXISTS {shadow.name}")
-            backend.execute(f"{alter} RENAME {shadow.column} TO {shadow.name}")
-        swap.indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
+            elif statement.quoted_table == self.swap.table:
+                self._try_statement(statement)
 
     def _try_drop(self, statement: Statement) -> None:
-        """Drop an index or a constraint from the copy, and note a late drop."""
+        """Drop an index or a constraint from the copy."""
         name = _get_name(statement)
         self.dropped_names.append(name)
-        if statement.quoted_table != self.swap.table:
-            return
-        _drop_from_copy(self.backend, name)
-        follows_type_change = bool(self.swap.columns)
-        is_constraint = "DROP CONSTRAINT" in statement.template
-        if follows_type_change and is_constraint and name in self.existing_names:
-            self.swap.late_drops.append(statement)
+        if statement.quoted_table == self.swap.table:
+            _drop_from_copy(self.backend, name)
 
-    def _try_type_change(self, statement: Statement) -> None:
+    def _try_statement(self, statement: Statement) -> None:
+        """Try another statement of the table, as far as it concerns shadow columns."""
+        if " DROP COLUMN " in statement.template:
+            # The indexes and checks of the dropped column need no copies.
+            _drop_column_from_copy(self.backend, statement.quoted_column)
+            return
+        if column := find_retyped_column(statement):
+            self._try_type_change(statement, column)
+        self.changes.append(statement)
+
+    def _try_type_change(self, statement: Statement, column: str) -> None:
         """Change a type on the copy. Note a shadow column if that causes a rewrite."""
         backend = self.backend
-        column = find_retyped_column(statement)
-        if column is None:
-            return
+        earlier = [each for each in self.changes if _concerns_column(each, column)]
+        self._prepare_column(column, earlier)
         old = _read_definition(backend, probe.COPY, column)
         if not probe.is_rewritten_by(backend, statement):
             return
+        if not all(_prepares_type_change(each, statement) for each in earlier):
+            raise ChangedEarlier
         obstacle = allowlist.find_obstacle_to_replacement(
             backend, self.current_table, column, self.dropped_names
         )
@@ -279,8 +309,51 @@ class _Trial:
             old_type=old.type,
             new=new,
             cast=_get_cast(statement, column, new.type),
+            original=read_column(backend, self.current_table, column),
         )
         self.swap.columns.append(shadow)
+        for index_or_check in self._find_indexes_and_checks():
+            self.swap.indexes_and_checks[index_or_check.name] = index_or_check
+
+    def _prepare_column(self, column: str, earlier: Sequence[Statement]) -> None:
+        """Run those ``earlier`` statements without which a type change may fail."""
+        for statement in earlier:
+            exists = bool(_read_definition(self.backend, probe.COPY, column).type)
+            if not exists or _drops_default(statement):
+                probe.replay(self.backend, statement)
+
+    def _find_indexes_and_checks(self) -> list[IndexOrCheck]:
+        """Return the indexes and checks of the copy, in terms of the shadow columns."""
+        backend = self.backend
+        alias = backend.connection.alias
+        with transaction.atomic(alias):
+            for shadow in self.swap.columns:
+                # An interrupted run may have added the shadow column to the real table.
+                _drop_column_from_copy(backend, shadow.name)
+                rename = f"RENAME {shadow.column} TO {shadow.name}"
+                backend.execute(f"ALTER TABLE {probe.COPY} {rename}")
+            indexes_and_checks = probe.find_indexes_and_checks(backend, probe.COPY)
+            transaction.set_rollback(True, alias)
+        return indexes_and_checks
+
+
+def _concerns_column(statement: Statement, column: str) -> bool:
+    """Return whether a statement may change a column of its table, or build on it."""
+    if "to_table" in statement.placeholders:
+        # The column to which a foreign key refers may have the same name.
+        return statement.quoted_column == column
+    return column in statement.sql
+
+
+def _drops_default(statement: Statement) -> bool:
+    return statement.get_placeholder("changes").endswith(" DROP DEFAULT")
+
+
+def _prepares_type_change(earlier: Statement, type_change: Statement) -> bool:
+    """Return whether the operation that changes a type drops the default first."""
+    if earlier.change is None or earlier.change is not type_change.change:
+        return False
+    return _drops_default(earlier)
 
 
 def _get_cast(statement: Statement, column: str, new_type: str) -> str:
@@ -317,6 +390,17 @@ def _get_name(statement: Statement) -> str:
 def _drop_from_copy(backend: Backend, name: str) -> None:
     backend.execute(f'ALTER TABLE {probe.COPY} DROP CONSTRAINT IF EXISTS "{name}"')
     backend.execute(f'DROP INDEX IF EXISTS pg_temp."{name}"')
+
+
+def _drop_column_from_copy(backend: Backend, column: str) -> None:
+    backend.execute(f"ALTER TABLE {probe.COPY} DROP COLUMN IF EXISTS {column} CASCADE")
+
+
+def read_column(backend: Backend, table: str, column: str) -> CatalogColumn:
+    """Return a column with all that depends on it, except for prebuilt objects."""
+    rows = backend.query_rows(_FIND_DEPENDENTS, table, column, PREBUILT_PREFIX)
+    definition = _read_definition(backend, table, column)
+    return CatalogColumn(definition, dependents=dict(rows))
 
 
 def _read_definition(backend: Backend, table: str, column: str) -> _Definition:
@@ -374,7 +458,7 @@ def get_recipes(
     An index or a check on several shadow columns is finished with the first of them.
     """
     table = swap.table
-    remaining = list(swap.indexes_and_checks)
+    remaining = list(swap.indexes_and_checks.values())
     for shadow in swap.columns:
         if shadow.new.is_required:
             recipe = _get_not_null_recipe(editor, table, shadow, shadow_columns)
@@ -438,11 +522,6 @@ def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
         return recipe
     add_constraint = f'ALTER TABLE {table} ADD CONSTRAINT "{name}" {constraint}'
     return Recipe(build, finish=[add_constraint])
-
-
-def get_late_drop_sql(statement: Statement) -> str:
-    """Return the SQL of one of the ``late_drops``, with IF EXISTS."""
-    return statement.sql.replace(" DROP CONSTRAINT ", " DROP CONSTRAINT IF EXISTS ", 1)
 
 
 def get_swap_sql(

@@ -2,14 +2,20 @@
 
 from collections.abc import Iterator
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, product
 from typing import NamedTuple
 
 from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.column_types import has_same_type
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.table_changes import AlteredColumn, NewColumn, TableChange
+from syzygy.analysis.table_changes import (
+    AlteredColumn,
+    NewColumn,
+    RetypedReference,
+    TableChange,
+)
+from syzygy.backends.postgresql import predictions
 from syzygy.backends.statements import Obstacle, Statement
 from syzygy.lint.findings import Finding
 from syzygy.lint.operation import LintedOperation
@@ -46,9 +52,10 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
     PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
     a volatile default, and a new collation of an indexed column. For its other slow
     work ``migrate`` has online DDL, unless the migration contains ``RunPython`` or
-    ``RunSQL``, has ``atomic = False``, renames something, or creates an extension or
-    the target of a new foreign key. A ``RunPython`` also holds the locks of earlier
-    operations in its transaction, which can take long even if the table is small.
+    ``RunSQL``, has ``atomic = False``, renames something, creates an extension or the
+    target of a new foreign key, or changes a column in another way before it changes
+    the column's type. A ``RunPython`` also holds the locks of earlier operations in its
+    transaction, which can take long even if the table is small.
 
     The finding names the cause and its remedy. If the lock depends on something that
     only the server knows, such as its version or a character set, the finding says so.
@@ -185,6 +192,8 @@ def _has_conflict(subject: LintedOperation, conflict: Conflict) -> bool:
             if all(has_same_type(each.old, each.new) for each in columns):
                 return False
             return any(part.is_instance("RenameIndex") for part in parts)
+        case Conflict.EARLIER_CHANGE:
+            return _retypes_changed_column(subject)
         case Conflict.READDED_COLUMN:
             dropped = {other.dropped for other in earlier if other.dropped}
             return subject.description.added in dropped
@@ -200,6 +209,27 @@ def _renames(judged: JudgedMigration) -> bool:
         if isinstance(change, AlteredColumn) and change.is_renamed:
             return True
     return any(item.verdict.renamed_tables for item in judged.operations)
+
+
+def _retypes_changed_column(subject: LintedOperation) -> bool:
+    """Return whether an earlier operation of the file rules out a shadow column."""
+    if not subject.backend.builds_online:
+        return False
+    columns = subject.altered_columns
+    if not any(predictions.rewrites_column(each.old, each.new) for each in columns):
+        return False
+    retyped = [
+        change
+        for change in subject.table_changes
+        if isinstance(change, AlteredColumn | RetypedReference)
+        and change.table not in subject.new_tables
+    ]
+    earlier = [other.table_changes for other in subject.earlier_in_migration]
+    for column, change in product(retyped, chain.from_iterable(earlier)):
+        is_same_table = change.table == column.table
+        if is_same_table and predictions.rules_out_shadow_column(change, column.name):
+            return True
+    return False
 
 
 def _has_dependent_backfill(subject: LintedOperation, column: AlteredColumn) -> bool:
