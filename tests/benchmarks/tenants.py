@@ -1,6 +1,6 @@
 """How long a deployment to many tenants takes, beside django-tenants alone.
 
-    tox run -e benchmark-tenants -- --tenants 100
+    tox run -e benchmark-tenants -- --tenants 100 --more-tenants 500
 
 Syzygy's two commands are compared with one plain ``migrate_schemas``, on copies of one
 database. The exit code is 1 if a deployment exceeds its limit. Elapsed time includes
@@ -9,6 +9,9 @@ the server's work. CPU time doesn't, but a busy machine has less effect on it.
 The deployment with a change takes longer than django-tenants alone. Two plain commands
 already take almost twice as long as one, and each tenant gets a journal and a lock.
 The limit is a third above the ratio that was measured, which is 2.9 to 3.0.
+
+Then Syzygy alone deploys to more tenants. The time for each tenant must not grow, as it
+would if a query read the catalog of all tenants.
 """
 
 import argparse
@@ -18,6 +21,8 @@ import shutil
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -37,6 +42,10 @@ DEPLOYMENTS = [
     ("A field is added, and one removed", "new", 4.0),
     ("Nothing to do after that", "new", 0.3),
 ]
+# How many times as long each tenant may take if there are more tenants. The margin is
+# for noise.
+GROWTH_LIMIT = 1.2
+STAGES = "migrate --pre-deploy", "migrate"
 PLAIN_SETTINGS = """
 DATABASES = {{"default": {database!r}}}
 DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
@@ -174,12 +183,38 @@ def measure(release: Path, settings_module: str, *commands: str) -> Duration:
     )
 
 
-def compare(folder: Path) -> bool:
-    """Print how long each deployment takes. Return whether all keep their limits."""
+@contextmanager
+def temporary_project(count: int) -> Iterator[Path]:
+    """Provide the folder of the releases, and two databases with so many tenants."""
+    databases = {
+        module: f"tenants_{module}_{uuid4().hex[:8]}" for module in ("plain", "staged")
+    }
+    with TemporaryDirectory() as name, temporary_database(databases["plain"]):
+        folder = Path(name)
+        write_releases(folder, databases)
+        create_tenants(folder / "old", databases["plain"], count)
+        with temporary_database(databases["staged"], template=databases["plain"]):
+            manage(folder / "new", "staged", "makemigrations", "shop", "--noinput")
+            yield folder
+
+
+def measure_deployments(folder: Path) -> dict[str, Duration]:
+    """Return how long each deployment takes with Syzygy, by title."""
+    return {
+        title: measure(folder / release, "staged", *STAGES)
+        for title, release, _ in DEPLOYMENTS
+    }
+
+
+def compare_with_plain(folder: Path, durations: dict[str, Duration]) -> bool:
+    """Print how long each deployment takes. Return whether all keep their limits.
+
+    ``durations`` has those of Syzygy, by title.
+    """
     is_within_limits = True
     for title, release, limit in DEPLOYMENTS:
         plain = measure(folder / release, "plain", "migrate_schemas")
-        staged = measure(folder / release, "staged", "migrate --pre-deploy", "migrate")
+        staged = durations[title]
         ratio = staged.elapsed / plain.elapsed
         cpu_ratio = staged.cpu / plain.cpu
         is_within_limits = is_within_limits and ratio <= limit
@@ -192,26 +227,42 @@ def compare(folder: Path) -> bool:
     return is_within_limits
 
 
+def compare_sizes(
+    durations: dict[int, dict[str, Duration]], few: int, many: int
+) -> bool:
+    """Print the time for each tenant at two sizes. Return whether it hasn't grown."""
+    is_within_limit = True
+    for title, _, _ in DEPLOYMENTS:
+        among_few = durations[few][title].elapsed / few
+        among_many = durations[many][title].elapsed / many
+        growth = among_many / among_few
+        is_within_limit = is_within_limit and growth <= GROWTH_LIMIT
+        sys.stdout.write(
+            f"{title}, for each tenant: {among_many:.3f} s of {many} / "
+            f"{among_few:.3f} s of {few} = {growth:.2f} (limit {GROWTH_LIMIT})\n"
+        )
+    return is_within_limit
+
+
 def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--tenants", type=int, default=100)
-    count = parser.parse_args().tenants
+    parser.add_argument("--more-tenants", type=int, default=500)
+    options = parser.parse_args()
+    few, many = options.tenants, options.more_tenants
+    if many <= few:
+        parser.error("--more-tenants has to be greater than --tenants.")
     if settings.VENDOR != "postgresql":
         parser.error("django-tenants needs PostgreSQL. Set SYZYGY_TEST_DB=postgresql.")
-    databases = {
-        module: f"tenants_{module}_{uuid4().hex[:8]}" for module in ("plain", "staged")
-    }
-    with (
-        database_server(),
-        TemporaryDirectory() as name,
-        temporary_database(databases["plain"]),
-    ):
-        folder = Path(name)
-        write_releases(folder, databases)
-        create_tenants(folder / "old", databases["plain"], count)
-        with temporary_database(databases["staged"], template=databases["plain"]):
-            manage(folder / "new", "staged", "makemigrations", "shop", "--noinput")
-            sys.exit(0 if compare(folder) else 1)
+    durations = {}
+    with database_server():
+        with temporary_project(few) as folder:
+            durations[few] = measure_deployments(folder)
+            is_fast = compare_with_plain(folder, durations[few])
+        with temporary_project(many) as folder:
+            durations[many] = measure_deployments(folder)
+    is_steady = compare_sizes(durations, few, many)
+    sys.exit(0 if is_fast and is_steady else 1)
 
 
 if __name__ == "__main__":

@@ -61,6 +61,7 @@ _FIND_DERIVED_CONSTRAINTS = """
 # Either estimate of the rows may be too low: reltuples is as old as the last ANALYZE,
 # and the count of live rows starts again when the statistics are reset. Values of
 # more than about 2 kB are stored in the TOAST table, if the table has one.
+# With OR in place of the array, the server would read all of pg_class.
 _FIND_SIZE = """
     SELECT
         sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
@@ -68,9 +69,11 @@ _FIND_SIZE = """
             pg_relation_size(oid) + coalesce(pg_relation_size(reltoastrelid), 0)
         )::bigint,
         sum(pg_total_relation_size(oid))::bigint
-    FROM pg_class, to_regclass(%s) AS target
-    WHERE relkind = 'r'
-        AND (oid = target OR oid IN (SELECT relid FROM pg_partition_tree(target)))
+    FROM pg_class
+    WHERE relkind = 'r' AND oid = ANY(ARRAY(
+        SELECT coalesce(relid, target)::oid
+        FROM to_regclass(%s) AS target LEFT JOIN pg_partition_tree(target) ON true
+    ))
 """
 _FIND_VIEWS = """
     SELECT DISTINCT rule.ev_class::regclass::text

@@ -25,8 +25,10 @@ from syzygy.sql.text import replace_name, unquote
 # The names of the shadow columns that take the place of columns, by table and column.
 ShadowColumns: TypeAlias = Mapping[tuple[str, str], str]
 
-# The parameters are a temporary name, a table, and the only schema to search, or NULL.
-# An object is still found if its table was renamed since.
+# The parameters are a table, a temporary name, the table again, and the only schema to
+# search, or NULL. An object is still found if its table was renamed since. Only
+# pg_depend has an index that leads from a function to its triggers, and from a schema
+# to its tables. Without it, each tenant would read the catalog of all tenants.
 _FIND_OBJECTS = """
     SELECT drop_sql, is_valid FROM (
         SELECT conname, conrelid::regclass,
@@ -37,12 +39,22 @@ _FIND_OBJECTS = """
         SELECT proname, tgrelid::regclass,
             format('DROP FUNCTION %%s CASCADE', tgfoid::regproc),
             tgenabled = 'A'
-        FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
+        FROM pg_proc p
+        JOIN pg_depend ON (refclassid, refobjid) = ('pg_proc'::regclass, p.oid)
+        JOIN pg_trigger tg ON (classid, objid) = ('pg_trigger'::regclass, tg.oid)
         UNION ALL
         SELECT attname, attrelid::regclass,
             format('ALTER TABLE %%s DROP COLUMN %%I', attrelid::regclass, attname),
             true
         FROM pg_attribute JOIN pg_class c ON c.oid = attrelid AND relkind = 'r'
+        WHERE attrelid = ANY(to_regclass(%s)::oid || ARRAY(
+            SELECT objid FROM pg_depend
+            WHERE (classid, refclassid)
+                = ('pg_class'::regclass, 'pg_namespace'::regclass)
+            AND refobjid = ANY(ARRAY(
+                SELECT oid FROM pg_namespace WHERE nspname = ANY(current_schemas(false))
+            ))
+        ))
         UNION ALL
         SELECT relname, indrelid::regclass,
             format('DROP INDEX CONCURRENTLY IF EXISTS %%s', oid::regclass),
@@ -157,7 +169,7 @@ def find_objects(
     if tenant_schemas.is_tenant(backend) and not explicit_schema:
         # The public schema is on the search path, and may have the same names.
         schema = tenant_schemas.get_tenant_schema(backend)
-    rows = backend.query_rows(_FIND_OBJECTS, temporary_name, table, schema)
+    rows = backend.query_rows(_FIND_OBJECTS, table, temporary_name, table, schema)
     return [CatalogObject(drop_sql, is_valid) for drop_sql, is_valid in rows]
 
 

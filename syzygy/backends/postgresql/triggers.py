@@ -20,7 +20,9 @@ _FIND_NAMES = (
     "SELECT ltrim(tgname, '~') FROM pg_trigger WHERE tgrelid = to_regclass(%s)"
 )
 _FIND_ANYWHERE = f"""
-    SELECT 1 FROM pg_proc p JOIN pg_trigger ON tgfoid = p.oid
+    SELECT 1 FROM pg_proc p
+    JOIN pg_depend ON (refclassid, refobjid) = ('pg_proc'::regclass, p.oid)
+    JOIN pg_trigger tg ON (classid, objid) = ('pg_trigger'::regclass, tg.oid)
     WHERE proname = %s AND pronamespace = {_SCHEMA}
 """
 # Alters each trigger function without changing it. Until a function is altered, an open
