@@ -747,6 +747,16 @@ class SaveAllRows(Change):
 
 
 @dataclass(frozen=True)
+class WriteOneFile(Change):
+    """Write the other changes of the pull request to one file, in their own order.
+
+    makemigrations would write only their net effect, and sort the operations by kind.
+    Here each change has operations of its own, as in a file that a team has edited, or
+    has squashed with ``--no-optimize``.
+    """
+
+
+@dataclass(frozen=True)
 class Squash(Change):
     """Squash the last migrations of the model's app, whether deployed or not."""
 
@@ -796,4 +806,5 @@ CHANGE_CLASSES: list[type[Change]] = [
     ToggleUnique,
     WeakenUnique,
     WidenKey,
+    WriteOneFile,
 ]

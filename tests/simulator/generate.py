@@ -278,6 +278,27 @@ REPLACEMENTS = Theme(
     focus=0.3,
     model_names=["Brand", "Product"],
 )
+# Each pull request is one long file, mostly about one field. Its changes come in any
+# order that is valid. They need no other app, and no operations but Django's.
+LONG_FILES = Theme(
+    weights={
+        changes.AddField: 2,
+        changes.AllowNull: 2,
+        changes.ForbidNull: 1.5,
+        changes.RemoveField: 0.7,
+        changes.Resize: 6,
+        changes.SetDatabaseDefault: 1.5,
+        changes.SetDefault: 0.5,
+        changes.ToggleIndex: 1.5,
+        changes.ToggleRule: 4,
+        changes.ToggleUnique: 1,
+        changes.WidenKey: 0.5,
+    },
+    kinds=[Kind.INTEGER, Kind.SMALL_INTEGER, Kind.CHAR_30, Kind.DECIMAL_8_2],
+    pull_request_counts=[1],
+    focus=0.7,
+    model_names=["Brand", "Product"],
+)
 FIRST_KEYS_WEIGHTS: Mapping[type[Change], float] = {
     changes.AddCode: 1,
     changes.AddReference: 6,
@@ -299,6 +320,8 @@ def generate_history(
         theme = CLASSES
     if seed % 10 == 4:
         theme = REPLACEMENTS
+    if seed % 10 == 3 and not has_partitions:
+        theme = LONG_FILES
     # These need unique fields.
     if has_partitions and theme in (KEYS, RECIPES, REPLACEMENTS):
         theme = SCHEMA
@@ -306,7 +329,11 @@ def generate_history(
     has_large_tables = random.random() < 0.75
     if has_partitions:
         has_large_tables, extra = True, Extra.NONE
-    team_class = ReplacingTeam if theme is REPLACEMENTS else Team
+    team_class = Team
+    if theme is REPLACEMENTS:
+        team_class = ReplacingTeam
+    if theme is LONG_FILES:
+        team_class = LongFileTeam
     team = team_class(random, theme, has_partitions=has_partitions)
     first_release = team.invent_first_release()
     releases = [team.invent_release() for _ in range(ROLLOUTS)]
@@ -554,6 +581,17 @@ class Team:
             changes.Resize: {"kind": choose(_without_rare(CHARS + SIGNED_INTEGERS))},
         }
         return arguments.get(change_class, {})
+
+
+class LongFileTeam(Team):
+    """Writes several changes to one file, in the order in which it has made them."""
+
+    def _invent_pull_request(self) -> PullRequest:
+        self.design.removed.clear()
+        self.recent = self._choose_field()
+        length = self.random.randint(3, 7)
+        pull_request = [self._invent_change(self.theme.weights) for _ in range(length)]
+        return [*pull_request, changes.WriteOneFile(pull_request[0].model)]
 
 
 class ReplacingTeam(Team):

@@ -58,6 +58,9 @@ class Project:
 
         ``options`` are for makemigrations.
         """
+        if pull_request and isinstance(pull_request[-1], changes.WriteOneFile):
+            self._merge_in_one_file(pull_request[:-1])
+            return
         design = deepcopy(self.design)
         design.removed.clear()
         possible_changes = []
@@ -85,6 +88,20 @@ class Project:
                 path = self.folder / file
                 path.write_text(source.add_decision(path.read_text(), last.stage))
         self.design = design
+
+    def _merge_in_one_file(self, pull_request: PullRequest) -> None:
+        """Make migrations for each change, and join them. They must be of one app."""
+        old_files = self.get_migration_files()
+        for change in pull_request:
+            self.merge([change])
+        new_files = sorted(self.get_migration_files() - old_files)
+        if not new_files:
+            return
+        paths = [self.folder / file for file in new_files]
+        joined = source.join_migrations([path.read_text() for path in paths])
+        for path in paths:
+            path.unlink()
+        paths[0].write_text(joined)
 
     def write_models(self, design: Design) -> None:
         """Write the models.py of each app."""

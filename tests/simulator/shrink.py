@@ -4,7 +4,12 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from typing import TypeVar
 
-from tests.simulator.changes import CreateDependentModel, CreateModel, FieldChange
+from tests.simulator.changes import (
+    CreateDependentModel,
+    CreateModel,
+    FieldChange,
+    WriteOneFile,
+)
 from tests.simulator.design import PARENTS
 from tests.simulator.history import Extra, History, Pipeline, Rollout
 from tests.simulator.results import Result
@@ -77,6 +82,7 @@ def _with_rollouts_in_first_release(history: History) -> Iterator[History]:
         return
     first_rollout, *other_rollouts = history.rollouts
     moved = [change for changes in first_rollout.pull_requests for change in changes]
+    moved = [change for change in moved if not isinstance(change, WriteOneFile)]
     if not any(change.stands_alone for change in moved):
         yield replace(
             history,

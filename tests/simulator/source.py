@@ -1,5 +1,6 @@
 """The source of the simulated project: its models, and hand-written migrations."""
 
+import ast
 from collections import defaultdict
 from dataclasses import replace
 
@@ -52,6 +53,17 @@ class Migration(migrations.Migration):
     {attributes}
     dependencies = {dependencies!r}
     operations = [{operations}]
+"""
+
+JOINED_MIGRATION = """\
+{imports}
+
+
+class Migration(migrations.Migration):
+    dependencies = {dependencies!r}
+    operations = [
+        {operations}
+    ]
 """
 
 # In a module of their own, so that squashed migrations can import the functions.
@@ -353,6 +365,27 @@ def add_decision(migration: str, stage: DeclaredStage) -> str:
     if stage is DeclaredStage.NONE:
         return f"# syzygy: ignore[constraint-gap]\n{migration}"
     return f"from syzygy import Stage\n{migration}    stage = {_render_stage(stage)}\n"
+
+
+def join_migrations(migrations: list[str]) -> str:
+    """Return one migration with the operations of consecutive migrations of an app."""
+    imports: list[str] = []
+    dependencies: list[tuple[str, str]] = []
+    operations: list[str] = []
+    for migration in migrations:
+        *header, definition = ast.parse(migration).body
+        imports += map(ast.unparse, header)
+        for node in ast.walk(definition):
+            match node:
+                case ast.Assign([ast.Name("operations")], ast.List(items)):
+                    operations += map(ast.unparse, items)
+                case ast.Assign([ast.Name("dependencies")], value) if not dependencies:
+                    dependencies = ast.literal_eval(value)
+    return JOINED_MIGRATION.format(
+        imports="\n".join(dict.fromkeys(imports)),
+        dependencies=dependencies,
+        operations=",\n        ".join(operations),
+    )
 
 
 def _render_stage(stage: DeclaredStage) -> str:

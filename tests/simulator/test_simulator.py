@@ -29,7 +29,7 @@ REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change.
 # The first seed of each batch is a quick one, and the last one changes keys that other
 # tables depend on.
-SEEDS = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,3877", "68,16,70,989"]
+SEEDS = ["1,18,84,255,1252", "94,39,61,305,2", "6,28,91,43,3877", "68,16,70,989"]
 
 
 def simulate(*arguments: str, max_impossible: int = 2) -> None:
