@@ -291,7 +291,7 @@ class _Trial:
         old = _read_definition(backend, probe.COPY, column)
         if not probe.is_rewritten_by(backend, statement):
             return
-        if not all(_prepares_type_change(each, statement) for each in earlier):
+        if earlier:
             raise ChangedEarlier
         obstacle = allowlist.find_obstacle_to_replacement(
             backend, self.current_table, column, self.dropped_names
@@ -317,9 +317,10 @@ class _Trial:
 
     def _prepare_column(self, column: str, earlier: Sequence[Statement]) -> None:
         """Run those ``earlier`` statements without which a type change may fail."""
+        drop_default = f"ALTER COLUMN {column} DROP DEFAULT"
         for statement in earlier:
             exists = bool(_read_definition(self.backend, probe.COPY, column).type)
-            if not exists or _drops_default(statement):
+            if not exists or statement.get_placeholder("changes") == drop_default:
                 probe.replay(self.backend, statement)
 
     def _find_indexes_and_checks(self) -> list[IndexOrCheck]:
@@ -343,17 +344,6 @@ def _concerns_column(statement: Statement, column: str) -> bool:
         # The column to which a foreign key refers may have the same name.
         return statement.quoted_column == column
     return column in statement.sql
-
-
-def _drops_default(statement: Statement) -> bool:
-    return statement.get_placeholder("changes").endswith(" DROP DEFAULT")
-
-
-def _prepares_type_change(earlier: Statement, type_change: Statement) -> bool:
-    """Return whether the operation that changes a type drops the default first."""
-    if earlier.change is None or earlier.change is not type_change.change:
-        return False
-    return _drops_default(earlier)
 
 
 def _get_cast(statement: Statement, column: str, new_type: str) -> str:
