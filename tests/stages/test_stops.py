@@ -285,3 +285,12 @@ def test_stop_holds_in_a_new_app_that_drops_what_the_old_release_uses(
 ) -> None:
     write_third_party_app(shop, m.RunSQL("ALTER TABLE shop_book DROP COLUMN pages"))
     assert "waits for the post-deploy migration press.0002_seed" in refusal()
+
+
+def test_stop_holds_in_a_new_app_that_needs_all_rows_of_the_old_release(
+    shop: Books, settings: Any
+) -> None:
+    copy = m.RunSQL("INSERT INTO press_post (id) SELECT id + 1 FROM shop_book", "")
+    write_third_party_app(shop, copy)
+    settings.MIGRATION_STAGES_OVERRIDE = {"press.0004_last": "post_deploy"}
+    assert "is a required stop" in refusal()
