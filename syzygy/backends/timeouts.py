@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import copy_context
 from dataclasses import dataclass, field, replace
+from enum import Enum, auto
 from functools import partial
 from threading import Timer
 from typing import Any, TypeVar
@@ -56,6 +57,19 @@ _DDL = r"(^|; )(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) (?!(OR REPLACE )?TEM
 
 class LockNotGranted(CommandError):
     """A lock wasn't granted, and retrying hasn't helped or isn't safe."""
+
+
+class Handling(Enum):
+    """How a statement runs. ``LockTimeouts.choose_handling()`` lists the cases."""
+
+    AS_WRITTEN = auto()
+    UNCHANGED = auto()
+    UNDER_SET_TIMEOUT = auto()
+    WITHOUT_TIMEOUT = auto()
+    RETRY_IN_TRANSACTION_OF_CODE = auto()
+    RETRY_IN_SAVEPOINT = auto()
+    RETRY_TRANSACTION = auto()
+    RETRY_STATEMENT = auto()
 
 
 @dataclass
@@ -240,9 +254,65 @@ class LockTimeouts:
         control = get_control(
             str(sql), connection.vendor, in_transaction=in_transaction
         )
-        if self._must_run_as_written(control):
+        handling = self.choose_handling(sql, control)
+        if handling is Handling.AS_WRITTEN:
             return self._run_as_written(control, execute, sql, *args)
-        return self._run_with_retries(execute, sql, *args)
+        if handling is Handling.UNCHANGED:
+            return execute(sql, *args)
+        if handling is Handling.UNDER_SET_TIMEOUT:
+            self.statement = sql
+            with self._reporting_delay(sql):
+                return execute(sql, *args)
+
+        run = self._watch(partial(execute, sql, *args), sql)
+        if handling is Handling.WITHOUT_TIMEOUT:
+            return run()
+        self.statement = sql
+        match handling:
+            case Handling.RETRY_IN_TRANSACTION_OF_CODE:
+                return self._retry_in_transaction_of_code(run)
+            case Handling.RETRY_IN_SAVEPOINT:
+                return self.retry(partial(self._limit_in_savepoint, run))
+            case Handling.RETRY_TRANSACTION:
+                return self.limit(run)
+            case Handling.RETRY_STATEMENT:
+                return self._retry_statement(run)
+
+    def choose_handling(self, sql: str, control: TransactionControl) -> Handling:
+        """Return how a statement runs. The first case that applies decides.
+
+        ===============================================  ============================
+        Case                                             Handling
+        ===============================================  ============================
+        A user's SQL has transactions of its own         AS_WRITTEN
+        It locks no table, or the database is new        UNCHANGED
+        ``atomic()`` has set the timeout already         UNDER_SET_TIMEOUT
+        Its transaction couldn't recover from a timeout  WITHOUT_TIMEOUT
+        The project's code has opened the transaction    RETRY_IN_TRANSACTION_OF_CODE
+        Syzygy's transaction has run the project's code  RETRY_IN_SAVEPOINT
+        The caller can repeat the whole transaction      RETRY_TRANSACTION
+        It commits at once, as all DDL does on MySQL     RETRY_STATEMENT
+        ===============================================  ============================
+        """
+        if self._must_run_as_written(control):
+            return Handling.AS_WRITTEN
+        if self.is_database_new or not locks_table(str(sql), self.connection.vendor):
+            return Handling.UNCHANGED
+        if self._is_transaction_limited:
+            return Handling.UNDER_SET_TIMEOUT
+        in_transaction = self._is_in_transaction()
+        if in_transaction and not self._handles_timeout(sql):
+            return Handling.WITHOUT_TIMEOUT
+        can_roll_back = self.connection.features.can_rollback_ddl
+        if in_transaction and not self._is_retrying:
+            if can_roll_back:
+                return Handling.RETRY_IN_TRANSACTION_OF_CODE
+            return Handling.RETRY_STATEMENT
+        if self._find_unrepeatable():
+            return Handling.RETRY_IN_SAVEPOINT
+        if in_transaction and can_roll_back:
+            return Handling.RETRY_TRANSACTION
+        return Handling.RETRY_STATEMENT
 
     def _must_run_as_written(self, control: TransactionControl) -> bool:
         """Return whether SQL can't be given a transaction and be retried in it."""
@@ -294,44 +364,25 @@ class LockTimeouts:
             # Inside Syzygy's transaction, Django's schema editor has a savepoint.
             internals.forget_savepoints(self.connection)
 
-    def _run_with_retries(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
-        vendor = self.connection.vendor
-        if self.is_database_new or not locks_table(str(sql), vendor):
-            return execute(sql, *args)
-        if self._is_transaction_limited:
-            self.statement = sql
-            with self._reporting_delay(sql):
-                return execute(sql, *args)
-
-        in_transaction = self.connection.in_atomic_block
-        if vendor == "postgresql" and not self.connection.autocommit:
+    def _is_in_transaction(self) -> bool:
+        connection = self.connection
+        if connection.vendor == "postgresql" and not connection.autocommit:
             # Code may have called set_autocommit(False) in place of atomic().
-            in_transaction = True
+            return True
+        return connection.in_atomic_block
+
+    def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
+        """Return a function that also limits the idle time, and reports a delay."""
         # The server can't tell a process that is frozen from code that is slow.
-        may_be_idle = in_transaction and self._may_be_slow()
+        may_be_idle = self._is_in_transaction() and self._may_be_slow()
 
         def run() -> T:
             if self.connection.in_atomic_block and not may_be_idle:
                 self.backend.locks.limit_idle_time(IDLE_SECONDS)
             with self._reporting_delay(sql):
-                return execute(sql, *args)
+                return execute()
 
-        if in_transaction and not self._handles_timeout(sql):
-            return run()
-        self.statement = sql
-        return self._limit_and_retry(run, in_transaction=in_transaction)
-
-    def _limit_and_retry(self, run: Callable[[], T], *, in_transaction: bool) -> T:
-        """Call ``run`` with the lock timeout, and choose what a timeout repeats."""
-        if in_transaction and not self._is_retrying:
-            return self._retry_in_transaction_of_code(run)
-        if self._find_unrepeatable():
-            # Code of the project has run, so only the statement can be repeated.
-            return self.retry(partial(self._limit_in_savepoint, run))
-        if in_transaction and self.connection.features.can_rollback_ddl:
-            # The caller retries the whole transaction.
-            return self.limit(run)
-        return self._retry_statement(run)
+        return run
 
     def _handles_timeout(self, sql: str) -> bool:
         """Return whether a statement may time out in the transaction that is open."""
@@ -346,8 +397,6 @@ class LockTimeouts:
 
     def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
         """Call ``run`` with the lock timeout, in a transaction that isn't Syzygy's."""
-        if not self.connection.features.can_rollback_ddl:
-            return self._retry_statement(run)
         # The transaction keeps its locks meanwhile, like that of an atomic migration.
         self._migrations.append(replace(self._migrations[-1], is_atomic=True))
         try:
