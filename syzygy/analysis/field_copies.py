@@ -103,3 +103,12 @@ def get_class(field: Field) -> type:
         _, original_class = type(field).__bases__
         return original_class
     return type(field)
+
+
+def restore_classes(model: type[Model]) -> None:
+    """Give the fields of a model the classes that they had before :func:`with_options`.
+
+    Django's expressions compare the classes of fields.
+    """
+    for field in model._meta.local_concrete_fields:
+        field.__class__ = get_class(field)

@@ -21,11 +21,11 @@ from syzygy.journal.loader import History
 from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.journal.tables import Journal
 from syzygy.operations import (
-    ConversionRun,
     ConvertFields,
     RevertConversion,
     find_conversions,
 )
+from syzygy.rows.conversion_runner import ConversionRun
 from syzygy.rows.conversions import Conversion, Side
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key

@@ -2,6 +2,7 @@
 
 Begin with ``backfills.py``, and ``batches.py``, on which every backfill is built.
 ``ranges.py`` divides a backfill among workers. ``conversions.py`` keeps two sets of
-columns in sync, and ``verification.py`` confirms a copy before its original is dropped.
+columns in sync, ``conversion_runner.py`` ends or reverts such a conversion, and
+``verification.py`` confirms a copy before its original is dropped.
 ``violations.py``, ``nulls.py`` and ``orphans.py`` find rows that violate a constraint.
 """

@@ -16,7 +16,8 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.constants import Stage
 from syzygy.journal.records import DefaultPurpose
-from syzygy.operations import ConversionRun, ConvertFields
+from syzygy.operations import ConvertFields
+from syzygy.rows.conversion_runner import ConversionRun
 from syzygy.rows.defaults import NULL
 from syzygy.transitional.defaults import with_default
 from syzygy.transitional.elements import Elements, field_key, get_model_column
