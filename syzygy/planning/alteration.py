@@ -1,7 +1,7 @@
 """Plans the steps that run one migration, or one operation of a temporary change."""
 
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass, replace
 from functools import partial
 
 from django.db.migrations import Migration
@@ -13,7 +13,7 @@ from syzygy.analysis.description import describe, flatten
 from syzygy.analysis.fields import get_table
 from syzygy.backends.editor import EditorOptions
 from syzygy.backends.statements import Obstacle, Statement
-from syzygy.journal.records import Entry, EntryKey, EntryKind, EntryStatus
+from syzygy.journal.records import Entry, EntryKind
 from syzygy.online.obstacles import (
     find_obstacle,
     find_obstacle_in_reverse,
@@ -25,17 +25,32 @@ from syzygy.online.takeover import Takeover
 from syzygy.operations import find_conversions
 from syzygy.rows.defaults import get_purpose
 from syzygy.sql.transactions import find_isolation_level
+from syzygy.stages.replacements import Replacement
 from syzygy.states import model_key
 from syzygy.steps.alteration import Alteration
 from syzygy.steps.collecting import CollectedSQL, Collector
 from syzygy.steps.concerned_tables import may_concern_large_table
 from syzygy.steps.database import Database
+from syzygy.steps.drafting import draft_journal
 from syzygy.steps.gaps import QUEUEING, find_gaps, guarding
 from syzygy.steps.running import Runner
-from syzygy.steps.step import Step, StepKind, Steps, StepsToState
+from syzygy.steps.step import Begin, JournalUpdate, Step, StepKind, Steps, StepsToState
 from syzygy.transitional.elements import get_state_field
-from syzygy.transitional.recording import recorded
 from syzygy.transitional.translation import locate
+
+
+@dataclass(frozen=True)
+class _Situation:
+    """What is known before the first step of an alteration."""
+
+    entries: list[Entry]
+    has_large_table: bool
+    # Whether the slow work is done online, and if it can't be, the reason.
+    is_online: bool
+    obstacle: Obstacle | None
+    options: EditorOptions
+    # The constraints that are missing for a time, because MySQL can't exchange them.
+    gaps: list[Replacement]
 
 
 class AlterationPlanner:
@@ -45,68 +60,96 @@ class AlterationPlanner:
         self.database = database
         self.alteration = alteration
         self.runner = Runner(database, alteration)
+        self.online_planner = OnlinePlanner(database, alteration.owner)
 
     def steps(self) -> StepsToState:
         """Yield the steps that do the slow work, and then the migration's own step.
 
         Return the state of the database afterwards.
         """
+        entries = self._read_journal()
+        if _has_leftovers(entries):
+            yield from forget_taken_over_columns(self.database, self._is_declared)
+        situation = self._assess(entries)
+        yield from self._resume(situation)
+        collected = self._collect_remaining_sql(situation)
+        try:
+            takeover = yield from self._prebuild(situation, collected)
+            with guarding(self.database, situation.gaps):
+                yield self._make_step(situation, collected, takeover)
+        except (Exception, KeyboardInterrupt) as error:
+            yield from self.online_planner.abort(error)
+            raise
+        yield from self._clean_up()
+        return self.runner.resulting_state
+
+    # The phases, in their order.
+
+    def _read_journal(self) -> list[Entry]:
+        database = self.database
+        if database.is_in_use or database.backend.resumes_operations:
+            return database.journal.get_entries()
+        return []
+
+    def _assess(self, entries: list[Entry]) -> _Situation:
+        """Decide whether the slow work is done online."""
         alteration = self.alteration
         database = self.database
-        backend = database.backend
-        resumption = self.runner.resumption
-        entries = []
-        if database.is_in_use or backend.resumes_operations:
-            entries = database.journal.get_entries()
-        has_leftovers = any(entry.key.kind.is_prebuilt for entry in entries)
-        if has_leftovers:
-            yield from forget_taken_over_columns(database, self._is_declared)
         obstacle = self._find_obstacle()
         has_large_table = may_concern_large_table(
             database, [alteration.migration], alteration.state
         )
-        can_run_online = backend.backfills_online and obstacle is None
+        can_run_online = database.backend.backfills_online and obstacle is None
         is_online = has_large_table and can_run_online
-        options = self._get_editor_options(is_online=is_online)
-        collect_sql = partial(self._collect_sql, options)
-        gaps = find_gaps(database, alteration)
-        with guarding(database, gaps):
-            yield from resumption.steps(entries, collect_sql)
-        # Collecting the SQL takes as long as running it on small tables.
-        if database.is_preview or has_large_table or has_leftovers:
-            collected = collect_sql(resumption.get_remaining())
-        else:
-            collected = CollectedSQL()
-        online_planner = OnlinePlanner(database, alteration.owner)
-        prebuilt = online_planner.prebuilt
-        takeover = Takeover(obstacle=obstacle)
-        try:
-            if is_online:
-                takeover = yield from online_planner.steps(
-                    collected, self.runner.resulting_state
-                )
-            if has_leftovers:
-                yield from prebuilt.drop_conflicting_leftovers(
-                    collected.statements, self._is_obsolete
-                )
-            step = self._make_step(
-                collected, online_planner, options, takeover, entries
+        return _Situation(
+            entries=entries,
+            has_large_table=has_large_table,
+            is_online=is_online,
+            obstacle=obstacle,
+            options=self._get_editor_options(is_online=is_online),
+            gaps=find_gaps(database, alteration),
+        )
+
+    def _resume(self, situation: _Situation) -> Steps:
+        """Yield the steps that complete an interrupted operation on MySQL."""
+        collect_sql = partial(self._collect_sql, situation.options)
+        with guarding(self.database, situation.gaps):
+            yield from self.runner.resumption.steps(situation.entries, collect_sql)
+
+    def _collect_remaining_sql(self, situation: _Situation) -> CollectedSQL:
+        """Return Django's SQL, unless nothing is going to read it.
+
+        On small tables, collecting the SQL takes as long as running it.
+        """
+        has_leftovers = _has_leftovers(situation.entries)
+        if self.database.is_preview or situation.has_large_table or has_leftovers:
+            remaining = self.runner.resumption.get_remaining()
+            return self._collect_sql(situation.options, remaining)
+        return CollectedSQL()
+
+    def _prebuild(
+        self, situation: _Situation, collected: CollectedSQL
+    ) -> Generator[Step | JournalUpdate | Begin, None, Takeover]:
+        """Yield the steps of the online work, and return the SQL that remains."""
+        takeover = Takeover(obstacle=situation.obstacle)
+        if situation.is_online:
+            takeover = yield from self.online_planner.steps(
+                collected, self.runner.resulting_state
             )
-            step = replace(step, warnings=[QUEUEING] if gaps else [])
-            with guarding(database, gaps):
-                yield replace(step, may_concern_large_table=has_large_table)
-        except (Exception, KeyboardInterrupt) as error:
-            yield from online_planner.abort(error)
-            raise
-        if database.is_preview:
-            self._draft_journal(collected.statements)
-            prebuilt.forget_all()
-            resumption.point.forget()
+        if _has_leftovers(situation.entries):
+            yield from self.online_planner.prebuilt.drop_conflicting_leftovers(
+                collected.statements, self._is_obsolete
+            )
+        return takeover
+
+    def _clean_up(self) -> Steps:
+        """Yield the steps that follow the migration's own step."""
         self._remember_defaults()
-        yield from prebuilt.drop_unused()
-        if database.is_in_use and not alteration.is_backward:
+        yield from self.online_planner.prebuilt.drop_unused()
+        if self.database.is_in_use and not self.alteration.is_backward:
             yield from self._analyze_expressions()
-        return self.runner.resulting_state
+
+    # What the phases use.
 
     def _get_editor_options(self, *, is_online: bool) -> EditorOptions:
         alteration = self.alteration
@@ -207,12 +250,7 @@ class AlterationPlanner:
         return Obstacle(obstacle.cause, remedy)
 
     def _make_step(
-        self,
-        collected: CollectedSQL,
-        online_planner: OnlinePlanner,
-        options: EditorOptions,
-        takeover: Takeover,
-        entries: Sequence[Entry],
+        self, situation: _Situation, collected: CollectedSQL, takeover: Takeover
     ) -> Step:
         alteration = self.alteration
         backend = self.database.backend
@@ -222,13 +260,14 @@ class AlterationPlanner:
         if is_atomic:
             prologue += self._get_isolation_sql()
             prologue += takeover.lock_sql
-            if any(entry.key.kind is EntryKind.SYNC_TRIGGER for entry in entries):
+            kinds = {entry.key.kind for entry in situation.entries}
+            if EntryKind.SYNC_TRIGGER in kinds:
                 prologue += backend.triggers.get_refresh_sql()
         statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
         statements += takeover.replace(collected.statements)
-        options = replace(options, replacements=takeover.get_replacements())
+        options = replace(situation.options, replacements=takeover.get_replacements())
         taking_over = partial(
-            online_planner.taking_over, is_backward=alteration.is_backward
+            self.online_planner.taking_over, is_backward=alteration.is_backward
         )
         run = partial(
             self.runner.run,
@@ -241,6 +280,7 @@ class AlterationPlanner:
             kind=StepKind.MIGRATION if alteration.migration_run else StepKind.SCHEMA,
             description=alteration.description,
             run=run,
+            draft=partial(self._draft, collected.statements),
             owner=alteration.owner,
             table=self._find_table(),
             statements=statements,
@@ -251,6 +291,8 @@ class AlterationPlanner:
             ),
             runs_python=collected.runs_python,
             allow_long_locks=self._allow_long_locks,
+            may_concern_large_table=situation.has_large_table,
+            warnings=[QUEUEING] if situation.gaps else [],
             caveats=[*collected.caveats, *takeover.caveats],
             obstacle=self._with_remedy(takeover.obstacle),
             migration_run=alteration.migration_run,
@@ -285,40 +327,11 @@ class AlterationPlanner:
             return []
         return self.database.backend.get_isolation_sql(level)
 
-    # What a preview has to know about the steps that it doesn't run.
-
-    def _draft_journal(self, statements: list[Statement]) -> None:
-        """Update a preview's journal as running the statements would update it."""
-        alteration = self.alteration
-        journal = self.database.journal
-        # The statements don't run, so the block is empty.
-        with recorded(
-            journal, alteration.before, alteration.after, alteration.owner_of_changes
-        ):
-            pass
-        if not alteration.is_backward:
-            return
-        # Reverting relaxes only the columns that it touches. For the other temporary
-        # changes, the catalog has to tell whether they exist.
-        for key in alteration.new_changes:
-            if self._is_touched(key, statements):
-                continue
-            entry = journal.find_entry(key)
-            if entry:
-                journal.save_entry(replace(entry, status=EntryStatus.INTENDED))
-
-    def _is_touched(self, key: EntryKey, statements: list[Statement]) -> bool:
-        """Return whether a statement names the column or the join table of a change."""
-        column = self.database.backend.quote(key.column)
-        join_table = f"{key.table}_{key.column}"
-        for statement in statements:
-            if statement.table.endswith(join_table):
-                return True
-            # SQLite drops a constraint by copying the table without it.
-            is_copy = statement.sql.startswith("CREATE TABLE")
-            if key.table in statement.table and (is_copy or column in statement.sql):
-                return True
-        return False
+    def _draft(self, statements: list[Statement]) -> None:
+        """Update a preview's journal as running the migration's step would."""
+        draft_journal(self.database, self.alteration, statements)
+        self.online_planner.prebuilt.forget_all()
+        self.runner.resumption.point.forget()
 
     def _remember_defaults(self) -> None:
         """Remember the temporary defaults that are set now.
@@ -345,6 +358,11 @@ class AlterationPlanner:
             default = model_field.db_default
             if get_purpose(model_field) and isinstance(default, Expression):
                 defaults[column] = default
+
+
+def _has_leftovers(entries: Iterable[Entry]) -> bool:
+    """Return whether an earlier command has left prebuilt objects."""
+    return any(entry.key.kind.is_prebuilt for entry in entries)
 
 
 def _adds_expression(operation: Operation) -> bool:

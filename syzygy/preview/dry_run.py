@@ -202,6 +202,8 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
                     if item.is_pending_work:
                         has_skipped_changes = True
                     _add_to_forecast(forecast, item)
+                    if item.draft:
+                        item.draft()
         except (CommandError, IrreversibleError):
             raise
         except Exception as error:

@@ -65,6 +65,8 @@ class Step:
     # Why the step can't run online.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
+    # A preview calls this in place of ``run``, to update its draft of the journal.
+    draft: Callable[[], None] | None = None
 
     @property
     def migration(self) -> str | None:
