@@ -80,9 +80,9 @@ class Executor(ExecutorHooks):
         only_records = planner.request.is_fake and not planner.selection.undo
         if planner.schedule.judged and not only_records:
             # Imported here, because only --pre-deploy needs the linter.
-            from syzygy.lint.risks import describe_risks
+            from syzygy.deployment.problems import describe_warnings
 
-            yield from describe_risks(planner.schedule, planner.history)
+            yield from describe_warnings(planner)
 
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""

@@ -1,8 +1,8 @@
-"""Refuses ``migrate --pre-deploy`` with all its problems at once.
+"""What ``migrate --pre-deploy`` refuses and warns of, before its first step.
 
-These are the errors of ``check_migrations``, and whatever
-``planning/guards/refusals.py`` and ``preview/long_locks.py`` would refuse after those
-are corrected.
+It refuses a rollout with all its problems at once. These are the errors of the checks,
+and whatever ``planning/guards/refusals.py`` and ``preview/long_locks.py`` would refuse
+after those are corrected.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,14 +15,52 @@ from django.db.migrations.exceptions import InconsistentMigrationHistory
 
 from syzygy.exceptions import StageError
 from syzygy.lint.accepting import describe_acceptances, find_acceptances
-from syzygy.lint.problems import describe_errors, find_errors, report_problems
+from syzygy.lint.findings import Finding
+from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
+from syzygy.lint.problems import describe_errors
+from syzygy.lint.rollout import RolloutFindings, examine
 from syzygy.planning.guards import refusals
+from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.dry_run import make_plan
 from syzygy.preview.long_locks import describe_refused_locks
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
+from syzygy.utils.grouping import Occurrence, describe_places
+
+
+def _find_errors(found: RolloutFindings) -> list[Finding]:
+    """Return the errors of the checks for which the command is refused.
+
+    The problems of the schedule are refused as well. An error that a declared stage
+    overrules is printed, as one of the risks in :func:`describe_warnings`. Left out are
+    the warnings of the checks, and the errors that the planner's guards raise anyway.
+    """
+    errors = [
+        finding
+        for finding in [*found.of_operations, *found.gaps]
+        if finding.is_error and not found.is_overruled(finding)
+    ]
+    return [*errors, *found.third_party_copies]
+
+
+def describe_warnings(planner: Planner) -> Iterator[str]:
+    """Yield the findings that the command prints, with each piece of advice once."""
+    schedule = planner.schedule
+    found = examine(planner.loader, schedule, planner.connection)
+    risks = [*found.find_risks(planner.history), *found.exempt_copies]
+    yield from describe_places(
+        Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
+        for risk in risks
+    )
+    yield from found.possible_copies
+    if found.referenced_tables:
+        deletions = describe_failing_deletions(found.referenced_tables)
+        if schedule.is_backward:
+            yield f"{deletions}, until the undo is finished."
+        else:
+            yield f"{deletions}. [{NEW_FOREIGN_KEY}]"
 
 
 def select_or_refuse(
@@ -64,10 +102,10 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     loader = planner.loader
     applied = frozenset(loader.applied_migrations)
     key = "findings", memo.identify(planner.selection.migrations), applied
-    lint = partial(find_errors, loader, schedule, planner.connection)
-    findings = memo.recall(key, lint)
+    found = examine(loader, schedule, planner.connection)
+    findings = memo.recall(key, partial(_find_errors, found))
     # No comment can give a migration a stage.
-    problems = report_problems(schedule.problems, findings, may_ignore=False)
+    problems = found.find_problems(findings, may_ignore=False)
     findings = [*findings, *problems]
     if not findings:
         return

@@ -9,18 +9,14 @@ from syzygy import conf
 from syzygy.analysis.description import Effect
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
-from syzygy.lint.checks.backfills import report_empty_backfills
 from syzygy.lint.copies import COPY_THEN_DROP
 from syzygy.lint.findings import Acceptance, Finding, group_by_migration, shorten_path
-from syzygy.lint.gaps import report_gaps
-from syzygy.lint.linter import lint, select_own
+from syzygy.lint.rollout import examine
 from syzygy.lint.source import get_path
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.ordering import find_blockers
 from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
-from syzygy.stages.schedule import Schedule, make_schedule
-from syzygy.stages.split import get_whole_key
+from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
 from syzygy.stages.stops import has_stop
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
@@ -69,18 +65,14 @@ def find_acceptances(
     if not all(map(_may_be_declared, declared)):
         return []
     accepted = _declare(schedule, pre_deploy)
-    own_migrations = select_own(loader, accepted.judged)
-    findings = [
-        *lint(own_migrations, accepted.verdicts, connection),
-        *report_gaps(accepted, own_migrations),
-        *report_empty_backfills(loader.graph, own_migrations),
-    ]
+    found = examine(loader, accepted, connection)
+    findings = [*found.of_operations, *found.gaps, *found.of_guards]
     errors = [finding for finding in findings if finding.is_error]
     if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
         return []
 
     errors_by_migration = group_by_migration(errors)
-    own_keys = {judged.key for judged in own_migrations}
+    own_keys = {judged.key for judged in found.checked}
     acceptances = []
     for judged in schedule.judged:
         migration = judged.migration
@@ -115,21 +107,6 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
         migration = problem.migration
         pre_deploy.add(problem.cause or (migration.app_label, migration.name))
     return add_dependencies(pre_deploy, schedule)
-
-
-def add_dependencies(keys: set[MigrationKey], schedule: Schedule) -> set[MigrationKey]:
-    """Return migrations with the post-deploy dependencies that they can't overtake."""
-    verdicts = schedule.verdicts
-    pre_deploy = set(keys)
-    moved = set(pre_deploy)
-    for key in reversed(verdicts):
-        if key not in moved and get_whole_key(key) not in pre_deploy:
-            continue
-        for blocker in find_blockers(schedule.graph, key, verdicts):
-            moved.add(blocker)
-            if verdicts[blocker].needs is Stage.POST_DEPLOY:
-                pre_deploy.add(blocker)
-    return pre_deploy
 
 
 def _may_be_declared(judged: JudgedMigration) -> bool:

@@ -1,18 +1,16 @@
-"""All problems of a rollout: the findings of the checks, and those of its schedule."""
+"""Turns the errors of the stage classifier into findings, and words a refusal."""
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.graph import MigrationGraph
 
 from syzygy import conf
 from syzygy.exceptions import AmbiguousStage
 from syzygy.lint.findings import Finding, describe_by_cause, group_by_migration
-from syzygy.lint.gaps import report_gaps
-from syzygy.lint.linter import is_overruled, lint, select_own
 from syzygy.lint.source import locate
-from syzygy.lint.third_party import report_third_party_copies
-from syzygy.stages.rules.verdicts import AMBIGUOUS
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.kept_fields import find_kept_fields
+from syzygy.stages.rules.verdicts import AMBIGUOUS, CONVERT
 from syzygy.stages.schedule import Problem, Schedule
 
 # The headline of a refusal names up to this many migrations.
@@ -23,26 +21,16 @@ _UPGRADE_WITH_DOWNTIME = (
 )
 
 
-def find_errors(
-    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
-) -> list[Finding]:
-    """Return the errors for which ``migrate --pre-deploy`` refuses a schedule.
-
-    Skip migrations up to the baseline. In third-party apps, which the project can't
-    fix, only a copy that loses writes is an error.
-    """
-    own_migrations = select_own(loader, schedule.judged)
-    findings = [
-        *lint(own_migrations, schedule.verdicts, connection),
-        *report_gaps(schedule, own_migrations),
-    ]
-    by_name = {str(judged.migration): judged for judged in own_migrations}
-    errors = [
-        finding
-        for finding in findings
-        if finding.is_error and not is_overruled(finding, by_name[finding.migration])
-    ]
-    return [*errors, *report_third_party_copies(loader, schedule, connection)]
+def report_kept_fields(
+    graph: MigrationGraph, rollout: Iterable[JudgedMigration]
+) -> Iterator[Finding]:
+    """Yield an error for each conversion that would overwrite a field which stays."""
+    for judged in rollout:
+        kept = [
+            Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
+            for error in find_kept_fields(graph, judged.migration)
+        ]
+        yield from locate(kept, judged.migration, may_ignore=False)
 
 
 def report_problems(

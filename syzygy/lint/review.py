@@ -17,26 +17,19 @@ from syzygy.constants import Stage
 from syzygy.exceptions import StageError
 from syzygy.lint import locks
 from syzygy.lint.accepting import find_acceptances
-from syzygy.lint.checks.backfills import report_empty_backfills
-from syzygy.lint.copies import describe_possible_copies
 from syzygy.lint.edited import find_edited_migrations
 from syzygy.lint.findings import Finding, MigrationSummary, Report, group_by_migration
-from syzygy.lint.foreign_keys import find_referenced_tables
-from syzygy.lint.gaps import report_gaps
 from syzygy.lint.git import find_new
-from syzygy.lint.linter import lint
-from syzygy.lint.problems import report_problems
 from syzygy.lint.registry import CHECKS, check
-from syzygy.lint.risks import Risk, find_risks
+from syzygy.lint.risks import Risk
+from syzygy.lint.rollout import examine
 from syzygy.lint.source import locate
-from syzygy.lint.third_party import report_third_party_copies
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.dry_run import PlannedStep
 from syzygy.stages.classifier import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.kept_fields import find_kept_fields
-from syzygy.stages.rules.verdicts import CONVERT, SPLIT, Verdict
+from syzygy.stages.rules.verdicts import SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
 
 THIRD_PARTY = "third-party"
@@ -83,10 +76,9 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     ``check_migrations`` with a database finds either: ``--since`` and ``--all`` can't
     see which migrations the upgrade of a dependency brings.
     """
-    yield from report_third_party_copies(
-        planner.loader, planner.schedule, planner.connection
-    )
-    risks = list(find_risks(planner.schedule, planner.history))
+    found = examine(planner.loader, planner.schedule, planner.connection)
+    yield from found.third_party_copies
+    risks = found.find_risks(planner.history)
     for problem in planner.schedule.problems:
         refusal = '"migrate --pre-deploy" refuses it.'
         risks.append(Risk(problem.migration, refusal, problem.error.reason))
@@ -170,25 +162,26 @@ class _Review:
         return self.report
 
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
+        """Add the findings of the project's migrations. Each error fails the command.
+
+        That includes the errors which a declared stage overrules. Left out are the
+        locks of small tables, and without an old release, what follows from the order
+        of the migrations. :func:`_review_third_party` adds the other apps.
+        """
         schedule = make_schedule(self.graph, rollout)
+        if self.has_old_release:
+            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            schedule = schedule._replace(problems=problems)
+        found = examine(self.loader, schedule, self.connection, checked=rollout)
         findings = [
             finding
-            for finding in lint(rollout, schedule.verdicts, self.connection)
+            for finding in found.of_operations
             if finding.runs_python or not self._is_small(finding.locked_table)
         ]
-        findings += report_gaps(schedule, rollout)
-        for judged in rollout:
-            kept = [
-                Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
-                for error in find_kept_fields(self.graph, judged.migration)
-            ]
-            findings += locate(kept, judged.migration, may_ignore=False)
-        findings += report_empty_backfills(self.graph, rollout)
-        problems = list(schedule.problems)
+        findings += [*found.gaps, *found.of_guards]
         if self.has_old_release:
-            problems += find_destructive_sql(schedule)
-            findings += list(report_problems(problems, findings, may_ignore=True))
-        self.report.referenced_tables.update(find_referenced_tables(schedule))
+            findings += found.find_problems(findings, may_ignore=True)
+        self.report.referenced_tables.update(found.referenced_tables)
         findings_by_migration = group_by_migration(findings)
         for judged in rollout:
             verdict = judged.verdict
@@ -198,12 +191,10 @@ class _Review:
             own_findings = findings_by_migration.get(str(judged.migration), [])
             self._add_migration(judged, verdict, own_findings)
         if any(finding.is_error for finding in findings):
-            schedule = schedule._replace(problems=problems)
             acceptances = find_acceptances(self.loader, schedule, self.connection)
             self.report.acceptances.extend(acceptances)
         elif self.has_old_release:
-            copies = describe_possible_copies(schedule, get_backend(self.connection))
-            self.report.possible_copies.extend(copies)
+            self.report.possible_copies.extend(found.possible_copies)
 
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]

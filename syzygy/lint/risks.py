@@ -9,7 +9,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from typing import NamedTuple, cast
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AlterField, Migration
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from syzygy import conf
@@ -19,16 +21,10 @@ from syzygy.backends import get_backend
 from syzygy.constants import Stage
 from syzygy.journal.loader import History
 from syzygy.lint.copies import (
-    describe_possible_copies,
     find_copies_and_drops,
     find_preparation,
 )
 from syzygy.lint.findings import Finding
-from syzygy.lint.foreign_keys import (
-    NEW_FOREIGN_KEY,
-    describe_failing_deletions,
-    find_referenced_tables,
-)
 from syzygy.lint.gaps import find_gaps
 from syzygy.lint.linter import is_overruled, run_checks
 from syzygy.lint.operation import (
@@ -45,7 +41,6 @@ from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.grouping import Occurrence, describe_places
 from syzygy.utils.output import cut_off, format_names
 
 _STOP_OLD_RELEASE = (
@@ -62,36 +57,17 @@ class Risk(NamedTuple):
     advice: str = ""
 
 
-def describe_risks(schedule: Schedule, history: History) -> list[str]:
-    """Return a warning for each risk of a schedule, with each piece of advice once."""
-    risks = [*find_risks(schedule, history), *_find_unchecked_copies(schedule, history)]
-    warnings = describe_places(
-        Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
-        for risk in risks
-    )
-    copies = describe_possible_copies(schedule, get_backend(history.connection))
-    return [*warnings, *copies, *_describe_new_keys(schedule)]
-
-
-def _find_unchecked_copies(schedule: Schedule, history: History) -> Iterator[Risk]:
+def find_exempt_copies(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> Iterator[Risk]:
     """Yield the copies that aren't refused, because the baseline exempts a file."""
-    exempt = find_exempt_migrations(history.loader)
+    exempt = find_exempt_migrations(loader)
     if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
         return
-    backend = get_backend(history.connection)
-    subjects = get_subjects(schedule.judged, schedule.verdicts, backend)
+    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
     for pair in find_copies_and_drops(subjects):
         if not exempt.isdisjoint([pair.copy.judged.key, pair.drop.judged.key]):
             yield Risk(pair.drop.migration, pair.describe(), _STOP_OLD_RELEASE)
-
-
-def _describe_new_keys(schedule: Schedule) -> Iterator[str]:
-    """Yield one line with all tables in which the old release may fail to delete."""
-    tables = find_referenced_tables(schedule)
-    if tables and schedule.is_backward:
-        yield f"{describe_failing_deletions(tables)}, until the undo is finished."
-    elif tables:
-        yield f"{describe_failing_deletions(tables)}. [{NEW_FOREIGN_KEY}]"
 
 
 def find_risks(schedule: Schedule, history: History) -> Iterator[Risk]:

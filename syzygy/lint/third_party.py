@@ -10,12 +10,11 @@ from syzygy import conf
 from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
 from syzygy.backends import get_backend
 from syzygy.constants import Stage
-from syzygy.lint.accepting import add_dependencies
 from syzygy.lint.copies import COPY_THEN_DROP, CopyAndDrop, find_copies_and_drops
 from syzygy.lint.findings import Finding
 from syzygy.lint.operation import describe_failing_release, get_subjects
 from syzygy.lint.source import locate
-from syzygy.stages.schedule import Schedule
+from syzygy.stages.schedule import Schedule, add_dependencies
 from syzygy.stages.stops import has_stop
 
 
