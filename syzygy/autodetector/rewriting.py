@@ -166,13 +166,17 @@ def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str |
         earlier = _find_verdict(original, judged.operation)
         if earlier:
             # A data migration is postponed with a new constraint that follows it.
-            is_moved = earlier.needs and verdict.needs not in {None, earlier.needs}
+            is_moved = earlier.required_stage and verdict.required_stage not in {
+                None,
+                earlier.required_stage,
+            }
             if is_moved and not find_declared(updated.migration):
-                return f'"{name}" would become {verdict.needs}.'
+                return f'"{name}" would become {verdict.required_stage}.'
         elif not verdict.safe:
             return f"{name}: no stage is safe. {verdict.reason}"
-        elif declared and verdict.needs not in {None, declared}:
-            return f'It declares the stage {declared}, but "{name}" is {verdict.needs}.'
+        elif declared and verdict.required_stage not in {None, declared}:
+            required = verdict.required_stage
+            return f'It declares the stage {declared}, but "{name}" is {required}.'
     return None
 
 

@@ -76,9 +76,7 @@ class Executor(ExecutorHooks):
         """Yield what the user has to know before the first step."""
         planner = self.planner
         yield from planner.find_warnings()
-        # With --undo, --fake skips only the irreversible migrations.
-        only_records = planner.request.is_fake and not planner.selection.undo
-        if planner.schedule.judged and not only_records:
+        if planner.schedule.judged and not planner.selection.only_records:
             # Imported here, because only --pre-deploy needs the linter.
             from syzygy.deployment.problems import describe_warnings
 

@@ -131,7 +131,10 @@ def _declare(schedule: Schedule, pre_deploy: set[MigrationKey]) -> Schedule:
 
 def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
     """Return whether a migration has post-deploy work, and changes no schema."""
-    stages = {judged.verdict.stage, *(item.verdict.needs for item in judged.operations)}
+    stages = {
+        judged.verdict.stage,
+        *(item.verdict.required_stage for item in judged.operations),
+    }
     if Stage.POST_DEPLOY not in stages:
         return False
     return all(
@@ -150,7 +153,7 @@ def _find_risks(
     risks: dict[str, list[str]] = {}
     for item in judged.operations:
         verdict, drops = item.verdict, item.drops
-        if verdict.safe and verdict.needs in {None, stage}:
+        if verdict.safe and verdict.required_stage in {None, stage}:
             continue
         if drops and is_pre_deploy:
             risks.setdefault(_DROPPED_IN_USE, []).extend(str(drop) for drop in drops)

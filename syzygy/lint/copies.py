@@ -210,7 +210,7 @@ def find_preparation(subject: LintedOperation) -> tuple[Migration, Drop] | None:
     """
     if subject.stage is not Stage.POST_DEPLOY:
         return None
-    if subject.verdict.needs is not Stage.POST_DEPLOY:
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
         return None
     verdict = subject.verdict
     if verdict.has(Trait.FORBIDS_NULL) and not verdict.has(Trait.FILLS_NULLS):

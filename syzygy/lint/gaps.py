@@ -75,7 +75,9 @@ def is_decided_by_stage(
     if stage is Stage.POST_DEPLOY:
         return operation.is_expandable
     late = [
-        each for each in operation.verdict.changes if each.needs is Stage.POST_DEPLOY
+        each
+        for each in operation.verdict.changes
+        if each.required_stage is Stage.POST_DEPLOY
     ]
     return all(Trait.ADDS_CONSTRAINT in verdict.traits for verdict in late)
 
@@ -176,7 +178,7 @@ def _declare(
     if judged.verdict.is_declared:
         return None
     for position, operation in enumerate(judged.operations):
-        is_safe = operation.verdict.needs in {None, stage}
+        is_safe = operation.verdict.required_stage in {None, stage}
         if not is_safe and not is_decided_by_stage(judged, position, stage):
             return None
     declared = judged._replace(verdict=Verdict(DECLARED, stage, ""), first_part=[])

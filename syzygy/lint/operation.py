@@ -174,7 +174,7 @@ def describe_failing_release(
     for judged in migrations:
         for item in judged.operations:
             verdict = item.verdict
-            if verdict.safe and verdict.needs in {None, stage}:
+            if verdict.safe and verdict.required_stage in {None, stage}:
                 continue
             if verdict.renamed_tables:
                 certain += verdict.renamed_tables

@@ -70,7 +70,7 @@ def _describe_stages(operations: list[JudgedOperation]) -> str:
         if _is_data_migration(item):
             stage = "depends on its purpose"
         else:
-            stage = str(item.verdict.needs or "either stage")
+            stage = str(item.verdict.required_stage or "either stage")
         lines.append(f"  {number}. {item.operation.describe()}: {stage}")
     return "\n".join([*lines, EFFECTS_OF_STAGES, CHOOSE_RECIPE])
 

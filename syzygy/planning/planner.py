@@ -127,8 +127,7 @@ class Planner(ABC):
         database = self.database
         had_journal = database.journal.exists()
         self.synchronizer = Synchronizer(database, self.history, self.schedule)
-        # With --undo, --fake skips only the irreversible migrations.
-        only_records = self.request.is_fake and not self.selection.undo
+        only_records = self.selection.only_records
         if validates:
             interrupted.refuse_unknown_option(database, self.loader)
         yield from interrupted.settle(

@@ -50,6 +50,12 @@ class Selection:
         return not (self.schedule.is_backward or self.request.is_fake)
 
     @property
+    def only_records(self) -> bool:
+        """Whether the command runs no migration, and only updates their records."""
+        # With --undo, --fake skips only the irreversible migrations.
+        return self.request.is_fake and not self.undo
+
+    @property
     def moves_forward(self) -> bool:
         """Whether the command applies a migration."""
         return bool(self.schedule.migration_plan) and not self.schedule.is_backward

@@ -86,7 +86,7 @@ class JudgedOperation(NamedTuple):
     @property
     def is_expandable(self) -> bool:
         """Whether the new release works while the operation is postponed."""
-        if self.verdict.needs is not Stage.PRE_DEPLOY:
+        if self.verdict.required_stage is not Stage.PRE_DEPLOY:
             return True
         if not self.verdict.has_only(Trait.EXPANDABLE):
             return False
@@ -262,7 +262,7 @@ def _is_post_deploy_data_migration(
     if judged.description.effect is not Effect.DATA_ONLY:
         return False
     verdict = find_declared(migration) or judged.verdict
-    return verdict.needs is Stage.POST_DEPLOY
+    return verdict.required_stage is Stage.POST_DEPLOY
 
 
 def _revise_for_deleted_model(judged: JudgedOperation) -> JudgedOperation:
@@ -307,7 +307,7 @@ def _postpone_removals(
             continue
         removal = operations[replacement.removal.position]
         addition = operations[replacement.addition.position]
-        stages = removal.verdict.needs, addition.verdict.needs
+        stages = removal.verdict.required_stage, addition.verdict.required_stage
         if stages != (Stage.PRE_DEPLOY, Stage.POST_DEPLOY):
             continue
         if removal.is_expandable:
@@ -334,7 +334,7 @@ def _find_preparations(
     }
     # A constraint that the old release obeys is postponed with the other operations.
     is_post_deploy = any(
-        judged.verdict.needs is Stage.POST_DEPLOY for judged in operations
+        judged.verdict.required_stage is Stage.POST_DEPLOY for judged in operations
     )
     positions = []
     precedes_restriction = False
@@ -356,7 +356,7 @@ def _find_preparations(
 
 def _is_post_deploy_restriction(verdict: Verdict) -> bool:
     """Return whether the rows of the old release may make an operation fail."""
-    if verdict.needs is not Stage.POST_DEPLOY:
+    if verdict.required_stage is not Stage.POST_DEPLOY:
         return False
     return verdict.has(Trait.RESTRICTS)
 
@@ -379,7 +379,9 @@ def _decide(
             is_postponed = position not in first_part
         else:
             is_postponed = verdict.stage is Stage.POST_DEPLOY
-        earlier_stages = {other.verdict.needs for other in operations[:position]}
+        earlier_stages = {
+            other.verdict.required_stage for other in operations[:position]
+        }
         if is_postponed or Stage.POST_DEPLOY in earlier_stages:
             return refuse_postponed_stop(migration), []
     return verdict, first_part
@@ -506,7 +508,7 @@ def find_first_part(operations: list[JudgedOperation]) -> list[int] | None:
     if positions is not None:
         return positions
     # The operation that is depended on may only prefer the post-deploy stage.
-    required_stages = [judged.verdict.needs for judged in operations]
+    required_stages = [judged.verdict.required_stage for judged in operations]
     return _divide(operations, required_stages)
 
 
@@ -529,7 +531,7 @@ def _divide(
 
         if can_run_first:
             positions.append(position)
-        elif item.verdict.needs is Stage.PRE_DEPLOY:
+        elif item.verdict.required_stage is Stage.PRE_DEPLOY:
             return None
         else:
             postponed.append(item.description)
@@ -584,7 +586,7 @@ def _explain_conflict(
     migration: Migration, operations: list[JudgedOperation]
 ) -> Verdict:
     """Return the verdict on operations that need both stages."""
-    last_by_stage = {judged.verdict.needs: judged for judged in operations}
+    last_by_stage = {judged.verdict.required_stage: judged for judged in operations}
     pre_deploy = last_by_stage[Stage.PRE_DEPLOY]
     post_deploy = last_by_stage[Stage.POST_DEPLOY]
     requirement = "has to run before the rollout"

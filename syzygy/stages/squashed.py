@@ -87,7 +87,7 @@ def _find_error(
     """Return the error for a replaced migration, which the ``later`` ones follow."""
     # The optimizer may have removed the operation that a stop waits for.
     stops = [migration for migration in later if has_stop(migration)]
-    if stops and original.verdict.needs is Stage.POST_DEPLOY:
+    if stops and original.verdict.required_stage is Stage.POST_DEPLOY:
         return make_stop_error(stops[0], original.migration, is_backward=False)
     if _runs_too_early(squashed, original):
         return _make_error(squashed.migration, original.migration)
@@ -104,7 +104,7 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         return True
     for item in original.operations:
         is_by_rule = item.verdict.code not in {DECLARED, PREPARE.code}
-        if item.verdict.needs is Stage.POST_DEPLOY and not is_by_rule:
+        if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
     if conf.is_third_party(squashed.migration.app_label):
         return False  # The project can't edit it, so the fallback decides, and warns.

@@ -84,7 +84,7 @@ def _revise(judged: JudgedMigration, omitted: set[Description]) -> JudgedMigrati
         is_omitted = bool(item.description.parts) and omitted.issuperset(
             item.description.parts
         )
-        if is_omitted and item.verdict.needs and not item.verdict.is_declared:
+        if is_omitted and item.verdict.required_stage and not item.verdict.is_declared:
             revised = item.verdict._replace(safe_in=SafeIn.EITHER_STAGE, reason=_REASON)
             operations.append(item._replace(verdict=revised))
         else:

@@ -435,7 +435,7 @@ def test_on_delete_action_of_the_database_stays_for_the_old_release() -> None:
     cascading = ForeignKey("shop.Brand", vars(models)["DB_CASCADE"])
     before.models["shop", "product"].fields["brand"] = cascading
     operation = alter("brand", ForeignKey("shop.Brand", CASCADE))
-    assert judge(operation, "shop", before).needs is Stage.POST_DEPLOY
+    assert judge(operation, "shop", before).required_stage is Stage.POST_DEPLOY
 
 
 def test_verdict_for_either_stage_rejects_an_unknown_stage() -> None:

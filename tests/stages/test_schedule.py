@@ -99,7 +99,7 @@ def find_needed_stage(operation: Operation, *steps: Step) -> Stage | None:
         for other in judged.operations
         if other.operation is operation
     ]
-    return verdict.needs
+    return verdict.required_stage
 
 
 # Unique constraints that the old release may violate

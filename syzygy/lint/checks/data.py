@@ -102,7 +102,7 @@ def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Fin
     """
     if subject.model is None or not subject.table:
         return
-    if subject.verdict.needs is not Stage.POST_DEPLOY:
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
         return
     previous = _find_last_operation_of_previous_migration(subject)
     if previous is None:

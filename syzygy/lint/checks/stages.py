@@ -144,7 +144,7 @@ def _check_declared_stage(subject: LintedOperation) -> Iterator[Finding]:
     if Trait.MIXED in verdict.traits:
         yield from _check_stage_of_mixture(subject)
         return
-    required_stage = verdict.needs
+    required_stage = verdict.required_stage
     if required_stage is None or required_stage is declared_stage:
         return
     if gaps.is_decided_by_stage(subject.judged, subject.position, declared_stage):

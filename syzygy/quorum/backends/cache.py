@@ -10,7 +10,7 @@ from django.core.cache.backends.dummy import DummyCache
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.management import CommandError
 
-from syzygy.legacy.quorum import QuorumBase
+from syzygy.quorum.backends.tickets import QuorumBase
 
 __all__ = ["CacheQuorum"]
 

@@ -113,7 +113,9 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
 
 def _needs(verdicts: Iterable[Verdict], stage: Stage, trait: Trait) -> bool:
     """Return whether a verdict with a trait requires a stage."""
-    return any(verdict.needs is stage and verdict.has(trait) for verdict in verdicts)
+    return any(
+        verdict.required_stage is stage and verdict.has(trait) for verdict in verdicts
+    )
 
 
 def _name_sql_additions(

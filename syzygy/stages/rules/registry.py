@@ -148,7 +148,7 @@ def _judge_by_rule(
         combined = _judge_both_stages(operation, verdicts)
     elif (
         IMPLIED_UNIQUE in verdicts
-        and combined.needs is Stage.PRE_DEPLOY
+        and combined.required_stage is Stage.PRE_DEPLOY
         and _can_lift_temporarily(operation)
     ):
         # As with any other unique constraint, the operation may also be postponed.

@@ -93,7 +93,7 @@ class Verdict(NamedTuple):
         return self.safe_in is not SafeIn.EITHER_STAGE
 
     @property
-    def needs(self) -> Stage | None:
+    def required_stage(self) -> Stage | None:
         """The stage if it is required, and ``None`` if it is only a preference."""
         if self.required:
             return self.stage
@@ -181,7 +181,9 @@ def combine(verdicts: Iterable[Verdict]) -> Verdict | None:
     decisive = min(verdicts, key=_get_precedence, default=NO_EFFECT)
     if not decisive.safe:
         return decisive
-    required_stages = {verdict.needs for verdict in verdicts if verdict.needs}
+    required_stages = {
+        verdict.required_stage for verdict in verdicts if verdict.required_stage
+    }
     if len(required_stages) > 1:
         return None
     return decisive

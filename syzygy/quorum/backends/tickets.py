@@ -1,0 +1,89 @@
+"""The methods by which parties join a quorum, built on a backend's counters."""
+
+import math
+from threading import get_ident
+
+from syzygy.exceptions import QuorumDissolved
+
+
+class QuorumBase:
+    """The interface of a quorum backend.
+
+    A project's own backend overrides :meth:`join`, :meth:`poll` and :meth:`sever`.
+    ``CacheQuorum`` inherits them, and implements :meth:`read` and :meth:`increment`
+    instead.
+
+    The parties that wait for each other share a namespace. A counter gives each party a
+    ticket. For a quorum of 3, the tickets 1 to 3 form the first group, and 4 to 6 the
+    second. A group is identified by its last ticket.
+    """
+
+    def __init__(self) -> None:
+        # The group that each thread has joined last, by the namespace and the id of the
+        # thread.
+        self._thread_groups: dict[tuple[str, int], int] = {}
+        # The group that any thread has joined last, by the namespace.
+        self._latest_groups: dict[str, int] = {}
+
+    def read(self, namespace: str, name: str) -> int | None:
+        """Return the value of a counter, or ``None`` if it doesn't exist."""
+        raise NotImplementedError
+
+    def increment(self, namespace: str, name: str, step: int = 1) -> int:
+        """Atomically add to a counter, and return the new value."""
+        raise NotImplementedError
+
+    def join(self, namespace: str, quorum: int) -> bool:
+        """Join a group of ``quorum`` parties, and return whether it is now complete."""
+        if quorum < 1:
+            raise ValueError(f"A quorum needs at least 1 party, not {quorum}.")
+        ticket = self.increment(namespace, "joined")
+        group_number = math.ceil(ticket / quorum)
+        last_ticket = group_number * quorum
+        self._thread_groups[namespace, get_ident()] = last_ticket
+        self._latest_groups[namespace] = last_ticket
+        if ticket != last_ticket:
+            return False
+        return not self._is_severed(namespace, last_ticket)
+
+    def poll(self, namespace: str, quorum: int) -> bool:
+        """Return whether the group that this party has joined is complete.
+
+        Raises ``QuorumDissolved`` if it was severed, or if its counter is lost.
+        """
+        last_ticket = self._get_last_ticket(namespace, quorum)
+        if self._is_severed(namespace, last_ticket):
+            self.sever(namespace, quorum)
+            raise QuorumDissolved("Another party of the quorum failed or left.")
+        issued_tickets = self.read(namespace, "joined")
+        has_joined = namespace in self._latest_groups
+        if issued_tickets is None and has_joined:
+            raise QuorumDissolved("The cache has lost the state of the quorum.")
+        return (issued_tickets or 0) >= last_ticket
+
+    def sever(self, namespace: str, quorum: int) -> None:
+        """Dissolve the group.
+
+        Each other party also calls this method, at its next :meth:`poll`.
+        """
+        last_ticket = self._get_last_ticket(namespace, quorum)
+        confirmations = self.increment(namespace, f"severed-{last_ticket}")
+        if confirmations == quorum:
+            # Use up the remaining tickets, so that the next party starts a new group.
+            issued_tickets = self.read(namespace, "joined") or 0
+            remaining_tickets = max(last_ticket - issued_tickets, 0)
+            self.increment(namespace, "joined", remaining_tickets)
+
+    def _is_severed(self, namespace: str, last_ticket: int) -> bool:
+        confirmations = self.read(namespace, f"severed-{last_ticket}")
+        return bool(confirmations)
+
+    def _get_last_ticket(self, namespace: str, quorum: int) -> int:
+        """Return the last ticket of the group that this thread has joined.
+
+        Fall back to the group that any thread joined most recently, and then to the
+        first group.
+        """
+        latest_group = self._latest_groups.get(namespace, quorum)
+        thread_key = (namespace, get_ident())
+        return self._thread_groups.get(thread_key, latest_group)
