@@ -12,7 +12,6 @@ from syzygy.deployment.recording import RolloutRecorder
 from syzygy.deployment.reporting import Reporter
 from syzygy.journal.loader import Loader, Recorder
 from syzygy.planning.planner import Planner
-from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.preview.dry_run import assess
 from syzygy.preview.long_locks import LongLockGuard
 from syzygy.stages.schedule import MigrationPlan
@@ -26,8 +25,8 @@ class Executor(ExecutorHooks):
     """Takes the place of Django's executor in the ``migrate`` command.
 
     ``progress_callback`` is Django's, and reports the migrations. The other steps are
-    reported to ``stdout``, if there is one. With ``lints``, ``--pre-deploy`` refuses
-    the errors that ``check_migrations`` finds.
+    reported to ``stdout``, if there is one. ``--pre-deploy`` has a subclass, which also
+    runs the checks.
     """
 
     def __init__(
@@ -35,8 +34,6 @@ class Executor(ExecutorHooks):
         planner: Planner,
         progress_callback: Callable[..., None] | None = None,
         stdout: OutputWrapper | None = None,
-        *,
-        lints: bool = True,
     ) -> None:
         self.planner = planner
         self.database = planner.database
@@ -45,8 +42,7 @@ class Executor(ExecutorHooks):
         self.recorder: Recorder = planner.history.recorder
         self.journal = self.database.journal
         self.rollout_recorder = RolloutRecorder(planner)
-        self.reporter = Reporter(planner, progress_callback, stdout, sender=type(self))
-        self.lints = lints
+        self.reporter = Reporter(planner, progress_callback, stdout, sender=Executor)
         self.long_locks = LongLockGuard(self.database)
         # Checks, optional steps and the creation of the journal don't count.
         self.has_changed_database = False
@@ -60,13 +56,7 @@ class Executor(ExecutorHooks):
         """
         if clean_start:
             return self.planner.history.migration_plan(targets, clean_start)
-        planner = self.planner
-        if self.lints and isinstance(planner, PreDeployPlanner):
-            # Imported here, because only --pre-deploy needs the linter.
-            from syzygy.deployment.problems import select_or_refuse
-
-            return select_or_refuse(planner, targets)
-        return planner.select(targets)
+        return self.planner.select(targets)
 
     def get_applied_state(self) -> ProjectState:
         """Return the state after the applied migrations."""
@@ -74,13 +64,7 @@ class Executor(ExecutorHooks):
 
     def find_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first step."""
-        planner = self.planner
-        yield from planner.find_warnings()
-        if planner.schedule.judged and not planner.selection.only_records:
-            # Imported here, because only --pre-deploy needs the linter.
-            from syzygy.deployment.problems import describe_warnings
-
-            yield from describe_warnings(planner)
+        yield from self.planner.find_warnings()
 
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""

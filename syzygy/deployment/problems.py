@@ -5,14 +5,16 @@ and whatever ``planning/guards/refusals.py`` and ``preview/long_locks.py`` would
 after those are corrected.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
 from django.core.management import CommandError
+from django.core.management.base import OutputWrapper
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
+from syzygy.deployment.executor import Executor
 from syzygy.exceptions import StageError
 from syzygy.lint.accepting import describe_acceptances, find_acceptances
 from syzygy.lint.findings import Finding
@@ -20,7 +22,6 @@ from syzygy.lint.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
 from syzygy.lint.problems import describe_errors
 from syzygy.lint.rollout import RolloutFindings, examine
 from syzygy.planning.guards import refusals
-from syzygy.planning.planner import Planner
 from syzygy.planning.pre_deploy import PreDeployPlanner
 from syzygy.planning.request import Request
 from syzygy.preview.dry_run import make_plan
@@ -30,11 +31,44 @@ from syzygy.utils import memo
 from syzygy.utils.grouping import Occurrence, describe_places
 
 
+class PreDeployExecutor(Executor):
+    """The executor of ``migrate --pre-deploy``, which runs the checks on its schedule.
+
+    Without ``refuses_errors``, it only warns, as ``rehearse`` and ``--check`` need it.
+    """
+
+    planner: PreDeployPlanner
+
+    def __init__(
+        self,
+        planner: PreDeployPlanner,
+        progress_callback: Callable[..., None],
+        stdout: OutputWrapper | None,
+        *,
+        refuses_errors: bool,
+    ) -> None:
+        super().__init__(planner, progress_callback, stdout)
+        self.refuses_errors = refuses_errors
+
+    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
+        """Return the migrations that run, unless the checks refuse the command."""
+        if self.refuses_errors and not clean_start:
+            return _select_or_refuse(self.planner, targets)
+        return super().migration_plan(targets, clean_start)
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield the warnings of the planner, and then those of the checks."""
+        yield from super().find_warnings()
+        planner = self.planner
+        if planner.schedule.judged and not planner.selection.only_records:
+            yield from _describe_warnings(planner)
+
+
 def _find_errors(found: RolloutFindings) -> list[Finding]:
     """Return the errors of the checks for which the command is refused.
 
     The problems of the schedule are refused as well. An error that a declared stage
-    overrules is printed, as one of the risks in :func:`describe_warnings`. Left out are
+    overrules is printed, as one of the risks in :func:`_describe_warnings`. Left out are
     the warnings of the checks, and the errors that the planner's guards raise anyway.
     """
     errors = [
@@ -45,7 +79,7 @@ def _find_errors(found: RolloutFindings) -> list[Finding]:
     return [*errors, *found.third_party_copies]
 
 
-def describe_warnings(planner: Planner) -> Iterator[str]:
+def _describe_warnings(planner: PreDeployPlanner) -> Iterator[str]:
     """Yield the findings that the command prints, with each piece of advice once."""
     schedule = planner.schedule
     found = examine(planner.loader, schedule, planner.connection)
@@ -63,7 +97,7 @@ def describe_warnings(planner: Planner) -> Iterator[str]:
             yield f"{deletions}. [{NEW_FOREIGN_KEY}]"
 
 
-def select_or_refuse(
+def _select_or_refuse(
     planner: PreDeployPlanner, targets: Iterable[Any]
 ) -> MigrationPlan:
     """Call ``planner.select()``, and raise ``CommandError`` if there are problems."""
@@ -84,7 +118,7 @@ def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
     planner = PreDeployPlanner(connection, Request())
     try:
         planner.loader.check_consistent_history(connection)
-        select_or_refuse(planner, planner.loader.graph.leaf_nodes())
+        _select_or_refuse(planner, planner.loader.graph.leaf_nodes())
         if planner.database.is_in_use:
             make_plan(planner)
     except (CommandError, InconsistentMigrationHistory, StageError) as error:
