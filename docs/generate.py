@@ -43,8 +43,9 @@ from django.core.management import (  # noqa: E402
     load_command_class,
 )
 
-from syzygy import checks, conf, operations  # noqa: E402
-from syzygy.lint.review import get_explanations  # noqa: E402
+from syzygy import conf, operations  # noqa: E402
+from syzygy.checks import system as checks  # noqa: E402
+from syzygy.checks.review import get_explanations  # noqa: E402
 from syzygy.stages import rules  # noqa: E402
 from syzygy.stages.rules.verdicts import AMBIGUOUS  # noqa: E402
 

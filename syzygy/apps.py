@@ -11,4 +11,4 @@ class SyzygyConfig(AppConfig):
 
     def ready(self) -> None:
         """Import the checks, which registers them."""
-        from syzygy import checks  # noqa: F401
+        from syzygy.checks import system  # noqa: F401

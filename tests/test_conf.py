@@ -13,9 +13,9 @@ from django.db import connection
 
 import tests.settings
 from syzygy import Stage, conf
-from syzygy.backends.mysql.backend import MySQLBackend
-from syzygy.backends.postgresql.backend import PostgreSQLBackend
-from syzygy.backends.sqlite.backend import SQLiteBackend
+from syzygy.database.backends.mysql.backend import MySQLBackend
+from syzygy.database.backends.postgresql.backend import PostgreSQLBackend
+from syzygy.database.backends.sqlite.backend import SQLiteBackend
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 

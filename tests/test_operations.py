@@ -20,10 +20,10 @@ from django.db.models import F, Q
 from django.test.utils import CaptureQueriesContext
 
 from syzygy import Stage, operations
+from syzygy.database.rows import backfills, batches
 from syzygy.legacy import operations as old
 from syzygy.legacy.plan import get_operation_stage
 from syzygy.operations import Backfill
-from syzygy.rows import backfills, batches
 from tests.settings import VENDOR
 from tests.support.processes import wait_until
 from tests.support.project import Project

@@ -22,7 +22,7 @@ from django.db.models import (
 
 from syzygy.analysis.fields import find_field, get_column, get_options, get_table
 from syzygy.analysis.restrictions import get_unique_sets
-from syzygy.states import ModelKey
+from syzygy.analysis.states import ModelKey
 
 # The name of a unique field, an item of unique_together, or one of Meta.constraints.
 Declaration: TypeAlias = str | tuple[str, ...] | BaseConstraint

@@ -18,17 +18,17 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ProjectState
 
-from syzygy.constants import Stage
-from syzygy.sql.actions import (
+from syzygy.analysis.sql.actions import (
     Addition,
     DDLAction,
     deletes_rows,
     find_additions,
     find_ddl_actions,
 )
-from syzygy.sql.locks import locks_table
-from syzygy.sql.text import SQL, parse
-from syzygy.states import ModelKey, model_key
+from syzygy.analysis.sql.locks import locks_table
+from syzygy.analysis.sql.text import SQL, parse
+from syzygy.analysis.states import ModelKey, model_key
+from syzygy.constants import Stage
 from syzygy.utils import provenance
 
 # What is meant as a stage, even if it is spelled otherwise than the values of Stage.

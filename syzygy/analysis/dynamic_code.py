@@ -12,7 +12,7 @@ from itertools import pairwise
 from types import CodeType
 from typing import NamedTuple
 
-from syzygy.sql.text import SQL, is_fully_parsed, parse
+from syzygy.analysis.sql.text import SQL, is_fully_parsed, parse
 
 # The statements that can copy values.
 COPIES = (

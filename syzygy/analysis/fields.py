@@ -14,8 +14,8 @@ from django.db.models import (
     Value,
 )
 
-from syzygy.sql.actions import get_plain_name
-from syzygy.states import ModelKey
+from syzygy.analysis.sql.actions import get_plain_name
+from syzygy.analysis.states import ModelKey
 
 
 def find_field(

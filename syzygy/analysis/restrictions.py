@@ -19,7 +19,7 @@ from django.db.models.options import normalize_together
 from syzygy.analysis.column_types import can_store
 from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_field, get_options, has_constraint
-from syzygy.states import ModelKey
+from syzygy.analysis.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
 UniqueSets: TypeAlias = set[tuple[str, ...]]

@@ -30,7 +30,7 @@ from syzygy.analysis.fields import (
     has_table,
 )
 from syzygy.analysis.restrictions import get_unique_sets
-from syzygy.states import ModelKey
+from syzygy.analysis.states import ModelKey
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,9 @@ from textwrap import indent
 
 from django.db.migrations import Migration
 
+from syzygy.checks.gaps import report_gaps
 from syzygy.constants import Stage
-from syzygy.journal.loader import Loader
-from syzygy.lint.gaps import report_gaps
+from syzygy.database.journal.loader import Loader
 from syzygy.stages.classifier import judge_rollouts
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key

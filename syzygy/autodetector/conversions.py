@@ -13,9 +13,9 @@ from django.db.models.functions import Cast
 from syzygy import operations
 from syzygy.analysis.column_types import can_compute, get_kind, has_same_type
 from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.states import ModelKey, model_key
 from syzygy.analysis.table_changes import is_referenced
 from syzygy.exceptions import Refused
-from syzygy.states import ModelKey, model_key
 
 
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:

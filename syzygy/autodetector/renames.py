@@ -19,8 +19,8 @@ from syzygy.analysis.fields import (
     get_related_model,
     has_column,
 )
+from syzygy.analysis.states import ModelKey
 from syzygy.stages.new_release import FieldKey
-from syzygy.states import ModelKey
 
 
 class _KeptColumn(NamedTuple):

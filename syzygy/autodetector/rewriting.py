@@ -15,10 +15,10 @@ from django.db.migrations.writer import MigrationWriter
 from syzygy import conf
 from syzygy.analysis.description import Description, describe
 from syzygy.analysis.graph import MigrationKey, get_ancestry
+from syzygy.checks.source import find_ignored_codes, read_lines
 from syzygy.constants import Stage
+from syzygy.database.journal.loader import Loader
 from syzygy.exceptions import Refused
-from syzygy.journal.loader import Loader
-from syzygy.lint.source import find_ignored_codes, read_lines
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.rules.verdicts import FALLBACK, Verdict

@@ -8,7 +8,7 @@ from typing import Any, TextIO
 from django.core.management import BaseCommand, CommandParser
 from django.core.management.base import OutputWrapper
 
-from syzygy.checks import without_stages
+from syzygy.checks.system import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin

@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from types import FrameType
 from typing import TypeVar
 
-from syzygy.backends.base import Backend
+from syzygy.database.backends.base import Backend
 
 T = TypeVar("T")
 

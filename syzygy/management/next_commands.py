@@ -5,10 +5,10 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from syzygy.constants import Stage
-from syzygy.deployment.executor import Executor
-from syzygy.deployment.reversals import find_second_stages
-from syzygy.journal.records import Entry, Rollout, Status
-from syzygy.planning.request import Goal
+from syzygy.database.journal.records import Entry, Rollout, Status
+from syzygy.migrate.executor import Executor
+from syzygy.migrate.planning.request import Goal
+from syzygy.migrate.reversals import find_second_stages
 from syzygy.utils.output import format_database_options
 
 AFTER_ROLLOUT = "Next, roll out the new release. After the rollout, run:"

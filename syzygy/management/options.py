@@ -15,7 +15,7 @@ from syzygy.constants import Stage
 from syzygy.utils import internals
 
 if TYPE_CHECKING:
-    from syzygy.steps.database import ResumeAt
+    from syzygy.migrate.steps.database import ResumeAt
 
 # The texts that a flag accepts. Any other text, such as "false", would count as true.
 _TRUE_TEXTS = {"1", "true", "yes"}
@@ -41,7 +41,7 @@ def read_name(text: str) -> str:
 def read_place(text: str) -> "ResumeAt":
     """Return where a migration is to continue. This is the ``type`` of an option."""
     # Imported here, because the system checks import this module with the commands.
-    from syzygy.steps.database import ResumeAt
+    from syzygy.migrate.steps.database import ResumeAt
 
     match = _PLACE.fullmatch(text)
     if match is None:

@@ -14,21 +14,24 @@ from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.backends.errors import Declined
 from syzygy.constants import Stage
-from syzygy.deployment.executor import Executor
-from syzygy.journal.records import Entry
+from syzygy.database.backends.errors import Declined
+from syzygy.database.journal.records import Entry
+from syzygy.database.rows.violations import describe_violations
 from syzygy.management.next_commands import NextCommands
-from syzygy.planning.planner import Planner
-from syzygy.planning.undo import LAST, Undo, find_staying_clean_ups
-from syzygy.preview import reports
-from syzygy.preview.dry_run import PlannedStep, find_destructive_operations
-from syzygy.preview.long_locks import describe_postponed_locks, find_postponed_locks
-from syzygy.rows.violations import describe_violations
+from syzygy.migrate.executor import Executor
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.undo import LAST, Undo, find_staying_clean_ups
+from syzygy.migrate.preview import reports
+from syzygy.migrate.preview.dry_run import PlannedStep, find_destructive_operations
+from syzygy.migrate.preview.long_locks import (
+    describe_postponed_locks,
+    find_postponed_locks,
+)
+from syzygy.migrate.steps.concerned_tables import may_concern_large_table
+from syzygy.migrate.transitional.translation import locate
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
-from syzygy.steps.concerned_tables import may_concern_large_table
-from syzygy.transitional.translation import locate
 from syzygy.utils.output import format_migration, format_time
 
 # A longer name of a migration doesn't move the descriptions of the others.

@@ -12,8 +12,8 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 
 from syzygy import conf
-from syzygy.backends import get_backend
-from syzygy.journal.lock import LockUnavailable, migration_lock
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.lock import LockUnavailable, migration_lock
 from syzygy.quorum.backends.cache import CacheQuorum
 from syzygy.quorum.membership import Party, QuorumFailed
 from syzygy.utils.diagnosis import summarize

@@ -15,8 +15,8 @@ from syzygy.analysis.fields import (
     has_table,
 )
 from syzygy.analysis.restrictions import get_unique_sets
-from syzygy.planning.columns import ColumnOrTable, Names
-from syzygy.states import ModelKey
+from syzygy.analysis.states import ModelKey
+from syzygy.migrate.planning.columns import ColumnOrTable, Names
 
 
 class Reference(NamedTuple):

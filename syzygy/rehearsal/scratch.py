@@ -10,7 +10,7 @@ from django.db import DatabaseError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.test.utils import override_settings
 
-from syzygy.backends import get_backend
+from syzygy.database.backends import get_backend
 from syzygy.utils import internals
 
 

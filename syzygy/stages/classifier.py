@@ -30,6 +30,7 @@ from syzygy.analysis.description import (
 )
 from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.states import ModelKey, State, copy_models
 from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table_changes
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
@@ -57,7 +58,6 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
 )
 from syzygy.stages.stops import refuse_postponed_stop
-from syzygy.states import ModelKey, State, copy_models
 
 
 class Refusal(NamedTuple):

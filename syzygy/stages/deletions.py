@@ -12,10 +12,10 @@ from django.db.migrations.utils import field_references
 from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.fields import find_field
 from syzygy.analysis.graph import MigrationKey, get_migration
+from syzygy.analysis.states import State
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.split import FirstPart, get_graph_key
-from syzygy.states import State
 
 
 def find_unrelated_fields(

@@ -7,8 +7,8 @@ from django.db.migrations.operations.base import OperationCategory
 
 from syzygy import conf
 from syzygy.analysis.description import Description
+from syzygy.analysis.sql.actions import find_destructive_keyword
 from syzygy.exceptions import AmbiguousStage
-from syzygy.sql.actions import find_destructive_keyword
 from syzygy.stages.rules.registry import has_project_rule
 from syzygy.stages.schedule import Problem, Schedule
 

@@ -14,10 +14,10 @@ from syzygy.analysis.fields import (
     get_table,
     has_through_model,
 )
+from syzygy.analysis.states import ModelKey
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
-from syzygy.states import ModelKey
 
 
 class Drop(NamedTuple):

@@ -18,8 +18,8 @@ from syzygy.analysis.fields import (
     has_table,
 )
 from syzygy.analysis.restrictions import RestrictionLog
+from syzygy.analysis.states import ModelKey
 from syzygy.stages.old_release import OldRelease
-from syzygy.states import ModelKey
 
 # The app label, the model's name in lower case, and the field's name.
 FieldKey: TypeAlias = tuple[str, str, str]

@@ -39,9 +39,9 @@ from syzygy.analysis.fields import (
     get_column,
     is_automatic_timestamp,
 )
-from syzygy.sql.actions import find_unique_indexes
-from syzygy.sql.text import SQL, get_scripts
-from syzygy.states import ModelKey
+from syzygy.analysis.sql.actions import find_unique_indexes
+from syzygy.analysis.sql.text import SQL, get_scripts
+from syzygy.analysis.states import ModelKey
 
 # The lookups whose result is NULL if the column is NULL. A check accepts that result.
 _COMPARISONS = {

@@ -35,11 +35,11 @@ from syzygy.analysis.fields import (
     get_related_model,
     get_table,
 )
-from syzygy.sql.text import parse
+from syzygy.analysis.sql.text import parse
+from syzygy.analysis.states import ModelKey
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.old_release import OldRelease
-from syzygy.states import ModelKey
 from syzygy.utils.provenance import get_package
 
 Models = Mapping[ModelKey, ModelState]

@@ -21,11 +21,11 @@ from syzygy.analysis.constraints import (
 from syzygy.analysis.description import Description, describe, describe_parts
 from syzygy.analysis.fields import has_table
 from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.analysis.states import copy_models
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.split import get_graph_key
-from syzygy.states import copy_models
 
 # The code of the finding, and of the warnings of "migrate".
 CONSTRAINT_GAP = "constraint-gap"

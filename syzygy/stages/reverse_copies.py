@@ -12,7 +12,7 @@ from django.db.migrations import Migration
 from syzygy.analysis.description import Description, Effect, describe
 from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.fields import get_column, get_related_model, get_table
-from syzygy.sql.text import parse
+from syzygy.analysis.sql.text import parse
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.references import Mentions, Models, read_mentions

@@ -13,9 +13,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import BaseConstraint, UniqueConstraint
 
 from syzygy.analysis.description import Description
+from syzygy.analysis.states import ModelKey
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.rules.verdicts import SafeIn
-from syzygy.states import ModelKey
 from syzygy.utils import internals
 
 _REASON = "This server gets no statement for the constraint."

@@ -9,11 +9,11 @@ from django.db.migrations import Migration
 from django.db.migrations.autodetector import MigrationAutodetector
 from django_tenants.utils import get_public_schema_name
 
-from syzygy.backends.errors import get_reason
-from syzygy.journal.records import Status
+from syzygy.database.backends.errors import get_reason
+from syzygy.database.journal.records import Status
 from syzygy.management.commands import migrate
-from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.planning.waiting import Removals
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.planning.waiting import Removals
 from syzygy.utils.diagnosis import explained
 
 if TYPE_CHECKING:

@@ -11,13 +11,13 @@ from django.utils.dateparse import parse_datetime
 from django_tenants import utils
 
 from syzygy.analysis.graph import MigrationKey
-from syzygy.backends import get_backend
-from syzygy.backends.errors import get_reason
-from syzygy.backends.postgresql import tenant_schemas
-from syzygy.journal.loader import Loader
-from syzygy.journal.records import Status
-from syzygy.journal.tables import describe_unknown_format
-from syzygy.journal.validation import find_invalid_in_rollout
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.errors import get_reason
+from syzygy.database.backends.postgresql import tenant_schemas
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.records import Status
+from syzygy.database.journal.tables import describe_unknown_format
+from syzygy.database.journal.validation import find_invalid_in_rollout
 
 
 @dataclass(frozen=True)

@@ -55,7 +55,7 @@ def migrate_before_rollout() -> None:
 
 
 def migrate_large_tables(*arguments: str) -> None:
-    with mock.patch("syzygy.backends.base.LARGE_TABLE_BYTES", -1):
+    with mock.patch("syzygy.database.backends.base.LARGE_TABLE_BYTES", -1):
         run("migrate", *arguments)
 
 

@@ -14,7 +14,7 @@ from django.db.migrations import Migration, operations
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy import states
+from syzygy.analysis import states
 from tests import settings
 
 DATABASES = settings.DATABASES

@@ -13,8 +13,8 @@ from typing import Any
 from django.db import DatabaseError, connection, transaction
 from django.db.models import F
 
-from syzygy.backends.errors import get_code
-from syzygy.backends.mysql.server import get_version, is_mariadb
+from syzygy.database.backends.errors import get_code
+from syzygy.database.backends.mysql.server import get_version, is_mariadb
 from tests.load.ledger import Ledger, Release, Writes
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario, Values

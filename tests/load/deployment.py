@@ -4,7 +4,7 @@ from pathlib import Path
 
 from django.db import DatabaseError
 
-from syzygy.backends import get_backend
+from syzygy.database.backends import get_backend
 from tests.load import schemas
 from tests.load.clients import Client, Site
 from tests.load.ledger import Ledger, Release, Writes, check_tables

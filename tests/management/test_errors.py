@@ -16,8 +16,8 @@ from django.db import migrations as m
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint, Value
 
+from syzygy.database.rows import batches
 from syzygy.operations import Backfill
-from syzygy.rows import batches
 from tests.support.books import (
     Books,
     applied,

@@ -40,9 +40,9 @@ from django.db.models.sql.compiler import SQLCompiler
 from django.utils import timezone
 
 from syzygy import Stage
-from syzygy.backends import get_backend
-from syzygy.backends.postgresql import advisory_locks
-from syzygy.journal.lock import migration_lock
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.postgresql import advisory_locks
+from syzygy.database.journal.lock import migration_lock
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
@@ -142,7 +142,7 @@ def test_one_connection_works_without_the_lock(guarded: Books, settings: Any) ->
 @only_postgresql
 def test_progress_without_a_connection_is_mentioned_once(shop: Books) -> None:
     shop.count_as_large()
-    shop.monkeypatch.setattr("syzygy.deployment.progress.POLL_SECONDS", 0)
+    shop.monkeypatch.setattr("syzygy.migrate.progress.POLL_SECONDS", 0)
     shop.add(ADD_INDEX)
     shop.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
     output = io.StringIO()
@@ -661,7 +661,7 @@ def test_count_leaves_no_timeout_in_the_transaction(shop: Books) -> None:
 @only_postgresql
 def test_cancelled_count_stops_the_command(shop: Books) -> None:
     shop.add(m.AlterField("Book", "title", char(unique=True)))
-    shop.monkeypatch.setattr("syzygy.rows.violations.COUNT_TIMEOUT", 600)
+    shop.monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 600)
     with (
         before(r"SELECT COUNT\(\*\) FROM \(", lambda: execute(CANCEL)),
         pytest.raises(CommandError, match="canceling statement"),

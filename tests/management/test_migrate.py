@@ -173,7 +173,7 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
             )
     check = CheckConstraint(condition=~Q(name="it's 1 %"), name="other")
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
-    monkeypatch.setattr("syzygy.rows.violations.COUNT_TIMEOUT", 0.001)
+    monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.001)
     migrate("shop", PRE, verbosity=1)
     start = "not counted, because the table is large. This query finds them: SELECT"
     _, _, query = capsys.readouterr().out.partition(start)

@@ -13,8 +13,8 @@ from django.core.management import call_command
 from django.db import migrations as m
 from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
 
-from syzygy.deployment import reporting
 from syzygy.management.commands.migrate import Command as MigrateCommand
+from syzygy.migrate import reporting
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.support.books import (

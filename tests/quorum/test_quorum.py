@@ -21,9 +21,9 @@ from hypothesis import given
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 
-from syzygy.backends import get_backend
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.lock import LockUnavailable
 from syzygy.exceptions import QuorumDissolved
-from syzygy.journal.lock import LockUnavailable
 from syzygy.legacy.quorum import (
     QuorumBase,
     QuorumDisolved,

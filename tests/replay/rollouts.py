@@ -44,7 +44,10 @@ def replay(since: date) -> Counter[str]:
     for monday, keys in rollouts.items():
         say(f"{monday}: " + ", ".join(".".join(key) for key in sorted(keys)))
         hidden -= keys
-        with hiding(hidden), mock.patch("syzygy.backends.base.LARGE_TABLE_BYTES", -1):
+        with (
+            hiding(hidden),
+            mock.patch("syzygy.database.backends.base.LARGE_TABLE_BYTES", -1),
+        ):
             new = read_release()
             outcomes[roll_out(old, new)] += 1
         old = new

@@ -60,13 +60,13 @@ PRELOADED_MODULES = [
     "syzygy.apps",
     "syzygy.autodetector.announcing",
     "syzygy.autodetector.rewriting",
-    "syzygy.backends.sqlite.backend",
+    "syzygy.database.backends.sqlite.backend",
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
     "syzygy.management.summary",
     "syzygy.operations",
-    "syzygy.preview.verdicts",
+    "syzygy.migrate.preview.verdicts",
     "syzygy.quorum.barrier",
 ]
 

@@ -19,7 +19,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, F, Field
 
-from syzygy.backends import base
+from syzygy.database.backends import base
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.fields import char

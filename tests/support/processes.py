@@ -34,7 +34,7 @@ from syzygy.management.commands import (
 )
 # The commands import these modules only when they run.
 import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
-import syzygy.management.summary, syzygy.preview.verdicts, syzygy.quorum.barrier
+import syzygy.management.summary, syzygy.migrate.preview.verdicts, syzygy.quorum.barrier
 # As in tests/settings.py, for the projects that have settings of their own.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
@@ -144,7 +144,7 @@ def fork_server() -> Iterator[ForkServer]:
     python = os.environ.get("SYZYGY_TEST_PYTHON", sys.executable)
     modules = [
         f"{DATABASES['default']['ENGINE']}.base",
-        f"syzygy.backends.{VENDOR}.backend",
+        f"syzygy.database.backends.{VENDOR}.backend",
     ]
     if python == sys.executable:  # Another environment may lack the extra "test".
         modules.append("redis")

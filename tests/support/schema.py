@@ -9,7 +9,7 @@ from typing import Any
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from syzygy.journal.tables import ENTRIES_TABLE, ROLLOUTS_TABLE
+from syzygy.database.journal.tables import ENTRIES_TABLE, ROLLOUTS_TABLE
 
 JOURNAL = ENTRIES_TABLE, ROLLOUTS_TABLE
 

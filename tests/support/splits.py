@@ -19,11 +19,11 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import Stage
 from syzygy.analysis.graph import get_ancestry, get_migration
-from syzygy.lint.gaps import report_gaps
-from syzygy.lint.linter import lint
+from syzygy.analysis.states import State
+from syzygy.checks.gaps import report_gaps
+from syzygy.checks.linter import lint
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import make_schedule
-from syzygy.states import State
 
 
 def read_files(message: str) -> list[tuple[list[str], list[int]]]:

@@ -104,7 +104,7 @@ models.signals.post_migrate.connect(change_search_path)
 """
 # Any other database counts as a replica that doesn't catch up.
 STALL_REPLICAS = """
-from syzygy.backends.postgresql.backend import PostgreSQLReplication
+from syzygy.database.backends.postgresql.backend import PostgreSQLReplication
 
 PostgreSQLReplication.read_server_id = lambda self: self.connection.alias
 PostgreSQLReplication.has_replayed = lambda self, position: False

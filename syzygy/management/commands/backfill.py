@@ -8,15 +8,15 @@ from django.core.management import CommandError, CommandParser
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from syzygy.backends import get_backend
-from syzygy.backends.timeouts import lock_timeouts
-from syzygy.deployment.backfill import Job, NotPostponed, find_jobs
-from syzygy.deployment.executor import Executor
-from syzygy.journal.loader import History
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.timeouts import lock_timeouts
+from syzygy.database.journal.loader import History
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.management.options import read_name
-from syzygy.planning.post_deploy import PostDeployPlanner
-from syzygy.planning.request import Request
+from syzygy.migrate.backfill import Job, NotPostponed, find_jobs
+from syzygy.migrate.executor import Executor
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.planning.request import Request
 from syzygy.stages.split import get_key
 from syzygy.utils.diagnosis import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
@@ -91,7 +91,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
 
     def _enqueue(self, job: Job, queue: str) -> int:
         """Enqueue the tasks of a job, and return their number."""
-        from syzygy.deployment import workers
+        from syzygy.migrate import workers
 
         count = workers.enqueue(job, queue)
         description = job.operation.describe()
@@ -137,6 +137,6 @@ def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
             "select.",
             returncode=2,
         )
-    from syzygy.deployment import workers
+    from syzygy.migrate import workers
 
     workers.check_backend(queue)

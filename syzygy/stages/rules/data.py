@@ -7,15 +7,15 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_model, get_column
-from syzygy.constants import Stage
-from syzygy.sql.actions import (
+from syzygy.analysis.sql.actions import (
     DDLKind,
     UniqueIndex,
     find_additions,
     find_unique_indexes,
     only_adds_unique_indexes,
 )
-from syzygy.sql.text import get_scripts
+from syzygy.analysis.sql.text import get_scripts
+from syzygy.constants import Stage
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,

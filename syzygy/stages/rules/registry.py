@@ -11,6 +11,7 @@ from django.db.models import Field
 
 from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_field, get_options, has_table
+from syzygy.analysis.states import ModelKey
 from syzygy.constants import Stage
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
@@ -26,7 +27,6 @@ from syzygy.stages.rules.verdicts import (
     refuse_unknown_stage,
     unsafe,
 )
-from syzygy.states import ModelKey
 from syzygy.utils.provenance import get_package
 
 

@@ -20,20 +20,20 @@ from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
 from django_tenants.migration_executors.base import MigrationExecutor
 
-from syzygy.backends import get_backend, replicas
-from syzygy.backends.postgresql.tenant_schemas import try_migration_lock
 from syzygy.constants import Stage
-from syzygy.journal.loader import Loader
-from syzygy.journal.rollouts import RolloutTracker
-from syzygy.journal.tables import Journal
+from syzygy.database.backends import get_backend, replicas
+from syzygy.database.backends.postgresql.tenant_schemas import try_migration_lock
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.rollouts import RolloutTracker
+from syzygy.database.journal.tables import Journal
 from syzygy.management import next_commands
 from syzygy.management.base import DropInCommand, InterruptibleCommand
 from syzygy.management.commands import migrate
-from syzygy.planning import waiting
-from syzygy.planning.undo import LAST
+from syzygy.migrate.planning import waiting
+from syzygy.migrate.planning.undo import LAST
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import Step
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
-from syzygy.steps.database import Database
-from syzygy.steps.step import Step
 from syzygy.tenants import running, status
 from syzygy.tenants.options import (
     as_arguments,

@@ -1,0 +1,399 @@
+"""The actions of a ``RunSQL``: what it does to tables.
+
+A statement that isn't recognized, such as dynamic SQL, has no actions.
+"""
+
+import re
+from collections.abc import Iterator
+from enum import StrEnum
+from typing import NamedTuple
+
+from syzygy.analysis.sql.locks import locks_table
+from syzygy.analysis.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    SQL,
+    ParsedStatement,
+    get_scripts,
+    parse,
+    parse_with_calls,
+    unquote,
+)
+
+
+class DDLKind(StrEnum):
+    """The actions on a table that affect the clients which use it."""
+
+    DROP_TABLE = "drop_table"
+    RENAME_TABLE = "rename_table"
+    DROP_COLUMN = "drop_column"
+    RENAME_COLUMN = "rename_column"
+    ADD_NOT_NULL_COLUMN = "add_not_null_column"  # Without a DEFAULT.
+    SET_NOT_NULL = "set_not_null"
+    DROP_DEFAULT = "drop_default"
+    ADD_CONSTRAINT = "add_constraint"  # CHECK or FOREIGN KEY.
+    ADD_UNIQUE = "add_unique"  # UNIQUE, PRIMARY KEY, EXCLUDE, or a unique index.
+
+
+class DDLAction(NamedTuple):
+    """What a statement does to a table."""
+
+    kind: DDLKind
+    # The name as it is written, without quotes and schema.
+    table: str
+    # The name of a dropped column, without quotes.
+    column: str = ""
+
+    @property
+    def is_drop(self) -> bool:
+        """Whether the action drops the table or a column."""
+        return self.kind in {DDLKind.DROP_TABLE, DDLKind.DROP_COLUMN}
+
+
+class Addition(NamedTuple):
+    """Something that exists after SQL has created it, and that a query can name."""
+
+    # The table, view, routine, sequence or type, without quotes and schema.
+    name: str
+    # The column, if the SQL adds it to the table ``name``.
+    column: str = ""
+    # Whether it takes the place of one with the same name.
+    is_replacement: bool = False
+    # Whether it is a copy of rows or of a table, such as an archive of dropped values.
+    is_copy: bool = False
+
+
+class UniqueIndex(NamedTuple):
+    """A unique index or constraint that SQL creates. All names are in lower case."""
+
+    table: str
+    # "" if the server chooses the name.
+    name: str
+    # The keys that are plain columns, which make the index accept each row that
+    # differs in one of them or has NULL there. An option such as NULLS NOT DISTINCT
+    # leaves it empty.
+    columns: frozenset[str]
+    # All words in the keys, among them the columns in expressions.
+    words: frozenset[str]
+    # Whether it only turns an existing index into a constraint.
+    takes_over_index: bool
+
+
+DROP_TABLES = r"^DROP TABLE (?:IF EXISTS )?(?P<tables>.+?)(?: CASCADE| RESTRICT)?$"
+# The keyword COLUMN is optional, so a column is any name that doesn't introduce
+# something else.
+_COLUMN = (
+    r"(?!(?:CONSTRAINT|INDEX|KEY|PRIMARY|FOREIGN|CHECK|UNIQUE|EXCLUDE|PARTITION"
+    r"|FULLTEXT|SPATIAL)\b ?\S)"
+    rf"(?:COLUMN )?(?:IF (?:NOT )?EXISTS )?(?P<column>{NAME})"
+)
+_ADD_CONSTRAINT = r"^ADD (?:CONSTRAINT (?:\S+ )?)?"
+_HAS_DEFAULT = r".*\b(?:DEFAULT|GENERATED|AS|\w*SERIAL)\b"
+# The first pattern that matches an action of ALTER TABLE decides.
+_ACTIONS = {
+    DDLKind.RENAME_TABLE: r"^(?:RENAME (?:TO|AS)|SET SCHEMA)\b",
+    DDLKind.RENAME_COLUMN: rf"^RENAME {_COLUMN} TO\b",
+    DDLKind.DROP_COLUMN: rf"^DROP {_COLUMN}",
+    DDLKind.SET_NOT_NULL: r"^ALTER\b.* SET NOT NULL",
+    DDLKind.DROP_DEFAULT: r"^ALTER\b.* DROP DEFAULT",
+    DDLKind.ADD_UNIQUE: rf"{_ADD_CONSTRAINT}(?:UNIQUE|PRIMARY|EXCLUDE)\b",
+    DDLKind.ADD_CONSTRAINT: rf"{_ADD_CONSTRAINT}(?:CHECK|FOREIGN)\b",
+    DDLKind.ADD_NOT_NULL_COLUMN: rf"^ADD {_COLUMN}(?!{_HAS_DEFAULT}).*NOT NULL",
+}
+# The statements, and the actions of ALTER TABLE, that no new table, column or index can
+# need, except to take over a name.
+_POSTPONABLE_STATEMENT = r"^DROP (?:TABLE|INDEX) (?P<names>.+)"
+_POSTPONABLE_ACTION = r"^DROP (?!PRIMARY KEY|PARTITION)(?P<names>.+)"
+_KEYWORD_OF_DROP = re.compile(
+    r"^(?:(?:COLUMN|CONSTRAINT|FOREIGN KEY|INDEX|KEY|CHECK|CONCURRENTLY|IF EXISTS) )+",
+    re.IGNORECASE,
+)
+_CREATE_UNIQUE_INDEX = (
+    r"^CREATE UNIQUE INDEX (?:CONCURRENTLY )?(?:IF NOT EXISTS )?"
+    rf"(?:(?!ON\b)(?P<name>{QUALIFIED_NAME}) )?(?P<definition>.*)"
+)
+_ADD_UNIQUE = (
+    rf"^ADD (?:CONSTRAINT (?:(?P<name>{NAME}) )?)?UNIQUE\b ?(?P<definition>.*)"
+)
+_DROP_LEFTOVER_INDEX = (
+    rf"^DROP INDEX (?:CONCURRENTLY )?IF EXISTS (?:{NAME}\.)?(?P<name>{NAME})$"
+)
+_OBJECT = r"(?:TABLE|VIEW|FUNCTION|PROCEDURE|SEQUENCE|TYPE)"
+# Between CREATE and the kind of object, there may be options such as UNLOGGED.
+_CREATE_OBJECT = (
+    rf"^CREATE (?P<options>(?:(?!TRIGGER |INDEX |RULE |EVENT )\S+ )*?){_OBJECT} "
+    rf"(?:IF NOT EXISTS )?(?P<name>{QUALIFIED_NAME})(?P<definition>.*)"
+)
+_SOURCE_OF_COPY = re.compile(r"\bSELECT\b|^ ?\(? ?(?:AS|LIKE)\b", re.IGNORECASE)
+_DROP_OBJECTS = rf"^DROP (?:\w+ )?{_OBJECT} (?:IF EXISTS )?(?P<names>.+)"
+_ADD_ENUM_VALUE = rf"^ALTER TYPE (?P<name>{QUALIFIED_NAME}) ADD VALUE\b"
+_ADD_COLUMN_LIST = r"^ADD(?: COLUMN)? ?\((?P<columns>.*)\)"
+# A statement that runs its strings, or on MySQL keeps them for PREPARE.
+_DYNAMIC = r"^(?:EXECUTE|PREPARE|SET @)"
+_HOUSEKEEPING = r"^(?:SET|RESET|BEGIN|COMMIT|LOCK|ANALYZE|COMMENT)\b"
+_QUERY = r"^(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b"
+_PLAIN_KEY = rf"^({NAME})(?: ASC| DESC)?$"
+_STRICTER_OPTION = re.compile(r"\b(?:NOT DISTINCT|DEFERRABLE)\b", re.IGNORECASE)
+_INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
+_DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
+
+
+def find_ddl_actions(sql: SQL) -> list[DDLAction]:
+    """Return the actions of a ``RunSQL`` on the tables that it doesn't create."""
+    actions: list[DDLAction] = []
+    for statement in parse_with_calls(sql):
+        actions.extend(_find_actions(statement))
+    created_tables = find_created_tables(sql)
+    return [action for action in actions if action.table not in created_tables]
+
+
+def find_created_tables(sql: SQL) -> set[str]:
+    """Return the plain names of the tables that a ``RunSQL`` creates."""
+    return {
+        get_plain_name(statement.table)
+        for statement in parse_with_calls(sql)
+        if statement.search(r"^CREATE (\w+ )?TABLE\b")
+    }
+
+
+def find_additions(sql: SQL) -> list[Addition]:
+    """Return the tables, columns, views and the like that a ``RunSQL`` leaves behind.
+
+    Indexes, constraints and triggers aren't among them, because no query names them.
+    """
+    additions: dict[tuple[str, str], Addition] = {}
+    dropped = set()
+    for statement in _parse_with_dynamic_sql(sql):
+        for key in _find_removed_names(statement):
+            dropped.add(key)
+            additions.pop(key, None)
+        for addition in _find_additions(statement):
+            key = addition.name.lower(), addition.column.lower()
+            is_replacement = addition.is_replacement or key in dropped
+            additions[key] = addition._replace(is_replacement=is_replacement)
+    return list(additions.values())
+
+
+def _parse_with_dynamic_sql(sql: SQL) -> Iterator[ParsedStatement]:
+    """Yield the statements of a ``RunSQL``, and those in the strings that it runs."""
+    for statement in parse_with_calls(sql):
+        yield statement
+        if statement.search(_DYNAMIC):
+            for string in statement.strings:
+                # PostgreSQL's format() has %I or %s in place of a name.
+                yield from parse(re.sub(r"%(?=[Is])", "$", string))
+
+
+def _find_removed_names(statement: ParsedStatement) -> Iterator[tuple[str, str]]:
+    """Yield each object and column, in lower case, whose name a statement frees."""
+    drop = statement.search(_DROP_OBJECTS)
+    if drop:
+        for name in _read_names(statement, drop["names"]):
+            yield name, ""
+    for action in _find_actions(statement):
+        if action.kind in {DDLKind.DROP_COLUMN, DDLKind.RENAME_TABLE}:
+            yield action.table.lower(), action.column.lower()
+
+
+def _find_additions(statement: ParsedStatement) -> Iterator[Addition]:
+    creation = statement.search(_CREATE_OBJECT)
+    if creation and "TEMP" not in creation["options"].upper():
+        is_table = statement.search(r"^CREATE (\w+ )?TABLE\b") is not None
+        has_source = _SOURCE_OF_COPY.search(creation["definition"]) is not None
+        yield Addition(
+            name=get_plain_name(statement.unmask(creation["name"])),
+            is_replacement="OR REPLACE" in creation["options"].upper(),
+            is_copy=is_table and has_source,
+        )
+    enum_value = statement.search(_ADD_ENUM_VALUE)
+    if enum_value:
+        yield Addition(get_plain_name(statement.unmask(enum_value["name"])))
+
+    table = get_plain_name(statement.table)
+    for action in statement.get_actions():
+        column_list = action.search(_ADD_COLUMN_LIST)  # MySQL has this form.
+        if column_list:
+            for definition in action.split_list(column_list["columns"]):
+                name, _, _ = definition.masked.partition(" ")
+                yield Addition(table, unquote(action.unmask(name)))
+        elif action.search(f"^ADD {_COLUMN}"):
+            yield Addition(table, _read_column(action))
+
+
+def find_reserved_names(sql: SQL) -> set[str] | None:
+    """Return the names that are taken for as long as a ``RunSQL`` is postponed.
+
+    These are the names of the tables, columns, indexes and constraints that it drops,
+    in lower case. Return ``None`` if the SQL may change the schema in any other way
+    than by these drops and by unique indexes.
+    """
+    names: set[str] = set()
+    for statement in parse(sql):
+        actions = statement.get_actions()
+        pattern = _POSTPONABLE_ACTION if actions else _POSTPONABLE_STATEMENT
+        for clause in actions or [statement]:
+            match = clause.search(pattern)
+            if match:
+                names |= _read_names(clause, _KEYWORD_OF_DROP.sub("", match["names"]))
+            elif _read_unique_index(clause, statement.table):
+                continue
+            elif actions or locks_table(statement.sql):
+                return None
+    return names
+
+
+def find_unique_indexes(sql: SQL) -> list[UniqueIndex]:
+    """Return the unique indexes and constraints that a ``RunSQL`` adds to tables."""
+    indexes = []
+    for statement in parse(sql):
+        for clause in statement.get_actions() or [statement]:
+            index = _read_unique_index(clause, statement.table)
+            if index:
+                indexes.append(index)
+    return indexes
+
+
+def only_adds_unique_indexes(sql: SQL, *, may_change_rows: bool) -> bool:
+    """Return whether a ``RunSQL`` does nothing but add unique indexes.
+
+    It may first drop an index of the same name, which a failed attempt has left.
+    """
+    index_names = {index.name for index in find_unique_indexes(sql)}
+    for statement in parse(sql):
+        drop = statement.search(_DROP_LEFTOVER_INDEX)
+        if drop and _read_names(statement, drop["name"]) <= index_names:
+            continue
+        if statement.search(_HOUSEKEEPING):
+            continue
+        if may_change_rows and statement.search(_QUERY):
+            continue
+        clauses = statement.get_actions() or [statement]
+        if not all(_read_unique_index(clause, statement.table) for clause in clauses):
+            return False
+    return True
+
+
+def _read_unique_index(clause: ParsedStatement, table: str) -> UniqueIndex | None:
+    """Return the unique index that a statement or an action creates, if any."""
+    match = clause.search(_CREATE_UNIQUE_INDEX) or clause.search(_ADD_UNIQUE)
+    if match is None:
+        return None
+    definition = match["definition"]
+    keys = _get_first_parentheses(definition)
+    columns = set()
+    is_strict = _STRICTER_OPTION.search(definition) is not None
+    for key in clause.split_list(keys):
+        plain_key = key.search(_PLAIN_KEY)
+        if plain_key and not is_strict:
+            columns |= _read_names(clause, plain_key[1])
+    return UniqueIndex(
+        table=get_plain_name(table).lower(),
+        name=get_plain_name(clause.unmask(match["name"] or "")).lower(),
+        columns=frozenset(columns),
+        words=frozenset(_read_names(clause, keys)),
+        takes_over_index=definition.upper().startswith("USING INDEX ")
+        and not is_strict,
+    )
+
+
+def _get_first_parentheses(text: str) -> str:
+    """Return the text in the first pair of parentheses, or "" if there is none."""
+    _, _, remainder = text.partition("(")
+    depth = 1
+    for parenthesis in re.finditer(r"[()]", remainder):
+        depth += 1 if parenthesis[0] == "(" else -1
+        if depth == 0:
+            return remainder[: parenthesis.start()]
+    return ""
+
+
+def _read_names(statement: ParsedStatement, text: str) -> set[str]:
+    """Return the words in a slice of ``masked``, without quotes and in lower case."""
+    words = re.findall(NAME, text)
+    return {get_plain_name(statement.unmask(word)).lower() for word in words}
+
+
+def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
+    """Yield each table and column whose default a ``RunSQL`` sets or drops.
+
+    Statements in strings count as well, because a string may be executed.
+    """
+    for statement in parse(sql):
+        for action in statement.get_actions():
+            match = action.search(rf"^ALTER (?:COLUMN )?({NAME}) (?:SET|DROP) DEFAULT")
+            if match:
+                column = unquote(action.unmask(match[1]))
+                yield get_plain_name(statement.table), column
+        for string in statement.strings:
+            if "DEFAULT" in string.upper():
+                yield from find_altered_defaults(string)
+
+
+def deletes_rows(sql: SQL) -> bool:
+    """Return whether a ``RunSQL`` has a DELETE or a TRUNCATE."""
+    return any(statement.search("^(DELETE|TRUNCATE)") for statement in parse(sql))
+
+
+def find_destructive_keyword(sql: SQL) -> str | None:
+    """Return the first DROP, RENAME or TRUNCATE in a ``RunSQL``, or ``None``.
+
+    Strings and comments count as well: servers disagree on where these end, and a
+    string may be executed.
+    """
+    for script in get_scripts(sql):
+        keyword = _DESTRUCTIVE_KEYWORD.search(script)
+        if keyword:
+            return keyword[0].upper()
+    return None
+
+
+def get_plain_name(table: str) -> str:
+    """Return the name of a table without its quotes and its schema."""
+    _, _, name = table.rpartition(".")
+    return name.strip('"`[]')
+
+
+def _find_actions(statement: ParsedStatement) -> Iterator[DDLAction]:
+    drop = statement.search(DROP_TABLES)
+    if drop:
+        for name in statement.split_list(drop["tables"]):
+            yield DDLAction(DDLKind.DROP_TABLE, get_plain_name(name.sql))
+        return
+
+    table = get_plain_name(statement.table)
+    if statement.search(r"^RENAME TABLE\b"):
+        yield DDLAction(DDLKind.RENAME_TABLE, table)
+    elif statement.search(r"^CREATE UNIQUE INDEX\b"):
+        yield DDLAction(DDLKind.ADD_UNIQUE, table)
+    for action in statement.get_actions():
+        kind = _recognize(action)
+        if kind is DDLKind.DROP_COLUMN:
+            yield DDLAction(kind, table, _read_column(action))
+        elif kind:
+            yield DDLAction(kind, table)
+
+
+def _read_column(action: ParsedStatement) -> str:
+    """Return the column that an action of ALTER TABLE adds or drops, or ""."""
+    match = action.search(rf"^(?:ADD|DROP) {_COLUMN}")
+    if match is None:
+        return ""
+    return unquote(action.unmask(match["column"]))
+
+
+def _recognize(action: ParsedStatement) -> DDLKind | None:
+    """Return the kind of one action of an ALTER TABLE."""
+    # MySQL's CHANGE only renames a column if the second name differs from the first.
+    match = action.search(rf"^CHANGE (?:COLUMN )?({NAME}) ({NAME})")
+    if match:
+        names = {unquote(action.unmask(name)).lower() for name in match.groups()}
+        return DDLKind.RENAME_COLUMN if len(names) > 1 else None
+
+    # An expression in parentheses may contain any keyword.
+    text = action.masked
+    while _INNERMOST_PARENTHESES.search(text):
+        text = _INNERMOST_PARENTHESES.sub(" ", text)
+    for kind, pattern in _ACTIONS.items():
+        if re.search(pattern, text, re.IGNORECASE):
+            return kind
+    return None

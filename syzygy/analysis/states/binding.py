@@ -1,0 +1,379 @@
+"""Gives each operation of a migration its states, before the first one runs."""
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+from django.core.exceptions import FieldDoesNotExist, FieldError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState, StateApps
+
+from syzygy.analysis.states import fallback
+from syzygy.analysis.states.reduced import (
+    WAY_OUT,
+    CannotReduce,
+    find_needed_models,
+    reduce_state,
+)
+from syzygy.analysis.states.references import (
+    ModelKey,
+    affects_referrers,
+    get_own_key,
+    get_related,
+)
+from syzygy.analysis.states.rendering import Renderer, claim_classes
+from syzygy.analysis.states.state import State, copy_models
+from syzygy.utils.provenance import get_implementing_class, get_package, has_own_apply
+
+# The allow-list: Django's classes whose database_forwards() is known to read only a
+# reduced state. They are named, because django.contrib.postgres needs psycopg.
+_READ_ONE_MODEL = {
+    "AddConstraint",
+    "AddConstraintNotValid",
+    "AddField",
+    "AddIndex",
+    "AddIndexConcurrently",
+    "AlterConstraint",
+    "AlterField",
+    "AlterModelManagers",
+    "AlterModelOptions",
+    "AlterModelTable",
+    "AlterModelTableComment",
+    "AlterOrderWithRespectTo",
+    "AlterTogetherOptionOperation",
+    "CreateModel",
+    "DeleteModel",
+    "RemoveConstraint",
+    "RemoveField",
+    "RemoveIndex",
+    "RemoveIndexConcurrently",
+    "RenameField",
+    "RenameIndex",
+    "RenameModel",
+    "ValidateConstraint",
+}
+_READ_NO_MODEL = {"CreateCollation", "CreateExtension", "RemoveCollation", "RunSQL"}
+
+
+class _States(NamedTuple):
+    """The states without an operation, and with it."""
+
+    before: ProjectState
+    after: ProjectState
+    is_reduced: bool = False
+
+
+class _Reduction(NamedTuple):
+    """A whole state, some of its models, and the reduced state for those models."""
+
+    whole: State
+    keys: set[ModelKey]
+    reduced: ProjectState
+
+
+class BoundMigration(NamedTuple):
+    """A migration that renders no model while it runs.
+
+    Pass ``state`` to the ``apply()`` or ``unapply()`` of ``migration``, once. Usually
+    it is empty, because the operations are bound to their own states.
+    ``result`` is the whole state with the migration. It is ``None`` if the migration
+    has an ``apply()`` of its own, which then returns that state.
+    """
+
+    migration: Migration
+    state: ProjectState
+    result: ProjectState | None
+
+
+def bind(  # noqa: PLR0913
+    migration: Migration,
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+    renderer: Renderer,
+    *,
+    is_backward: bool,
+    renders_for_python: bool,
+) -> BoundMigration:
+    """Render the models that the operations of a migration need on a connection.
+
+    In both directions, ``state`` is the state without the migration, and stays as it
+    is. ``renderer`` is the same for all migrations of a command. Without
+    ``renders_for_python``, a ``RunPython`` renders its models only if it runs.
+    """
+    if has_own_apply(migration):
+        # Its own methods may do anything with the state and the operations.
+        return BoundMigration(migration, renderer.render(state), result=None)
+    may_reduce = fallback.may_reduce_states() and not fallback.has_custom_editor(
+        connection
+    )
+    binder = _Binder(
+        app_label=migration.app_label,
+        state=copy_models(state),
+        renderer=renderer,
+        may_reduce=may_reduce,
+        is_backward=is_backward,
+        renders_for_python=renders_for_python,
+    )
+    bound = copy(migration)
+    bound.operations = binder.bind_all(migration.operations)
+    return BoundMigration(bound, ProjectState(), binder.state)
+
+
+def get_state_before(operation: Operation) -> ProjectState | None:
+    """Return the state that :func:`bind` has bound to an operation, if any."""
+    return getattr(operation, "syzygy_state_before", None)
+
+
+def with_own_state(operation: ops.RunPython, state: ProjectState) -> ops.RunPython:
+    """Return a copy of a ``RunPython`` whose function gets the models of this state."""
+    replacement = copy(operation)
+    replacement.code = _FunctionWithState(operation.code, copy_models(state))
+    return replacement
+
+
+@dataclass(frozen=True)
+class _FunctionWithState:
+    function: Callable[..., object]
+    state: ProjectState
+
+    def __call__(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+        claim_classes(self.state.apps)
+        self.function(self.state.apps, editor)
+
+
+class _StateOnDemand(ProjectState):
+    """A state whose classes a renderer provides when they are first needed."""
+
+    def __init__(self, state: State, renderer: Renderer) -> None:
+        super().__init__(state.models, state.real_apps)
+        self.render = partial(renderer.render, state, is_exact=True)
+
+    @cached_property
+    def apps(self) -> StateApps:
+        return self.render().apps
+
+
+@dataclass
+class _Binder:
+    """Advances ``state`` past operations, and binds each operation to its states.
+
+    The state before an operation is always rendered first, as in Django: on SQLite, the
+    order in which fields are created decides the order of a table's columns.
+    """
+
+    app_label: str
+    # It is never rendered.
+    state: State
+    renderer: Renderer
+    may_reduce: bool
+    is_backward: bool
+    renders_for_python: bool
+    # The state after the last operation that has got reduced states.
+    last_reduction: _Reduction | None = None
+
+    def bind_all(self, operations: Iterable[Operation]) -> list[Operation]:
+        return [self._bind(operation) for operation in operations]
+
+    def _bind(self, operation: Operation) -> Operation:
+        class_name = get_implementing_class(operation)
+        if class_name == "SeparateDatabaseAndState":
+            return self._bind_separate(operation)
+        if isinstance(operation, ops.RunPython):
+            operation = self._prepare_own_state(operation)
+        if class_name == "RunPython":
+            return _with_states(operation, self._get_states_for_python(operation))
+        if self.may_reduce and class_name in _READ_NO_MODEL:
+            self._advance_unrendered(operation)
+            return _with_states(operation, _States(ProjectState(), ProjectState()))
+        if self.may_reduce and class_name in _READ_ONE_MODEL:
+            with suppress(CannotReduce):
+                return _with_states(operation, self._advance_reduced(operation))
+        return _with_states(operation, self._advance_whole(operation))
+
+    def _bind_separate(self, operation: Any) -> Operation:
+        separate: ops.SeparateDatabaseAndState = copy(operation)
+        # As in Django, the database operations have a state of their own.
+        inner = replace(self, state=self.state.clone())
+        separate.database_operations = inner.bind_all(operation.database_operations)
+        separate.state_operations = []
+        self._advance_unrendered(operation)
+        return separate
+
+    def _advance_unrendered(self, operation: Operation) -> None:
+        operation.state_forwards(self.app_label, self.state)
+        # A custom operation among its state operations may have rendered the state.
+        self.state = copy_models(self.state)
+
+    # RunPython.
+
+    def _prepare_own_state(self, operation: ops.RunPython) -> ops.RunPython:
+        """Return a ``RunPython`` whose own state, if it has one, is ready for use."""
+        function = operation.code
+        if not isinstance(function, _FunctionWithState):
+            return operation
+        prepared = copy(operation)
+        prepared.code = replace(
+            function, state=self._prepare_for_python(function.state)
+        )
+        return prepared
+
+    def _get_states_for_python(self, operation: Any) -> _States:
+        function = operation.reverse_code if self.is_backward else operation.code
+        is_noop = function in (ops.RunPython.noop, None)
+        if is_noop or isinstance(function, _FunctionWithState):
+            return _States(ProjectState(), ProjectState())
+        state = self._prepare_for_python(self.state)
+        return _States(state, state)
+
+    def _prepare_for_python(self, state: ProjectState) -> ProjectState:
+        """Return a copy of a state, with the classes that Django gives a function."""
+        own_state = copy_models(state)
+        own_state.is_delayed = False
+        prepared: ProjectState = own_state
+        if not self._gives_new_classes():
+            prepared = _StateOnDemand(own_state, self.renderer)
+        if self.renders_for_python:
+            # If a relation misses its model, the function's call raises that again.
+            with suppress(ValueError):
+                prepared.apps  # noqa: B018
+        return prepared
+
+    def _gives_new_classes(self) -> bool:
+        """Return whether Django would render all models again for a ``RunPython``.
+
+        If it doesn't, one function may keep instances or classes for the next one. If
+        it does, a function may modify its classes without any effect on the next one.
+        """
+        return self.state.is_delayed and not self.is_backward
+
+    # Reduced states.
+
+    def _advance_reduced(self, operation: Operation) -> _States:
+        """Raise ``CannotReduce``, and leave ``state`` as it is, in case of doubt."""
+        if fallback.needs_whole_state(operation, self.app_label, self.state):
+            raise CannotReduce
+        keys = find_needed_models(operation, self.app_label, self.state)
+        before = self._reduce(self._with_former_targets(operation) or self.state, keys)
+        advanced = self.state.fork(keys)
+        operation.state_forwards(self.app_label, advanced)
+        _forget_deleted_targets(advanced, operation, self.app_label)
+        after = reduce_state(advanced, keys)
+        self.state = advanced
+        self.last_reduction = _Reduction(advanced, keys, after)
+        return _States(before, after, is_reduced=True)
+
+    def _reduce(self, state: State, keys: set[ModelKey]) -> ProjectState:
+        """Return the reduced state before an operation.
+
+        As in Django, an operation begins with the classes that the previous operation
+        has ended with, if both operations need the same models.
+        """
+        last = self.last_reduction
+        if last and last.whole is state and last.keys == keys:
+            return last.reduced
+        return reduce_state(state, keys)
+
+    def _with_former_targets(self, operation: Operation) -> State | None:
+        """Return the state in which a changed field has its former target, if any.
+
+        The column still has the type of that model's key.
+        """
+        if not isinstance(operation, ops.AlterField | ops.RenameField):
+            return None
+        targets = self.state.former_targets.get(get_own_key(operation, self.app_label))
+        if not targets:
+            return None
+        former = copy_models(self.state)
+        former.models.update(targets)
+        return former
+
+    # Whole states.
+
+    def _advance_whole(self, operation: Operation) -> _States:
+        """Do as Django does. The next such operation continues with these classes."""
+        former = self._with_former_targets(operation)
+        if former:
+            former.render_leniently()
+        renderer = self.renderer
+        if isinstance(operation, ops.RunPython) and self._gives_new_classes():
+            renderer = Renderer()
+        before = renderer.render(self.state, is_exact=self._needs_exact(operation))
+        after = before.clone()
+        operation.state_forwards(self.app_label, after)
+        renderer.continue_with(before, after)
+        was_delayed = self.state.is_delayed
+        self.state = copy_models(after)
+        self.state.is_delayed = was_delayed or after.is_delayed
+        return _States(former or before, after)
+
+    def _needs_exact(self, operation: Operation) -> bool:
+        """Return whether an operation may follow relations to distant models."""
+        # Django's RunPython would render outdated classes again, under a lock.
+        if isinstance(operation, ops.RunPython):
+            return True
+        # Syzygy's own operations query the rows.
+        if get_package(operation.database_forwards) == "syzygy":
+            return True
+        return affects_referrers(operation, self.app_label, self.state)
+
+
+def _forget_deleted_targets(state: State, operation: Operation, app_label: str) -> None:
+    """Let a new relation to a deleted model fail, as it does in Django."""
+    if isinstance(operation, ops.CreateModel):
+        new_fields = [field for _, field in operation.fields]
+    elif isinstance(operation, ops.AddField | ops.AlterField):
+        new_fields = [operation.field]
+    else:
+        return
+    model = state.models[get_own_key(operation, app_label)]
+    targets = {key for field in new_fields for key in get_related(model, field)}
+    state.deleted_models = {
+        key: deleted
+        for key, deleted in state.deleted_models.items()
+        if key not in targets
+    }
+
+
+def _with_states(operation: Operation, states: _States) -> Operation:
+    """Return a copy of an operation that uses these states, whichever it is given."""
+    before, after = states.before, states.after
+
+    def forwards(app_label: str, editor: Any, *unused_states: object) -> None:
+        with _using(states):
+            operation.database_forwards(app_label, editor, before, after)
+
+    def backwards(app_label: str, editor: Any, *unused_states: object) -> None:
+        # A rename exchanges its two names meanwhile, and leaves them so if it fails.
+        disposable = copy(operation)
+        with _using(states):
+            disposable.database_backwards(app_label, editor, after, before)
+
+    bound = copy(operation)
+    vars(bound).update(
+        database_forwards=forwards,
+        database_backwards=backwards,
+        state_forwards=lambda app_label, state: None,
+        syzygy_state_before=before,
+    )
+    return bound
+
+
+@contextmanager
+def _using(states: _States) -> Iterator[None]:
+    """Let the block run an operation with its states."""
+    for state in (states.before, states.after):
+        if "apps" in vars(state) and not states.is_reduced:
+            claim_classes(state.apps)
+    try:
+        yield
+    except (FieldDoesNotExist, FieldError, LookupError) as error:
+        if states.is_reduced:
+            error.add_note(WAY_OUT)
+        raise

@@ -1,0 +1,291 @@
+"""Finds the models that one of Django's operations needs, and renders only those."""
+
+import inspect
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Any
+
+from django.apps import apps as global_apps
+from django.core.exceptions import FieldDoesNotExist, FieldError, ImproperlyConfigured
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState, ProjectState, StateApps
+from django.db.models import Field, Model
+from django.db.models.base import ModelBase
+
+from syzygy.analysis.states import fallback
+from syzygy.analysis.states.references import (
+    ModelKey,
+    affects_referrers,
+    find_referenced_names,
+    find_referrers,
+    find_subclasses,
+    get_bases,
+    get_fields,
+    get_own_key,
+    get_related,
+    get_targets,
+    is_key,
+)
+from syzygy.analysis.states.state import Models, State, copy_models
+from syzygy.utils import internals
+
+# The note on an error for which a reduced state may be responsible.
+WAY_OUT = (
+    "Syzygy has rendered only some of the models here. If the error doesn't occur "
+    "without Syzygy, set MIGRATION_REDUCED_STATES = False."
+)
+# What rendering raises if code misses a model or a field.
+_ERRORS_OF_RENDERING = (
+    AssertionError,
+    AttributeError,
+    FieldDoesNotExist,
+    FieldError,
+    ImproperlyConfigured,
+    LookupError,
+    StopIteration,
+    TypeError,
+    ValueError,
+)
+# These options name fields, which an outline may not have.
+_OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
+
+
+class CannotReduce(Exception):
+    """The whole state has to take the place of a reduced state."""
+
+
+def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
+    """Return the class of a model, for a router or to read its fields and options.
+
+    The class may miss reverse relations, and its related models may be outlines. So use
+    ``state.apps`` for queries, whose ordering or manager may follow any relation.
+    Raises ``LookupError`` if the state has no such model.
+    """
+    return _render_at_least(state, {key}).get_model(*key)
+
+
+def get_models_by_key(
+    state: ProjectState, keys: set[ModelKey]
+) -> dict[ModelKey, type[Model]]:
+    """Return what :func:`get_model` returns for each key, with only one rendering."""
+    if not keys:
+        return {}
+    apps = _render_at_least(state, keys)
+    return {key: apps.get_model(*key) for key in keys}
+
+
+def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model]]:
+    """Return those of the models that exist, and their automatic join tables.
+
+    The classes are like those of :func:`get_model`. Swapped models are left out.
+    """
+    existing = state.models.keys() & keys
+    if not existing:
+        return []
+    models = []
+    apps = _render_at_least(state, existing)
+    for model in apps.get_models(include_auto_created=True):
+        # For a join table, this is the model of the field. A migration may set True.
+        creator: object = model._meta.auto_created
+        owner: Any = creator if isinstance(creator, ModelBase) else model
+        if (owner._meta.app_label, owner._meta.model_name) in existing:
+            models.append(model)
+    return models
+
+
+def _render_at_least(state: ProjectState, keys: set[ModelKey]) -> StateApps:
+    if fallback.may_reduce_states():
+        with suppress(CannotReduce):
+            return reduce_state(state, keys).apps
+    # The state keeps these classes for the next call.
+    with suppress(ValueError):
+        return state.apps
+    incomplete = copy_models(state)
+    incomplete.render_leniently()
+    return incomplete.apps
+
+
+# Which models one of Django's operations needs.
+
+
+def find_needed_models(
+    operation: Operation, app_label: str, state: ProjectState
+) -> set[ModelKey]:
+    """Return the models whose tables an operation may alter. ``state`` precedes it."""
+    key = get_own_key(operation, app_label)
+    keys = {key, *_find_custom_referrers(state, key)}
+    if isinstance(operation, ops.RenameModel):
+        keys.add((app_label, operation.new_name_lower))
+    if affects_referrers(operation, app_label, state):
+        keys.update(find_referrers(state, key))
+    elif isinstance(operation, ops.AddField | ops.RenameField):
+        # Rendering fails if the new name clashes with a field of a subclass.
+        keys.update(find_subclasses(state, key))
+    return keys
+
+
+def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
+    """Return the models with a custom relation that may add a field to a model."""
+    relations = [
+        (referrer, field)
+        for referrer, model in state.models.items()
+        for field in model.fields.values()
+        if field.is_relation
+    ]
+    custom_classes = fallback.select_custom_rendering(field for _, field in relations)
+    return {
+        referrer
+        for referrer, field in relations
+        if type(field) in custom_classes
+        if key in get_related(state.models[referrer], field)
+    }
+
+
+# Rendering a reduced state.
+
+
+class _ReducedApps(StateApps):
+    """The classes of a reduced state."""
+
+    # Registering a model clears the cache of this method, which all registries share.
+    # Each relation would then search the installed models again when it is cloned.
+    get_swappable_settings_name = cache(
+        inspect.unwrap(StateApps.get_swappable_settings_name)
+    )
+
+
+def reduce_state(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
+    """Return a rendered state with those of the models that exist, and outlines.
+
+    Raises ``CannotReduce`` if code of the project has missed a model or a field, or may
+    miss one later. The whole state then shows whether the error is a real one.
+    """
+    existing = [key for key in state.models if key in keys]
+    models = _collect_models(state, existing)
+    if fallback.has_custom_column(_get_used_fields(state, existing, models)):
+        raise CannotReduce
+    reduced = ProjectState({key: state.models[key].clone() for key in existing})
+    # The constructor would reject a relation whose model is missing. Django only does
+    # that at the beginning and at the end of a command.
+    reduced.apps = _ReducedApps([], {})
+    try:
+        reduced.apps.render_multiple(models)
+    except _ERRORS_OF_RENDERING as error:
+        raise CannotReduce from error
+    except Exception as error:
+        error.add_note(WAY_OUT)
+        raise
+    awaited_models = internals.get_awaited_models(reduced.apps)
+    if any(_find_model(state, key) for key in awaited_models):
+        raise CannotReduce
+    return reduced
+
+
+def _get_used_fields(
+    state: ProjectState, keys: list[ModelKey], models: list[ModelState]
+) -> Iterator[Field]:
+    """Yield the fields for whose columns a schema editor may ask."""
+    for model in _with_bases(state, keys).values():
+        yield from get_fields(model)
+    referenced_names = find_referenced_names(models)
+    for model in models:
+        yield from _get_keys(model, referenced_names).values()
+
+
+def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelState]:
+    """Return these models, and as much of other models as their classes need."""
+    whole_models = _collect_whole_models(state, keys)
+    referenced_names = find_referenced_names(whole_models.values())
+    while True:
+        models = _with_outlines(state, whole_models, referenced_names)
+        # The key of an outline may in turn name a field of another outline.
+        all_names = find_referenced_names(models.values())
+        if all_names == referenced_names:
+            # Django pairs the reverse relations of two states by their order.
+            return [models[key] for key in sorted(models)]
+        referenced_names = all_names
+
+
+def _with_outlines(
+    state: ProjectState, whole_models: Models, referenced_names: set[str]
+) -> Models:
+    """Return these models, and the outlines without which they can't be rendered."""
+    models = dict(whole_models)
+    pending = [key for model in models.values() for key in get_targets(model)]
+    while pending:
+        key = pending.pop()
+        model = _find_model(state, key)
+        if model and key not in models:
+            models[key] = _make_outline(model, referenced_names)
+            pending += get_targets(models[key])
+    return models
+
+
+def _collect_whole_models(state: ProjectState, keys: list[ModelKey]) -> Models:
+    """Return these models and their bases, and what their custom fields may read."""
+    models = _with_bases(state, keys)
+    targets: list[ModelKey] = []
+    for model in models.values():
+        fields = list(get_fields(model))
+        if fallback.has_custom_relation(fields) or fallback.select_custom_rendering(
+            fields
+        ):
+            targets += get_targets(model)
+    return models | _with_bases(state, targets)
+
+
+def _with_bases(state: ProjectState, keys: list[ModelKey]) -> Models:
+    models = {}
+    pending = list(keys)
+    while pending:
+        key = pending.pop()
+        model = _find_model(state, key)
+        if model and key not in models:
+            models[key] = model
+            pending += get_bases(model)
+    return models
+
+
+def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
+    """Return the target of a relation. It may be deleted, or have no migrations."""
+    model_state: ModelState | None = state.models.get(key)
+    if model_state:
+        return model_state
+    app_label, model_name = key
+    if app_label in state.real_apps:
+        model = global_apps.all_models[app_label].get(model_name)
+        # This is how Django's own states have the models of such an app.
+        return ModelState.from_model(model, exclude_rels=True) if model else None
+    if isinstance(state, State):
+        return state.deleted_models.get(key)
+    return None
+
+
+def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
+    """Return a model whose only fields are its keys, unless custom code builds it."""
+    # A custom relation is concerned with its target, and most models may have one.
+    columns = [field for field in get_fields(model) if not field.is_relation]
+    if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
+        return model
+    if model.options.get("auto_created"):
+        # Django creates and drops the table of such a through model with its field.
+        return model
+    keys = list(_get_keys(model, referenced_names).items())
+    options = {
+        name: value
+        for name, value in model.options.items()
+        if name not in _OPTIONS_WITH_FIELDS
+    }
+    return ModelState(
+        model.app_label, model.name, keys, options, model.bases, model.managers
+    )
+
+
+def _get_keys(model: ModelState, referenced_names: set[str]) -> dict[str, Field]:
+    return {
+        name: field
+        for name, field in model.fields.items()
+        if is_key(name, field, referenced_names)
+    }

@@ -1,0 +1,159 @@
+"""Renders whole states, and reuses the classes of the models that haven't changed."""
+
+from typing import Any
+
+from django.db.migrations.state import ModelState, ProjectState, StateApps
+from django.db.models import Field
+
+from syzygy.analysis.states.references import (
+    ModelKey,
+    find_referenced_names,
+    get_targets,
+    is_key,
+)
+from syzygy.analysis.states.state import State, copy_models
+
+
+class Renderer:
+    """Renders the whole states of one command.
+
+    It compares each state with the one that it rendered last, and lets Django reload
+    the models that differ. So the states may come in any order, and as in Django,
+    operations share the classes of the other models.
+    """
+
+    def __init__(self) -> None:
+        self._last: State | None = None
+
+    def render(self, state: ProjectState, *, is_exact: bool = False) -> State:
+        """Return a rendered copy of a state.
+
+        If the state is delayed, a relation may lead to an outdated class, as it may in
+        Django. ``is_exact`` rules that out, and may take longer.
+        """
+        rendered = copy_models(state)
+        if is_exact:
+            rendered.is_delayed = False
+        if self._last and _can_reuse(self._last, rendered):
+            rendered.apps = _update_classes(self._last, rendered)
+        else:
+            rendered.render_leniently()
+        self._last = rendered
+        return rendered
+
+    def continue_with(self, before: State, after: State) -> None:
+        """Keep the classes that an operation has rendered in a clone of ``before``."""
+        if _has_all_targets(before):
+            self._last = after
+
+
+def claim_classes(apps: StateApps) -> None:
+    """Make a registry the one in which its classes look up their reverse relations.
+
+    Django has one registry, which it changes from one operation to the next. Here, the
+    registries of all operations of a migration exist at once, and share classes.
+    """
+    with apps.bulk_update():
+        for models in apps.all_models.values():
+            for model in models.values():
+                model._meta.apps = apps
+
+
+def _can_reuse(last: State, state: State) -> bool:
+    if "apps" not in vars(last) or last.real_apps != state.real_apps:
+        return False
+    if last.is_delayed and not state.is_delayed:
+        return False
+    return _has_all_targets(last) and _has_all_targets(state)
+
+
+def _has_all_targets(state: State) -> bool:
+    """Return whether no relation waits for a model. A clone would never resolve it."""
+    targets = {key for model in state.models.values() for key in get_targets(model)}
+    missing = targets - state.models.keys()
+    return all(app_label in state.real_apps for app_label, _ in missing)
+
+
+def _update_classes(last: State, state: State) -> StateApps:
+    """Return the classes of ``state``, of which as many as possible are ``last``'s."""
+    apps = last.apps.clone()
+    for key in last.models.keys() - state.models.keys():
+        _remove_class(apps, key)
+    claim_classes(apps)
+    changed = [
+        key
+        for key, model in state.models.items()
+        if key not in last.models or not _is_same_model(last.models[key], model)
+    ]
+    delayed = []
+    if changed and state.is_delayed:
+        delayed = _select_delayed(changed, last, state)
+
+    updated = ProjectState(state.models, state.real_apps)
+    updated.apps = apps
+    updated.reload_models([key for key in changed if key not in delayed], delay=False)
+    # That may have rendered some of the other models, too.
+    outdated = [
+        key for key in delayed if apps.get_model(*key) is last.apps.get_model(*key)
+    ]
+    updated.reload_models(outdated, delay=True)
+    return apps
+
+
+def _remove_class(apps: StateApps, key: ModelKey) -> None:
+    """Unregister a model, and its automatic join tables."""
+    app_label, model_name = key
+    options = apps.get_model(app_label, model_name)._meta
+    apps.unregister_model(app_label, model_name)
+    for field in options.local_many_to_many:
+        relation: Any = field.remote_field
+        through = getattr(relation.through, "_meta", None)
+        if through and through.auto_created is options.model:
+            apps.unregister_model(app_label, through.model_name)
+
+
+def _select_delayed(keys: list[ModelKey], last: State, state: State) -> list[ModelKey]:
+    """Return the models for which Django would render only their direct neighbours.
+
+    These are the models whose relations and keys haven't changed.
+    """
+    names = find_referenced_names(state.models.values())
+    delayed = []
+    for key in keys:
+        old, new = last.models.get(key), state.models[key]
+        if old is None or old.bases != new.bases:
+            continue
+        if _are_same_fields(_get_links(old, names), _get_links(new, names)):
+            delayed.append(key)
+    return delayed
+
+
+def _get_links(model: ModelState, referenced_names: set[str]) -> dict[str, Field]:
+    return {
+        name: field
+        for name, field in model.fields.items()
+        if field.is_relation or is_key(name, field, referenced_names)
+    }
+
+
+def _is_same_model(old: ModelState, new: ModelState) -> bool:
+    # The == of ModelState deconstructs all fields, and ignores their order and the
+    # attributes of a subclass.
+    ignored = dict.fromkeys(["fields", "name_lower"])
+    if vars(old) | ignored != vars(new) | ignored:
+        return False
+    return type(old) is type(new) and _are_same_fields(old.fields, new.fields)
+
+
+def _are_same_fields(old: dict[str, Field], new: dict[str, Field]) -> bool:
+    if list(old) != list(new):
+        return False
+    return all(_is_same_field(old[name], new[name]) for name in old)
+
+
+def _is_same_field(old: Field, new: Field) -> bool:
+    if old is new:
+        return True
+    _, *old_definition = old.deconstruct()
+    _, *new_definition = new.deconstruct()
+    return type(old) is type(new) and old_definition == new_definition

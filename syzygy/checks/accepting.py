@@ -1,0 +1,206 @@
+"""Say what a project has to write to deploy a rollout despite its errors."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.analysis.description import Effect
+from syzygy.analysis.graph import MigrationKey
+from syzygy.checks.copies import COPY_THEN_DROP
+from syzygy.checks.findings import Acceptance, Finding, group_by_migration, shorten_path
+from syzygy.checks.rollout import examine
+from syzygy.checks.source import get_path
+from syzygy.constants import Stage
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.recipes import ROWS_ARE_MISSED
+from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
+from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
+from syzygy.stages.stops import has_stop
+
+_PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
+
+_OLD_RELEASE_FAILS = "The old release may fail until it is replaced."
+_NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
+_DROPPED_IN_USE = (
+    "A column or table is dropped while the old release uses it. "
+    "The old release fails on it until it is replaced."
+)
+_WRITES_REJECTED = "The database may reject writes of the old release."
+_COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
+
+# The errors that have an offer. A test pastes each offer, and deploys it while both
+# releases write. Any other error could cost more than the offer says, such as a command
+# that fails, or values that change.
+OFFERED_CODES = {
+    "adds-and-drops",
+    "ambiguous-plan",
+    "ambiguous-stage",
+    "copy-then-drop",
+    "rename-by-sql",
+    "rename-column",
+    "rename-field",
+    "rename-model",
+    "rename-table",
+    "wrong-stage",
+}
+
+
+def find_acceptances(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> list[Acceptance]:
+    """Return all stages, comments and settings that accept the errors of a schedule.
+
+    The migrations in question then run before the rollout, like a plain ``migrate``.
+    That includes the errors which only these stages cause. Return nothing unless all
+    errors have one of the ``OFFERED_CODES``. Also return nothing if the offer would
+    pass a required stop, or advance a post-deploy migration that only changes rows: the
+    price would be wrong rows, and not failing requests.
+    """
+    if any(has_stop(problem.error.migration) for problem in schedule.problems):
+        return []
+    pre_deploy = _find_migrations_to_declare(schedule)
+    declared = [judged for judged in schedule.judged if judged.key in pre_deploy]
+    if not all(map(_may_be_declared, declared)):
+        return []
+    accepted = _declare(schedule, pre_deploy)
+    found = examine(loader, accepted, connection)
+    findings = [*found.of_operations, *found.gaps, *found.of_guards]
+    errors = [finding for finding in findings if finding.is_error]
+    if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
+        return []
+
+    errors_by_migration = group_by_migration(errors)
+    own_keys = {judged.key for judged in found.checked}
+    acceptances = []
+    for judged in schedule.judged:
+        migration = judged.migration
+        ignored = errors_by_migration.get(str(migration), [])
+        is_declared = judged.key in pre_deploy
+        # A stage in the file would have no effect next to an override.
+        is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
+        needs_override = is_declared and not is_editable
+        codes = {finding.code for finding in ignored}
+        if needs_override:
+            codes &= {COPY_THEN_DROP}
+        if codes or is_declared:
+            risks = _find_risks(judged, accepted.verdicts[judged.key].stage, ignored)
+            if is_declared and any(part.is_about_rows for part in judged.parts):
+                risks[ROWS_ARE_MISSED] = []
+            acceptance = Acceptance(
+                migration=str(migration),
+                path=get_path(migration.__module__),
+                codes=sorted(codes),
+                needs_stage=is_declared and is_editable,
+                needs_override=needs_override,
+                risks=risks,
+            )
+            acceptances.append(acceptance)
+    return acceptances
+
+
+def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
+    """Return the migrations that solve all problems if they are pre-deploy."""
+    pre_deploy = set()
+    for problem in schedule.problems:
+        migration = problem.migration
+        pre_deploy.add(problem.cause or (migration.app_label, migration.name))
+    return add_dependencies(pre_deploy, schedule)
+
+
+def _may_be_declared(judged: JudgedMigration) -> bool:
+    """Return whether the offer can state the price of making a migration pre-deploy."""
+    # These verdicts also count where no check reports them, as in a third-party app.
+    verdicts = [each for item in judged.operations for each in item.verdict.changes]
+    if any(not each.safe and each.code not in OFFERED_CODES for each in verdicts):
+        return False
+    return not _only_changes_rows_after_rollout(judged)
+
+
+def _declare(schedule: Schedule, pre_deploy: set[MigrationKey]) -> Schedule:
+    """Return the schedule that results if these migrations are declared pre-deploy."""
+    rollout = []
+    for judged in schedule.judged:
+        if judged.key in pre_deploy:
+            rollout.append(judged._replace(verdict=_PRE_DEPLOY, first_part=[]))
+        else:
+            rollout.append(judged)
+    return make_schedule(schedule.written_graph, rollout)
+
+
+def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
+    """Return whether a migration has post-deploy work, and changes no schema."""
+    stages = {
+        judged.verdict.stage,
+        *(item.verdict.required_stage for item in judged.operations),
+    }
+    if Stage.POST_DEPLOY not in stages:
+        return False
+    return all(
+        item.description.effect is Effect.DATA_ONLY
+        for item in judged.operations
+        if item.verdict.code != NO_EFFECT.code
+    )
+
+
+def _find_risks(
+    judged: JudgedMigration, stage: Stage | None, ignored: Iterable[Finding]
+) -> dict[str, list[str]]:
+    """Return the ``risks`` of an :class:`Acceptance` for a migration in a stage."""
+    is_pre_deploy = stage is not Stage.POST_DEPLOY
+    failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
+    risks: dict[str, list[str]] = {}
+    for item in judged.operations:
+        verdict, drops = item.verdict, item.drops
+        if verdict.safe and verdict.required_stage in {None, stage}:
+            continue
+        if drops and is_pre_deploy:
+            risks.setdefault(_DROPPED_IN_USE, []).extend(str(drop) for drop in drops)
+        elif verdict.safe and verdict.has(Trait.RESTRICTS) and is_pre_deploy:
+            risks[_WRITES_REJECTED] = []
+        else:
+            risks.setdefault(failure, []).extend(verdict.renamed_tables)
+    if any(finding.code == COPY_THEN_DROP for finding in ignored):
+        risks[_COPIED_WRITES_LOST] = []
+    return risks or {failure: []}
+
+
+def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
+    """Return what to write to accept errors, and then what the project gives up."""
+    lines = ["To accept these risks instead, write the following."]
+    overrides = []
+    for acceptance in acceptances:
+        if acceptance.codes or acceptance.needs_stage:
+            lines += _describe_edit(acceptance)
+        if acceptance.needs_override:
+            overrides.append(f'    "{acceptance.migration}": Stage.PRE_DEPLOY,')
+    if overrides:
+        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
+    if overrides or any(acceptance.needs_stage for acceptance in acceptances):
+        lines.append('Stage needs "from syzygy import Stage".')
+    lines += _describe_risks(acceptances)
+    return "\n".join(lines)
+
+
+def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
+    yield f"In the class Migration of {shorten_path(acceptance.path)}:"
+    if acceptance.codes:
+        yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
+    if acceptance.needs_stage:
+        yield "    stage = Stage.PRE_DEPLOY"
+
+
+def _describe_risks(acceptances: Iterable[Acceptance]) -> Iterator[str]:
+    places: dict[str, list[str]] = {}
+    for acceptance in acceptances:
+        for risk, names in acceptance.risks.items():
+            place = acceptance.migration
+            if names:
+                place += f": {', '.join(dict.fromkeys(names))}"  # Without duplicates.
+            places.setdefault(risk, []).append(place)
+    yield "You then accept these consequences:"
+    for risk, migrations in places.items():
+        yield f"  {risk}"
+        for migration in migrations:
+            yield f"    {migration}"

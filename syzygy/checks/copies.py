@@ -1,0 +1,333 @@
+"""Find the data migrations that miss or overwrite what a release writes."""
+
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from django.db.migrations import AlterField, Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.description import FieldOrModel, Rename
+from syzygy.analysis.fields import find_model
+from syzygy.analysis.sql.actions import find_unique_indexes
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.operation import LintedOperation, get_subjects
+from syzygy.checks.source import is_ignored
+from syzygy.constants import Stage
+from syzygy.database.backends.base import Backend
+from syzygy.migrate.transitional.strategies.models import is_moved
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.drops import Drop
+from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.references import Mentions, read_mentions
+from syzygy.stages.rules.verdicts import Trait
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.output import format_names
+
+COPY_THEN_DROP = "copy-then-drop"
+WAYS_TO_MOVE = (
+    "A copy before the rollout misses what the old release writes later. A copy after "
+    "it overwrites what the new release has written.\n"
+    "Postponing only the drop to a later release loses the same writes. Nothing is "
+    'lost if the old release is stopped first, and "migrate" runs before the new one '
+    "starts. Without downtime, there are three ways to move the values:\n"
+    "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
+    "for both directions. It can't move a relation.\n"
+    "  - Any move works in three releases, of which the first two write both forms. "
+    "A RequiredStop keeps them apart.\n"
+    "  - If no client changes the data during a rollout, copy it before the rollout, "
+    f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
+    f'"{EXPLAIN_RECIPES}" has their steps and conditions. If nothing is copied, the '
+    "comment is enough."
+)
+
+
+class Use(NamedTuple):
+    """A data migration that mentions a field or a model."""
+
+    subject: LintedOperation
+    # If the data migration only may use it: why Syzygy can't read the code.
+    obstacle: str = ""
+
+
+@dataclass
+class CopyAndDrop:
+    """A pair of migrations: one may copy what the other drops. They may be one file."""
+
+    # In each of the two files, the first operation that is concerned.
+    copy: LintedOperation
+    drop: LintedOperation
+    # The dropped fields and models that the data migration mentions.
+    mentioned: list[Drop] = field(default_factory=list)
+    # Those that it may use without mentioning them, and why Syzygy can't tell.
+    possible: list[Drop] = field(default_factory=list)
+    obstacle: str = ""
+
+    @property
+    def has_third_party(self) -> bool:
+        """Whether one of the two migrations belongs to a third-party app."""
+        migrations = self.copy.migration, self.drop.migration
+        return any(conf.is_third_party(each.app_label) for each in migrations)
+
+    @property
+    def is_drop_first(self) -> bool:
+        """Whether Django runs the drop first, because no dependency orders the two."""
+        return self.drop in self.copy.earlier
+
+    def describe(self) -> str:
+        """Return what Syzygy knows of the pair, in one line."""
+        copying, dropping = self.copy.migration, self.drop.migration
+        dropper = "it" if dropping is copying else str(dropping)
+        mentioned = format_names(map(str, self.mentioned))
+        possible = format_names(map(str, self.possible))
+        if not mentioned:
+            return (
+                f"Syzygy can't tell whether {copying} copies {possible}, which "
+                f"{dropper} drops, because {self.obstacle}."
+            )
+        text = f"{copying} mentions and may copy {mentioned}, which {dropper} drops."
+        if possible:
+            text += f" It may also copy {possible}, because {self.obstacle}."
+        return text
+
+
+def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDrop]:
+    """Return each pair of migrations that may lose writes, for these dropping ones.
+
+    Operations with an ignore comment are left out.
+    """
+    pairs: dict[tuple[Migration, Migration], CopyAndDrop] = {}
+    for subject in subjects:
+        if not subject.drops:
+            continue
+        if is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            continue
+        for drop in subject.drops:
+            for copy, obstacle in find_lost_copies(subject, drop):
+                key = copy.migration, subject.migration
+                pair = pairs.setdefault(key, CopyAndDrop(copy, subject))
+                if obstacle:
+                    pair.possible.append(drop)
+                    pair.obstacle = obstacle
+                else:
+                    pair.mentioned.append(drop)
+    return list(pairs.values())
+
+
+def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
+    """Return the data migrations that may copy what an operation drops.
+
+    Neither stage suits such a copy. Those with an ignore comment are left out.
+    """
+    if _is_moved(subject, drop):
+        return []
+    # The drop needn't depend on a copy in another app, and is postponed in any case.
+    later = [
+        other
+        for other in subject.rollout[len(subject.earlier) :]
+        if other.is_data_migration
+        and other.migration.app_label != subject.migration.app_label
+    ]
+    uses = [
+        use
+        for use in _find_uses(subject, drop, later)
+        if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
+    ]
+    mentioning = [use for use in uses if not use.obstacle]
+    return mentioning or [use for use in uses if not _is_being_installed(use.subject)]
+
+
+def _is_being_installed(subject: LintedOperation) -> bool:
+    """Return whether an operation is of a third-party app that has no tables yet."""
+    app_label = subject.migration.app_label
+    judged = subject.judged
+    old_models = judged.models.keys() - judged.new_release.models
+    is_new = all(label != app_label for label, _ in old_models)
+    return is_new and conf.is_third_party(app_label)
+
+
+def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
+    """Return whether a model leaves the state only because another app takes it."""
+    written = subject.judged.operations[subject.position].description
+    if drop.field or not written.is_separate:
+        return False
+    migrations = {other.migration for other in subject.rollout}
+    return is_moved(drop.model, ProjectState(dict(subject.judged.models)), migrations)
+
+
+def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
+    """Yield one line if a rollout has both a data migration and a drop.
+
+    A copy that :func:`find_lost_copies` can't trace is easy to write, so its silence
+    must not read as approval. Operations with an ignore comment are left out.
+    """
+    if schedule.is_backward:
+        return
+    migrations = set()
+    drops = set()
+    for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
+        is_data_migration = subject.description.is_about_rows
+        dropped = _name_unreported_drops(subject)
+        if not (is_data_migration or dropped):
+            continue
+        if not is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            drops.update(dropped)
+            if is_data_migration:
+                migrations.add(str(subject.migration))
+    if migrations and drops:
+        yield (
+            "This rollout has both a data migration "
+            f"({format_names(sorted(migrations))}) and a drop "
+            f"({format_names(sorted(drops))}). A copy of the dropped data would lose "
+            f"what is written during the rollout. [{COPY_THEN_DROP}]"
+        )
+
+
+def _name_unreported_drops(subject: LintedOperation) -> list[str]:
+    """Return what an operation drops, unless it is converted, moved or reported."""
+    if not subject.drops:
+        # SQL may drop what has left the models earlier.
+        actions = [action for action in subject.ddl_actions if action.is_drop]
+        return [f"{each.table}.{each.column}".removesuffix(".") for each in actions]
+    converted = set()
+    for other in subject.earlier:
+        if conversion := other.description.conversion:
+            converted |= {(other.model, name) for name in conversion.backwards}
+    return [
+        str(drop)
+        for drop in subject.drops
+        if (drop.model, drop.name) not in converted
+        and not _is_moved(subject, drop)
+        and not find_lost_copies(subject, drop)
+    ]
+
+
+def find_preparation(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    """Return a pre-deploy data migration that may prepare rows for a later restriction.
+
+    The second element is the field that becomes required, or else the restricted model.
+    """
+    if subject.stage is not Stage.POST_DEPLOY:
+        return None
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
+        return None
+    verdict = subject.verdict
+    if verdict.has(Trait.FORBIDS_NULL) and not verdict.has(Trait.FILLS_NULLS):
+        return _find_backfill(subject)
+    for change in verdict.changes:
+        is_about_nulls = change.traits & (Trait.FORBIDS_NULL | Trait.FILLS_NULLS)
+        if Trait.RESTRICTS in change.traits and not is_about_nulls:
+            return _find_clean_up(subject)
+    return None
+
+
+def _find_backfill(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    operation = subject.operation
+    if not isinstance(operation, AlterField) or subject.model is None:
+        return None
+    required = Drop(subject.model, operation.name, operation.field)
+    backfills = _find_unrepeated(subject, required)
+    if not backfills or not subject.table:
+        return None
+    return backfills[0].subject.migration, required
+
+
+def _find_clean_up(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    for model in _find_restricted_models(subject):
+        restricted = Drop(model)
+        clean_ups = _find_unrepeated(subject, restricted, only_copies=False)
+        if clean_ups:
+            return clean_ups[0].subject.migration, restricted
+    return None
+
+
+def _find_restricted_models(subject: LintedOperation) -> Iterator[ModelKey]:
+    """Yield the model that an operation alters, or those that its SQL makes unique."""
+    if subject.model and subject.table:
+        yield subject.model
+    for index in find_unique_indexes(subject.description.sql):
+        model = find_model(index.table, subject.judged.models)
+        if model:
+            yield model
+
+
+def _find_unrepeated(
+    subject: LintedOperation, target: Drop, *, only_copies: bool = True
+) -> list[Use]:
+    """Return the pre-deploy uses, unless a post-deploy one sees the remaining rows."""
+    pre_deploy = []
+    for use in _find_uses(subject, target, only_copies=only_copies):
+        if use.subject.stage is Stage.PRE_DEPLOY:
+            pre_deploy.append(use)
+        elif not use.obstacle:
+            return []
+    return pre_deploy
+
+
+def _find_uses(
+    subject: LintedOperation,
+    target: Drop,
+    later: Sequence[LintedOperation] = (),
+    *,
+    only_copies: bool = True,
+) -> Iterator[Use]:
+    """Yield the data migrations that may use a field or a model, the latest first.
+
+    Of those that follow ``subject``, only ``later`` count. One that Syzygy can't read
+    may use all that it can reach in its app, and the models that it mentions.
+    """
+    app_label, _ = target.model
+    app_labels = {app_label, subject.migration.app_label}
+    old_release = subject.judged.new_release.old_release
+    is_converted = False
+    for other in [*reversed(later), *_look_back(subject)]:
+        conversion = other.description.conversion
+        if other.description.renamed:
+            target = _before_rename(target, other.description.renamed)
+        elif conversion:
+            if other.model != target.model or target.name not in conversion.backwards:
+                continue
+            if other.stage is Stage.POST_DEPLOY or other.migration is subject.migration:
+                is_converted = True
+            else:
+                yield Use(other)  # It ends before the rollout, so it is only a copy.
+        elif other.is_data_migration:
+            mentions = read_mentions(
+                other.description, other.judged, only_copies=only_copies
+            )
+            if is_converted and not _names_addition(mentions, other.judged):
+                continue  # The conversion moves the values, which this may prepare.
+            models = {**other.judged.models, **subject.judged.models}
+            is_in_app = other.migration.app_label in app_labels
+            is_in_reach = is_in_app or mentions.has_model(target.model, models)
+            may_hide = other is not subject and is_in_reach
+            if mentions.has_source(target, models, old_release):
+                yield Use(other)
+            elif may_hide and mentions.may_hide_use(target.model, models):
+                yield Use(other, mentions.obstacle)
+
+
+def _look_back(subject: LintedOperation) -> Iterator[LintedOperation]:
+    # One script can copy a column and drop it, but no release writes to an archive.
+    has_archive = any(each.is_copy for each in subject.description.sql_additions)
+    if subject.description.sql_drops and not has_archive:
+        yield subject
+    yield from reversed(subject.earlier)
+
+
+def _before_rename(target: Drop, rename: Rename) -> Drop:
+    if rename.new == FieldOrModel(target.model):
+        return target._replace(model=rename.old.model)
+    if rename.new == FieldOrModel(target.model, target.name):
+        return target._replace(name=rename.old.name)
+    return target
+
+
+def _names_addition(mentions: Mentions, judged: JudgedMigration) -> bool:
+    """Return whether a data migration names a field or a model that is new."""
+    new = judged.new_release
+    for _, _, name in new.fields:
+        if mentions.words & {name.lower(), f"{name.lower()}_id"}:
+            return True
+    return any(mentions.has_model(model, judged.models) for model in new.models)

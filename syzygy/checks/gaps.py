@@ -1,0 +1,187 @@
+"""The ``constraint-gap`` check, which follows from the schedule of a whole rollout."""
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from syzygy.analysis.fields import get_column
+from syzygy.checks.findings import Finding
+from syzygy.checks.registry import check
+from syzygy.checks.source import is_ignored, locate
+from syzygy.constants import Stage
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.drops import Drop
+from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
+from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
+from syzygy.stages.schedule import Schedule, make_schedule
+
+_CONSEQUENCE = (
+    "  The {holding} constraint holds during the rollout, so the {failing} release may "
+    "get an IntegrityError."
+)
+
+
+def find_gaps(schedule: Schedule) -> Iterator[Replacement]:
+    """Yield the replacements that leave a gap, unless a comment accepts it."""
+    for replacement in schedule.replacements:
+        changes = replacement.removal, replacement.addition
+        if not _has_gap(schedule, replacement):
+            continue
+        if not any(
+            is_ignored(CONSTRAINT_GAP, each.migration, each.position)
+            for each in changes
+        ):
+            yield replacement
+
+
+@check(CONSTRAINT_GAP, per_operation=False)
+def report_gaps(
+    schedule: Schedule, checked: Iterable[JudgedMigration]
+) -> Iterator[Finding]:
+    """A rollout replaces a constraint, and for a time the table has neither of the two.
+
+    Rows that both releases forbid can then get in, and ``migrate`` fails on them. A
+    removal and an addition count as a replacement if they share a field or the name.
+    Declare the stage in which one migration exchanges the two, or ignore the finding to
+    accept the gap. For a check constraint and in a third-party app, the finding is only
+    a warning.
+    """
+    # The operations of a refused migration have no stages yet.
+    migrations = [judged.migration for judged in checked if judged.verdict.safe]
+    for replacement in find_gaps(schedule):
+        addition = replacement.addition
+        if addition.migration in migrations:
+            finding = Finding(
+                reason=replacement.describe_gap(),
+                fix="\n".join(_offer_choices(schedule, replacement)),
+                is_error=_needs_decision(schedule, replacement),
+                code=CONSTRAINT_GAP,
+            )
+            yield from locate([finding], addition.migration, addition.position)
+
+
+def is_decided_by_stage(
+    judged: JudgedMigration, position: int, stage: Stage | None
+) -> bool:
+    """Return whether only a replacement keeps an operation out of a stage."""
+    changes = []
+    for replacement in judged.replacements:
+        changes += [replacement.removal, replacement.addition]
+    positions = {
+        each.position for each in changes if each.migration is judged.migration
+    }
+    if position not in positions:
+        return False
+    operation = judged.operations[position]
+    if stage is Stage.POST_DEPLOY:
+        return operation.is_expandable
+    late = [
+        each
+        for each in operation.verdict.changes
+        if each.required_stage is Stage.POST_DEPLOY
+    ]
+    return all(Trait.ADDS_CONSTRAINT in verdict.traits for verdict in late)
+
+
+def _get_judged(schedule: Schedule, change: ConstraintChange) -> JudgedMigration:
+    return next(each for each in schedule.judged if each.migration is change.migration)
+
+
+def _get_stage(schedule: Schedule, change: ConstraintChange) -> Stage:
+    if schedule.is_running(_get_judged(schedule, change), change.position):
+        return Stage.PRE_DEPLOY
+    return Stage.POST_DEPLOY
+
+
+def _needs_decision(schedule: Schedule, replacement: Replacement) -> bool:
+    if replacement.old.is_check:
+        return False
+    is_declared = _get_judged(schedule, replacement.removal).verdict.is_declared
+    return not is_declared or replacement.has_gap(*_get_stages(schedule, replacement))
+
+
+def _get_stages(schedule: Schedule, replacement: Replacement) -> tuple[Stage, Stage]:
+    removal_stage = _get_stage(schedule, replacement.removal)
+    return removal_stage, _get_stage(schedule, replacement.addition)
+
+
+def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
+    """Return whether neither constraint exists, or a default defeats the only one."""
+    removal_stage, addition_stage = _get_stages(schedule, replacement)
+    if replacement.has_gap(removal_stage, addition_stage):
+        return True
+    if removal_stage is Stage.PRE_DEPLOY:
+        adding = _get_judged(schedule, replacement.addition)
+        return adding.new_release.old_release.evades(replacement.old)
+    if addition_stage is Stage.POST_DEPLOY:
+        return _find_abandoned_key(schedule, replacement) is not None
+    return False
+
+
+def _find_abandoned_key(schedule: Schedule, replacement: Replacement) -> Drop | None:
+    """Return a field of the old constraint that the new release doesn't write."""
+    old = replacement.old
+    operations = [item for judged in schedule.judged for item in judged.operations]
+    for drop in chain.from_iterable(item.drops for item in operations):
+        if drop.field is None or drop.model != old.model:
+            continue
+        if get_column(drop.name, drop.field) in old.sources:
+            return drop
+    return None
+
+
+def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str]:
+    """Yield each edit that decides a replacement, with its consequence."""
+    removing = _get_judged(schedule, replacement.removal)
+    adding = _get_judged(schedule, replacement.addition)
+    yield 'Decide with one of these edits. Stage needs "from syzygy import Stage".'
+    _, addition_stage = _get_stages(schedule, replacement)
+    if abandoned := _find_abandoned_key(schedule, replacement):
+        yield f"- Keep {abandoned} until a later release, and then choose a stage."
+        yield "  The new release's rows would all have NULL, or the same default."
+    elif not replacement.is_continuous and not adding.migration.atomic:
+        yield "- Put the addition before the removal, and give it a name of its own."
+        yield "  Unless it is equal or looser, then choose a stage."
+    elif not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
+        yield f"- Move the removal to the start of {adding.migration}."
+        yield "  One transaction then exchanges the two before the rollout."
+    else:
+        if replacement.is_continuous and _declare(
+            schedule, removing, Stage.POST_DEPLOY
+        ):
+            yield f"- In {removing.migration}, set stage = Stage.POST_DEPLOY."
+        else:
+            yield (
+                "- Move the removal and the addition to one atomic migration with "
+                "stage = Stage.POST_DEPLOY, after the pre-deploy operations and before "
+                "any field of the old constraint is removed."
+            )
+        yield _CONSEQUENCE.format(holding="old", failing="new")
+        yield '  "migrate" fails on rows that violate the new constraint.'
+    advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
+    # All rows of the old release have the same value in a new field.
+    omitted = adding.new_release.old_release.find_omitted_fields(replacement.new.model)
+    has_new_key = any(name in omitted for name in replacement.new.columns)
+    if advanced and not has_new_key and not _has_gap(advanced, replacement):
+        yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."
+        yield _CONSEQUENCE.format(holding="new", failing="old")
+    yield f'- In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+    yield (
+        '  Neither release gets an IntegrityError in the gap, but "migrate" fails on '
+        "the rows that get in."
+    )
+
+
+def _declare(
+    schedule: Schedule, judged: JudgedMigration, stage: Stage
+) -> Schedule | None:
+    """Return the schedule if a migration declares a stage, or ``None`` if it can't."""
+    if judged.verdict.is_declared:
+        return None
+    for position, operation in enumerate(judged.operations):
+        is_safe = operation.verdict.required_stage in {None, stage}
+        if not is_safe and not is_decided_by_stage(judged, position, stage):
+            return None
+    declared = judged._replace(verdict=Verdict(DECLARED, stage, ""), first_part=[])
+    rollout = [declared if each is judged else each for each in schedule.judged]
+    trial = make_schedule(schedule.written_graph, rollout)
+    return None if len(trial.problems) > len(schedule.problems) else trial

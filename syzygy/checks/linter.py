@@ -1,0 +1,104 @@
+"""Run the checks on the migrations of a rollout."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
+from syzygy.checks.findings import Finding
+from syzygy.checks.operation import LintedOperation, get_subjects
+from syzygy.checks.per_operation.backfills import ATOMIC_BACKFILL
+from syzygy.checks.per_operation.data import report_copies
+from syzygy.checks.registry import CHECKS
+from syzygy.checks.source import locate
+from syzygy.checks.splits import advise_on_refusal
+from syzygy.database.backends import get_backend
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.rules.verdicts import Trait, Verdict
+
+
+def select_own(
+    loader: MigrationLoader, rollout: Iterable[JudgedMigration]
+) -> list[JudgedMigration]:
+    """Return the migrations that are neither third-party nor before the baseline."""
+    exempt = find_exempt_migrations(loader)
+    own_migrations = []
+    for judged in rollout:
+        if judged.key in exempt:
+            continue
+        if not conf.is_third_party(judged.migration.app_label):
+            own_migrations.append(judged)
+    return own_migrations
+
+
+def lint(
+    rollout: Sequence[JudgedMigration],
+    scheduled: Mapping[MigrationKey, Verdict],
+    connection: BaseDatabaseWrapper,
+) -> Iterator[Finding]:
+    """Yield the findings in migrations that are deployed together. Sends no query.
+
+    ``scheduled`` has the verdicts of their schedule.
+    """
+    findings: dict[tuple[MigrationKey, int], list[Finding]] = defaultdict(list)
+    subjects = get_subjects(rollout, scheduled, get_backend(connection))
+    for subject, finding in report_copies(subjects):
+        findings[subject.judged.key, subject.position].append(finding)
+    for subject in subjects:
+        for finding in run_checks(subject):
+            is_error = finding.is_error and not _is_accepted(finding, subject)
+            place = subject.judged.key, subject.position
+            findings[place].append(replace(finding, is_error=is_error))
+    for judged in rollout:
+        for position in range(len(judged.operations)):
+            distinct_findings = dict.fromkeys(findings[judged.key, position])
+            yield from locate(distinct_findings, judged.migration, position)
+        yield from _report_conflicting_operations(judged)
+
+
+def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
+    """Return whether a finding only disagrees with the stage that a project declares.
+
+    A declared stage decides. ``check_migrations`` reports such a finding like any
+    other, but ``check`` and ``migrate`` only warn.
+    """
+    if not judged.verdict.is_declared or finding.rounds_values:
+        return False
+    if any(part.conversion for part in judged.parts):
+        # In one stage, it has no sync triggers for what the old release writes.
+        return False
+    unsafe_codes = {
+        item.verdict.code
+        for item in judged.operations
+        if not item.verdict.safe and Trait.LOSES_DATA not in item.verdict.traits
+    }
+    return finding.code == "wrong-stage" or finding.code in unsafe_codes
+
+
+def _is_accepted(finding: Finding, subject: LintedOperation) -> bool:
+    """Return whether an override accepts an error of an operation."""
+    if finding.code == ATOMIC_BACKFILL:
+        return False
+    return conf.is_overridden_by_name(*subject.judged.key)
+
+
+def _report_conflicting_operations(judged: JudgedMigration) -> Iterator[Finding]:
+    # An operation that is unsafe by itself is reported by check_unsafe() instead.
+    for refusal in judged.refusals:
+        if refusal.position is None:
+            verdict = refusal.verdict
+            fix = advise_on_refusal(judged, refusal)
+            finding = Finding(verdict.reason, fix, is_error=True, code=verdict.code)
+            yield from locate([finding], judged.migration)
+
+
+def run_checks(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield the findings for an operation, even those that the project accepts."""
+    for check_code, check in CHECKS.items():
+        if check.per_operation:
+            for finding in check.function(subject):
+                yield replace(finding, code=finding.code or check_code)

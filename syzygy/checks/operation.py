@@ -1,0 +1,215 @@
+"""What a check knows about the operation that it examines."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.description import Description, FieldOrModel
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.sql.actions import DDLAction
+from syzygy.analysis.states import ModelKey
+from syzygy.analysis.table_changes import AlteredColumn, TableChange
+from syzygy.constants import Stage
+from syzygy.database.backends.base import Backend
+from syzygy.operations import Backfill, is_backfill_of
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.drops import Drop
+from syzygy.stages.rules.verdicts import NO_EFFECT, Verdict
+from syzygy.utils.output import format_names
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class LintedOperation:
+    """An operation in the context of its migration and its rollout."""
+
+    description: Description
+    # The verdict on the operation. The verdict on its migration is judged.verdict.
+    verdict: Verdict
+    judged: JudgedMigration
+    backend: Backend
+    # The operations that precede this one in the same rollout.
+    earlier: "Sequence[LintedOperation]"
+    # All operations of that rollout, in order.
+    rollout: "Sequence[LintedOperation]"
+    # The index of the operation, or of the one that contains it, in its migration.
+    position: int
+    # The stage in which the operation runs, given the other migrations of the rollout.
+    stage: Stage
+    # What the operation drops that the old release writes to.
+    drops: Sequence[Drop]
+    # What the operation adds to tables or alters in them, including new tables.
+    table_changes: Sequence[TableChange]
+
+    @property
+    def operation(self) -> Operation:
+        """The operation itself."""
+        return self.description.operation
+
+    @property
+    def migration(self) -> Migration:
+        """The migration that contains the operation."""
+        return self.judged.migration
+
+    @property
+    def earlier_in_migration(self) -> "list[LintedOperation]":
+        """The operations that precede this one in the same migration."""
+        return [other for other in self.earlier if other.migration is self.migration]
+
+    @property
+    def model(self) -> ModelKey | None:
+        """The existing model that the operation changes, if there is one."""
+        return self.description.model
+
+    @property
+    def table(self) -> str:
+        """The altered table, or "" if the old release doesn't use that table."""
+        return find_table(self.description, self.judged)
+
+    @property
+    def altered_columns(self) -> list[AlteredColumn]:
+        """The ``table_changes`` that have an old and a new field."""
+        return [each for each in self.table_changes if isinstance(each, AlteredColumn)]
+
+    def is_old_field(self, name: str) -> bool:
+        """Return whether the old release has a field of the operation's model."""
+        if self.model is None or not self.table:
+            return False
+        return (*self.model, name) not in self.judged.new_release.fields
+
+    @property
+    def ddl_actions(self) -> list[DDLAction]:
+        """The actions of a ``RunSQL``, except on this rollout's new tables."""
+        actions = self.description.ddl_actions
+        return [action for action in actions if action.table not in self.new_tables]
+
+    @property
+    def new_tables(self) -> set[str]:
+        """The tables that this rollout creates, which the old release doesn't use."""
+        judged = self.judged
+        new_models = judged.new_release.models
+        return {get_table(model, judged.models) for model in new_models}
+
+    @property
+    def has_effect(self) -> bool:
+        """Whether the operation does anything in the database."""
+        return self.verdict.code != NO_EFFECT.code
+
+    @property
+    def runs_python_or_sql(self) -> bool:
+        """Whether the operation runs Python or SQL whose effects Syzygy can't know."""
+        return self.has_effect and self.description.may_write_rows
+
+    @property
+    def is_data_migration(self) -> bool:
+        """Whether the operation runs Python or SQL, and names no model to alter."""
+        return self.runs_python_or_sql and self.model is None
+
+    def may_backfill(self, field: FieldOrModel) -> bool:
+        """Return whether the operation may give a field a value in all rows."""
+        if isinstance(self.operation, Backfill):
+            return is_backfill_of(self.description, field)
+        if self.description.conversion:
+            return field in self.description.converted_fields
+        return self.runs_python_or_sql
+
+
+def get_subjects(
+    rollout: Iterable[JudgedMigration],
+    scheduled: Mapping[MigrationKey, Verdict],
+    backend: Backend,
+) -> list[LintedOperation]:
+    """Return the operations of migrations that are deployed together, in order.
+
+    ``scheduled`` has the verdicts of their schedule. A ``SeparateDatabaseAndState`` is
+    replaced by its database operations, if it has any.
+    """
+    subjects: list[LintedOperation] = []
+    for judged in rollout:
+        for position, item in enumerate(judged.operations):
+            nested = item.description.database_operations or [item.description]
+            for database_operation in nested:
+                is_last = database_operation is nested[-1]
+                subject = LintedOperation(
+                    description=database_operation,
+                    verdict=item.verdict,
+                    judged=judged,
+                    backend=backend,
+                    earlier=tuple(subjects),
+                    rollout=subjects,
+                    position=position,
+                    stage=_get_stage(judged, position, scheduled),
+                    drops=item.drops if is_last else (),
+                    table_changes=item.table_changes if is_last else (),
+                )
+                subjects.append(subject)
+    return subjects
+
+
+def _get_stage(
+    judged: JudgedMigration, position: int, scheduled: Mapping[MigrationKey, Verdict]
+) -> Stage:
+    if judged.first_part:
+        is_first = position in judged.first_part
+        return Stage.PRE_DEPLOY if is_first else Stage.POST_DEPLOY
+    verdict = scheduled.get(judged.key, judged.verdict)
+    if not judged.verdict.safe:
+        # This is the operation's stage once the migration is split.
+        verdict = judged.operations[position].verdict
+    return verdict.stage or Stage.PRE_DEPLOY
+
+
+def describe_failing_release(
+    migrations: Iterable[JudgedMigration], stage: Stage
+) -> str:
+    """Return on which tables a release fails if whole migrations run in a stage.
+
+    Return "" if only their SQL or Python code could tell.
+    """
+    # A release certainly fails on a table that lacks one of its columns.
+    certain: list[str] = []
+    possible: list[str] = []
+    for judged in migrations:
+        for item in judged.operations:
+            verdict = item.verdict
+            if verdict.safe and verdict.required_stage in {None, stage}:
+                continue
+            if verdict.renamed_tables:
+                certain += verdict.renamed_tables
+            elif item.drops and stage is Stage.PRE_DEPLOY:
+                certain += [get_table(drop.model, judged.models) for drop in item.drops]
+            else:
+                possible += _find_changed_tables(item.description, judged)
+    possible = [table for table in possible if table not in certain]
+    failures = []
+    if certain:
+        failures.append(f"fails on {format_names(certain)}")
+    if possible:
+        failures.append(f"may fail on {format_names(possible)}")
+    if not failures:
+        return ""
+    if stage is Stage.POST_DEPLOY:
+        return f'The new release {" and ".join(failures)} until "migrate" has run.'
+    return f"The old release {' and '.join(failures)} until it is replaced."
+
+
+def _find_changed_tables(
+    description: Description, judged: JudgedMigration
+) -> Iterator[str]:
+    for part in description.parts:
+        if part.model and part.model in judged.models:
+            yield get_table(part.model, judged.models)
+        for action in part.ddl_actions:
+            yield action.table
+
+
+def find_table(description: Description, judged: JudgedMigration) -> str:
+    """Return the altered table, or "" if the old release doesn't use that table."""
+    model = description.model
+    if model is None or model not in judged.models:
+        return ""
+    if model in judged.new_release.models:
+        return ""
+    return get_table(model, judged.models)

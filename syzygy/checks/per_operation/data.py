@@ -1,0 +1,270 @@
+"""The checks on ``RunPython`` and ``RunSQL``."""
+
+import re
+from collections.abc import Iterator, Sequence
+
+from django.db.migrations import CreateModel
+
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.copies import (
+    COPY_THEN_DROP,
+    WAYS_TO_MOVE,
+    find_copies_and_drops,
+    find_lost_copies,
+)
+from syzygy.checks.findings import Finding
+from syzygy.checks.operation import LintedOperation
+from syzygy.checks.registry import check
+from syzygy.checks.saves import saves_loaded_rows
+from syzygy.constants import Stage
+from syzygy.stages.recipes import CHOOSE_RECIPE, EFFECTS_OF_STAGES
+from syzygy.stages.references import read_mentions
+from syzygy.stages.rules.verdicts import (
+    AMBIGUOUS,
+    OPAQUE,
+    UNKNOWN,
+)
+
+_CHOOSE_STAGE = f"{EFFECTS_OF_STAGES}\n{CHOOSE_RECIPE}"
+_VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
+
+
+@check("undeclared-stage")
+def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
+    """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
+
+    By default, it runs before the rollout, and misses the old release's later writes.
+    After the rollout, it can overwrite what the new release has written. Choose the
+    recipe for its purpose from ``check_migrations --explain recipes``.
+
+    The finding is an error if the next migration is post-deploy, and changes a model or
+    drops a field that the Python code or SQL mentions.
+
+    Bad::
+
+        operations = [
+            migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+        ]
+
+    Good, as in the recipe "Clean up", if the new release writes no negative stock::
+
+        stage = Stage.POST_DEPLOY
+        operations = [
+            migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+        ]
+    """
+    yield from _check_own_stage(subject)
+    yield from _check_stage_of_previous_migration(subject)
+
+
+def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
+    judged = subject.judged
+    if judged.verdict.is_declared or not subject.runs_python_or_sql:
+        return
+    if subject.verdict.code not in {OPAQUE.code, UNKNOWN.code}:
+        return
+    if any(other.runs_python_or_sql for other in subject.earlier_in_migration):
+        return  # One finding is enough for a migration.
+    old_models = judged.models.keys() - judged.new_release.models
+    old_app_labels = {app_label for app_label, _ in old_models}
+    if subject.migration.app_label not in old_app_labels:
+        return  # The old release uses none of the app's tables.
+    if judged.verdict.code == AMBIGUOUS:
+        return  # That error names the recipes.
+    if _only_seeds_new_models(subject, old_models):
+        return
+    stage = judged.verdict.stage or subject.verdict.stage
+    yield Finding(
+        f"The migration declares no stage, so it runs {stage}.", _CHOOSE_STAGE
+    )
+
+
+def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) -> bool:
+    """Return whether a migration creates a model, and its code uses no old one."""
+    judged = subject.judged
+    if not any(isinstance(part.operation, CreateModel) for part in judged.parts):
+        return False
+    for part in judged.parts:
+        if part.may_write_rows:
+            mentions = read_mentions(part, judged)
+            uses_old = any(
+                mentions.has_model(each, judged.models) for each in old_models
+            )
+            if uses_old or mentions.obstacle:
+                return False
+    return True
+
+
+def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Finding]:
+    """Report a data migration that declares no stage.
+
+    The migration is reported if it may prepare rows for this post-deploy operation.
+    """
+    if subject.model is None or not subject.table:
+        return
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
+        return
+    previous = _find_last_operation_of_previous_migration(subject)
+    if previous is None:
+        return
+    is_data_migration = previous.verdict.code == OPAQUE.code
+    if not is_data_migration or previous.judged.verdict.is_declared:
+        return
+    if not _may_prepare_for(previous, subject, subject.model):
+        return
+    if any(find_lost_copies(subject, drop) for drop in subject.drops):
+        return  # No stage would help, as report_copies() says.
+    reason = f"{previous.migration} declares no stage, so it runs before the rollout."
+    yield Finding(reason, _CHOOSE_STAGE, is_error=True)
+
+
+def _may_prepare_for(
+    previous: LintedOperation, subject: LintedOperation, model: ModelKey
+) -> bool:
+    """Return whether a data migration mentions what a later operation changes."""
+    models = subject.judged.models
+    for other in [*previous.earlier_in_migration, previous]:
+        if not other.is_data_migration:
+            continue
+        mentions = read_mentions(other.description, other.judged)
+        # SQL that mentions a view may depend on any table.
+        if any(_VIEW.search(text) for text in mentions.strings):
+            return True
+        if any(mentions.has_drop(drop, models) for drop in subject.drops):
+            return True
+        if not subject.drops and mentions.has_model(model, models):
+            return True
+    return False
+
+
+def _find_last_operation_of_previous_migration(
+    subject: LintedOperation,
+) -> LintedOperation | None:
+    for other in reversed(subject.earlier):
+        if other.migration is not subject.migration:
+            return other
+    return None
+
+
+@check(COPY_THEN_DROP, per_operation=False)
+def report_copies(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[tuple[LintedOperation, Finding]]:
+    """A data migration mentions a field or a model that the same rollout drops.
+
+    A copy before the rollout misses what the old release writes later. A copy after it
+    overwrites what the new release has written. Use one of the moves in
+    ``check_migrations --explain recipes``. If no value can get lost, ignore the finding
+    at either operation.
+
+    A third-party app is refused in the same way if the drop would run after the
+    rollout. The message then prints the settings that you can choose from.
+
+    The check reads the text of the SQL, or of the function and its helpers. A data
+    migration that Syzygy can't read counts as using all that its app drops, and the
+    models that it mentions. That is the case if it imports the project's code inside a
+    function, computes SQL, selects whole rows, calls a procedure, or has a ``DO`` block
+    with more than SQL statements. If it only computes the names of fields, it counts as
+    using the models that it mentions, and those of its app that are directly related.
+
+    The check can't trace every copy. So if it finds none in a rollout that has both a
+    data migration and a drop, one line names both. The same comment removes that line.
+
+    Bad::
+
+        stage = Stage.PRE_DEPLOY
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(null=True)),
+            migrations.RunSQL("UPDATE shop_product SET code = sku", ""),
+        ]
+
+    and in the next migration::
+
+        operations = [migrations.RemoveField("product", "sku")]
+
+    Good::
+
+        operations = [
+            migrations.AddField("product", "code", models.IntegerField(null=True)),
+            ConvertFields(
+                "product", {"code": models.F("sku")}, {"sku": models.F("code")}
+            ),
+            migrations.RemoveField("product", "sku"),
+        ]
+    """
+    for pair in find_copies_and_drops(subjects):
+        reason = pair.describe()
+        yield (
+            pair.drop,
+            Finding(reason, WAYS_TO_MOVE, is_error=True, code=COPY_THEN_DROP),
+        )
+
+
+@check("stale-save")
+def check_stale_save(subject: LintedOperation) -> Iterator[Finding]:
+    """A data migration loads rows, and calls ``save()`` without ``update_fields``.
+
+    In either stage, that overwrites what a client has changed since the row was loaded,
+    and inserts a deleted row again. Code with ``select_for_update()`` isn't reported.
+
+    Bad::
+
+        def clean(apps, schema_editor):
+            alias = schema_editor.connection.alias
+            for product in apps.get_model("shop", "Product").objects.using(alias):
+                product.name = product.name.strip()
+                product.save()
+
+        stage = Stage.POST_DEPLOY
+        operations = [migrations.RunPython(clean, migrations.RunPython.noop)]
+
+    Good::
+
+        def clean(product):
+            return product.name.strip()
+
+        atomic = False
+        operations = [Backfill("product", "name", from_row=clean, where=models.Q())]
+    """
+    if saves_loaded_rows(subject):
+        reason = (
+            "save() writes all fields of a loaded row. Unless the table is locked, it "
+            "overwrites what clients have changed, and inserts deleted rows again."
+        )
+        fix = (
+            "Use update() with F(), load the rows with select_for_update() in a "
+            "transaction, or use Backfill for a single field. Naming the fields "
+            "doesn't protect a value that is computed from itself."
+        )
+        yield Finding(reason, fix)
+
+
+@check("irreversible")
+def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
+    """The migration can't be reverted, so the release can't be rolled back.
+
+    Bad::
+
+        operations = [migrations.RunSQL("DELETE FROM shop_product WHERE stock < 0")]
+
+    Good::
+
+        stage = Stage.POST_DEPLOY
+        operations = [
+            migrations.RunSQL(
+                "DELETE FROM shop_product WHERE stock < 0", reverse_sql=""
+            ),
+        ]
+    """
+    if subject.description.is_sql:
+        argument = "reverse_sql=RunSQL.noop"
+    elif subject.description.is_python:
+        argument = "reverse_code=RunPython.noop"
+    else:
+        return
+    if subject.operation.reversible:
+        return
+    yield Finding(
+        reason="The operation is irreversible, so the release can't be rolled back.",
+        fix=f"Add {argument} to each such operation that has nothing to revert.",
+    )

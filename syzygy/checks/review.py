@@ -1,0 +1,247 @@
+"""Select the migrations that ``check_migrations`` examines, and build its report."""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
+from syzygy.checks import locks
+from syzygy.checks.accepting import find_acceptances
+from syzygy.checks.edited import find_edited_migrations
+from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_migration
+from syzygy.checks.git import find_new
+from syzygy.checks.registry import CHECKS, check
+from syzygy.checks.risks import Risk
+from syzygy.checks.rollout import examine
+from syzygy.checks.source import locate
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.exceptions import StageError
+from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
+from syzygy.migrate.planning.request import Request
+from syzygy.migrate.preview.dry_run import PlannedStep
+from syzygy.stages.classifier import JudgedMigration, judge_rollouts
+from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.rules.verdicts import SPLIT, Verdict
+from syzygy.stages.schedule import make_schedule
+
+THIRD_PARTY = "third-party"
+_ONE_FOR_EACH_FIX = {"irreversible", "long-lock", "undeclared-stage"}
+
+
+def get_explanations() -> dict[str, str]:
+    """Return the documentation of every check, in reStructuredText, by finding code."""
+    return {code: each.explanation for code, each in CHECKS.items()}
+
+
+def review_pending(connection: BaseDatabaseWrapper) -> Report:
+    """Check the migrations that the database hasn't applied, as one rollout.
+
+    Raises ``DatabaseError`` if the database can't be reached.
+    """
+    loader = MigrationLoader(connection)
+    applied = set(loader.applied_migrations)
+    checked = _select_migrations(loader) - applied
+    # No release is using a database without any applied migration.
+    has_old_release = bool(applied)
+    review = _Review(connection, loader, has_old_release=has_old_release)
+    review.existing_tables = connection.introspection.table_names()
+    if has_old_release and loader.graph.nodes.keys() - applied:
+        planner = PreDeployPlanner(connection, Request())
+        # The checks report why migrate refuses the migrations.
+        with suppress(CommandError):
+            with suppress(StageError):  # A schedule with problems can be previewed.
+                planner.select(planner.loader.graph.leaf_nodes())
+            review.planned_steps = locks.read_steps(planner)
+        review.report.findings.extend(_review_third_party(planner))
+    report = review.run(checked, each_alone=False)
+    if not has_old_release:
+        report.referenced_tables.clear()  # Those of third-party apps are new as well.
+    return report
+
+
+@check(THIRD_PARTY, per_operation=False)
+def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
+    """A pending migration of a third-party app may break a release.
+
+    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. The
+    exception is ``copy-then-drop``, which is an error in any app. Only
+    ``check_migrations`` with a database finds either: ``--since`` and ``--all`` can't
+    see which migrations the upgrade of a dependency brings.
+    """
+    found = examine(planner.loader, planner.schedule, planner.connection)
+    yield from found.third_party_copies
+    risks = found.find_risks(planner.history)
+    for problem in planner.schedule.problems:
+        refusal = '"migrate --pre-deploy" refuses it.'
+        risks.append(Risk(problem.migration, refusal, problem.error.reason))
+    lines: dict[Migration, list[str]] = defaultdict(list)
+    for risk in risks:
+        if conf.is_third_party(risk.migration.app_label):
+            lines[risk.migration] += [risk.reason, *risk.advice.splitlines()]
+    fix = "If a release uses what it changes, upgrade the app in a maintenance window."
+    for migration, reasons in lines.items():
+        finding = Finding("\n".join(reasons), fix, code=THIRD_PARTY)
+        yield from locate([finding], migration)
+
+
+def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
+    """Check the migrations that the git commit ``ref`` doesn't have, as one rollout.
+
+    Also report the migrations that were edited since then. Sends no query. Raises
+    ``CommandError`` if the commit doesn't exist.
+    """
+    loader = MigrationLoader(None)
+    own_migrations = _get_own_migrations(loader)
+    checked = _select_migrations(loader) & find_new(own_migrations, ref)
+    review = _Review(connection, loader, has_old_release=True)
+    report = review.run(checked, each_alone=False)
+    report.findings.extend(find_edited_migrations(own_migrations, ref))
+    return report
+
+
+def review_all(connection: BaseDatabaseWrapper) -> Report:
+    """Check every migration after the baseline, as if each had its own rollout.
+
+    Sends no query.
+    """
+    loader = MigrationLoader(None)
+    review = _Review(connection, loader, has_old_release=False)
+    checked = _select_migrations(loader)
+    return review.run(checked, each_alone=True)
+
+
+def _get_own_migrations(loader: MigrationLoader) -> dict[MigrationKey, Migration]:
+    return {
+        key: migration
+        for key, migration in loader.disk_migrations.items()
+        if not conf.is_third_party(migration.app_label)
+    }
+
+
+def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
+    """Return the project's own migrations that come after the baseline."""
+    graph = loader.graph
+    own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
+    return own_keys - find_exempt_migrations(loader)
+
+
+class _Review:
+    """Collects the findings and the summaries of migrations."""
+
+    def __init__(
+        self,
+        connection: BaseDatabaseWrapper,
+        loader: MigrationLoader,
+        *,
+        has_old_release: bool,
+    ) -> None:
+        self.connection = connection
+        self.loader = loader
+        self.graph = loader.graph
+        # The order of the migrations matters only if an old release runs during the
+        # rollout.
+        self.has_old_release = has_old_release
+        # These stay empty without a database. Locks are then estimated from the
+        # operations.
+        self.existing_tables: Collection[str] = ()
+        self.planned_steps: Mapping[MigrationKey, list[PlannedStep]] = {}
+        self.report = Report(findings=[], summaries=[])
+
+    def run(self, checked: Collection[MigrationKey], *, each_alone: bool) -> Report:
+        rollouts = judge_rollouts(self.graph, checked, each_alone=each_alone)
+        for rollout in rollouts:
+            self._add_rollout(rollout)
+        return self.report
+
+    def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
+        """Add the findings of the project's migrations. Each error fails the command.
+
+        That includes the errors which a declared stage overrules. Left out are the
+        locks of small tables, and without an old release, what follows from the order
+        of the migrations. :func:`_review_third_party` adds the other apps.
+        """
+        schedule = make_schedule(self.graph, rollout)
+        if self.has_old_release:
+            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            schedule = schedule._replace(problems=problems)
+        found = examine(self.loader, schedule, self.connection, checked=rollout)
+        findings = [
+            finding
+            for finding in found.of_operations
+            if finding.runs_python or not self._is_small(finding.locked_table)
+        ]
+        findings += [*found.gaps, *found.of_guards]
+        if self.has_old_release:
+            findings += found.find_problems(findings, may_ignore=True)
+        self.report.referenced_tables.update(found.referenced_tables)
+        findings_by_migration = group_by_migration(findings)
+        for judged in rollout:
+            verdict = judged.verdict
+            if verdict.safe:
+                # The schedule may move a migration to another stage.
+                verdict = schedule.verdicts[judged.key]
+            own_findings = findings_by_migration.get(str(judged.migration), [])
+            self._add_migration(judged, verdict, own_findings)
+        if any(finding.is_error for finding in findings):
+            acceptances = find_acceptances(self.loader, schedule, self.connection)
+            self.report.acceptances.extend(acceptances)
+        elif self.has_old_release:
+            self.report.possible_copies.extend(found.possible_copies)
+
+    def _add_migration(
+        self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]
+    ) -> None:
+        steps = self.planned_steps.get(judged.key)
+        if steps is None:
+            lock_lines = locks.describe_estimated_locks(judged, findings)
+        else:
+            findings = list(locks.revise_findings(judged, findings, steps))
+            lock_lines = locks.describe_planned_locks(steps)
+        if judged.needs_splitting or any(finding.is_error for finding in findings):
+            # The corrected files will show which locks remain.
+            findings = [finding for finding in findings if not finding.locked_table]
+        self.report.findings.extend(_merge_by_fix(findings))
+        summary = MigrationSummary(
+            migration=str(judged.migration),
+            stage=_describe_stage(verdict),
+            operations=[
+                operation.describe() for operation in judged.migration.operations
+            ],
+            locks=lock_lines,
+        )
+        self.report.summaries.append(summary)
+
+    def _is_small(self, table: str) -> bool:
+        """Return whether the table is known to be too small for a lock to matter."""
+        if table not in self.existing_tables:
+            return False
+        return not get_backend(self.connection).is_large(table)
+
+
+def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield the findings of a migration. Those with one remedy become one finding."""
+    groups: dict[tuple[str, str, str], list[Finding]] = defaultdict(list)
+    for finding in findings:
+        if finding.code in _ONE_FOR_EACH_FIX:
+            groups[finding.code, finding.level, finding.fix].append(finding)
+        else:
+            yield finding
+    for group in groups.values():
+        reasons = dict.fromkeys(finding.reason for finding in group)
+        yield replace(group[0], reason="\n".join(reasons))
+
+
+def _describe_stage(verdict: Verdict) -> str:
+    if verdict.code == SPLIT.code:
+        return "split: pre-deploy and post-deploy"
+    if not verdict.safe:
+        return "no stage is safe"
+    return str(verdict.stage or Stage.PRE_DEPLOY)

@@ -1,0 +1,268 @@
+"""What may break a release, although ``migrate --pre-deploy`` doesn't refuse it.
+
+The project has declared the stage, or can't edit the migration, or is rolling back. The
+command warns of these risks before its first step.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+from typing import NamedTuple, cast
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import AlterField, Migration
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.graph import find_exempt_migrations
+from syzygy.checks.copies import (
+    find_copies_and_drops,
+    find_preparation,
+)
+from syzygy.checks.findings import Finding
+from syzygy.checks.gaps import find_gaps
+from syzygy.checks.linter import is_overruled, run_checks
+from syzygy.checks.operation import (
+    LintedOperation,
+    describe_failing_release,
+    get_subjects,
+)
+from syzygy.checks.source import is_ignored
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History
+from syzygy.database.rows.violations import find_queries
+from syzygy.stages.classifier import JudgedMigration, JudgedOperation
+from syzygy.stages.drops import Drop
+from syzygy.stages.recipes import ROWS_ARE_MISSED
+from syzygy.stages.replacements import CONSTRAINT_GAP
+from syzygy.stages.reverse_copies import find_reversed_code
+from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.output import cut_off, format_names
+
+_STOP_OLD_RELEASE = (
+    "If clients change this data, their writes during the rollout are lost. To avoid "
+    'that, stop the old release, and run "migrate" before you start the new one.'
+)
+
+
+class Risk(NamedTuple):
+    """What may go wrong because of a migration, and what a project can do about it."""
+
+    migration: Migration
+    reason: str
+    advice: str = ""
+
+
+def find_exempt_copies(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> Iterator[Risk]:
+    """Yield the copies that aren't refused, because the baseline exempts a file."""
+    exempt = find_exempt_migrations(loader)
+    if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
+        return
+    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    for pair in find_copies_and_drops(subjects):
+        if not exempt.isdisjoint([pair.copy.judged.key, pair.drop.judged.key]):
+            yield Risk(pair.drop.migration, pair.describe(), _STOP_OLD_RELEASE)
+
+
+def find_risks(schedule: Schedule, history: History) -> Iterator[Risk]:
+    """Yield the risks of a schedule of ``migrate --pre-deploy``. Sends no query.
+
+    Operations of one migration that have the same cause share a risk.
+    """
+    for judged in schedule.judged:
+        yield from _find_risks_of_stage(schedule, judged)
+        yield from _find_reinstated(judged)
+        if schedule.is_backward:
+            yield from _find_risks_of_reversal(schedule, judged)
+    verdicts = schedule.verdicts
+    if schedule.is_backward:
+        # A rollback passes through the schema of its rollout, so the same checks apply.
+        verdicts = {key: verdict.reverse() for key, verdict in verdicts.items()}
+    subjects = get_subjects(schedule.judged, verdicts, get_backend(history.connection))
+    if not schedule.is_backward:
+        for replacement in find_gaps(schedule):
+            reason = f"{replacement.describe_gap()} [{CONSTRAINT_GAP}]"
+            yield Risk(replacement.addition.migration, reason)
+        get_state = cache(partial(history.get_state, schedule.migration_plan))
+        yield from _find_missed_rows(subjects, get_state)
+    yield from _find_breaks(subjects, is_backward=schedule.is_backward)
+
+
+def _find_risks_of_stage(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]:
+    """Yield which release fails because of a fallback or a rename, and on what."""
+    verdict = schedule.verdicts[judged.key]
+    if verdict.code != FALLBACK:
+        yield from _find_renames(schedule, judged)
+        return
+    reason = f"It runs {verdict.stage} by a fallback in the settings."
+    if schedule.is_backward:
+        yield Risk(judged.migration, reason, verdict.reason)
+        yield from _find_renames(schedule, judged)
+    else:
+        failure = describe_failing_release([judged], cast("Stage", verdict.stage))
+        yield Risk(judged.migration, f"{reason} {failure}".strip(), verdict.reason)
+
+
+def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]:
+    """Yield which release fails on the tables of renames, and for how long."""
+    # The two parts of a split migration run at different times.
+    renames: dict[bool, list[JudgedOperation]] = defaultdict(list)
+    for position, item in enumerate(judged.operations):
+        if item.verdict.renamed_tables:
+            renames[schedule.is_running(judged, position)].append(item)
+    for is_running, items in renames.items():
+        tables = [table for item in items for table in item.verdict.renamed_tables]
+        names = format_names(tables)
+        if not schedule.is_backward:
+            stage = Stage.PRE_DEPLOY if is_running else Stage.POST_DEPLOY
+            failure = describe_failure(tables, stage)
+        elif is_running:
+            failure = f"The new release fails on {names} until it is replaced."
+        else:
+            failure = f"The old release fails on {names} until the undo is finished."
+        operations = format_names(item.operation.describe() for item in items)
+        yield Risk(judged.migration, f"{operations}. {failure}")
+
+
+def _find_reinstated(judged: JudgedMigration) -> Iterator[Risk]:
+    """Yield the gap of columns that a rollout relaxes, and then restricts again."""
+    new_release = judged.new_release
+    names = []
+    tables = []
+    for position, item in enumerate(judged.operations):
+        lifting = new_release.restrictions.reinstated.get(item.description)
+        model = item.description.model
+        if lifting is None or model is None or model in new_release.models:
+            continue
+        name = cast("AlterField", item.operation).name
+        runs_at_once = (
+            lifting in judged.parts and judged.verdict.stage is Stage.PRE_DEPLOY
+        )
+        if runs_at_once or (*model, name) in new_release.fields:
+            continue
+        if not is_ignored(CONSTRAINT_GAP, judged.migration, position):
+            names.append(name)
+            tables.append(get_table(model, judged.models))
+    if names:
+        yield Risk(
+            judged.migration,
+            f"It restricts {format_names(names)}, which an earlier operation relaxes. "
+            f"For a time, {format_names(tables)} may accept rows that both releases "
+            f"forbid. [{CONSTRAINT_GAP}]",
+        )
+
+
+def _find_risks_of_reversal(
+    schedule: Schedule, judged: JudgedMigration
+) -> Iterator[Risk]:
+    """Yield a risk if a release may miss rows because a data migration is reverted."""
+    if judged.verdict.stage is not Stage.PRE_DEPLOY:
+        return
+    verdict = schedule.verdicts[judged.key]
+    if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
+        reason = "A migration that it depends on has to be reverted now."
+        if verdict.code == UNDO_CODE:
+            reason = verdict.reason
+        yield Risk(
+            judged.migration,
+            "This data migration is reverted before the old release starts, while the "
+            f"new release is still running. {reason}",
+            "The reverse may delete what the new release reads, and that release's "
+            "later writes aren't copied back. To avoid both, stop that release first.",
+        )
+
+
+def _find_missed_rows(
+    subjects: Sequence[LintedOperation], get_state: Callable[[], ProjectState]
+) -> Iterator[Risk]:
+    """Yield a risk for each data migration that precedes a third party's restrictions.
+
+    ``get_state`` returns the models as their tables are during the rollout.
+    """
+    pairs: dict[tuple[Migration, Migration], dict[LintedOperation, Drop]] = {}
+    for subject in subjects:
+        if not conf.is_third_party(subject.migration.app_label):
+            continue
+        if preparation := find_preparation(subject):
+            preparing, target = preparation
+            pairs.setdefault((preparing, subject.migration), {})[subject] = target
+    for (preparing, restricting), targets in pairs.items():
+        reason = (
+            f"It restricts {format_names(map(str, targets.values()))} after the "
+            f"rollout. {preparing} may prepare the rows before the rollout, and misses "
+            "those that the old release writes later."
+        )
+        yield Risk(restricting, reason, _advise_on_rows(list(targets), get_state()))
+
+
+def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> str:
+    """Return how to find the rows on which "migrate" would fail."""
+    queries = []
+    for subject in restrictions:
+        app_label = subject.migration.app_label
+        connection = subject.backend.connection
+        queries += find_queries(app_label, subject.operation, state, connection)
+    if not queries:
+        return 'If "migrate" fails on a row, correct that row, and run it again.'
+    shown, omitted_count = cut_off(queries)
+    # Each line is complete, because group_places() omits those that it has printed.
+    lines = [f'Before "migrate", correct these rows: {query}' for query in shown]
+    if omitted_count:
+        lines.append(
+            f"There are {omitted_count} more queries (see -v 2). If you repeat "
+            '"migrate --pre-deploy", it prints those that find rows.'
+        )
+    return "\n".join(lines)
+
+
+def _find_breaks(
+    subjects: Sequence[LintedOperation], *, is_backward: bool
+) -> Iterator[Risk]:
+    """Yield what breaks in the stage that a migration or the settings declare."""
+    causes: dict[tuple[Migration, str], list[tuple[LintedOperation, Finding]]] = {}
+    for subject in subjects:
+        for finding in _find_accepted_errors(subject, is_backward=is_backward):
+            key = subject.migration, finding.code
+            causes.setdefault(key, []).append((subject, finding))
+    for (migration, code), places in causes.items():
+        failures = [
+            _describe_failure(subject, is_backward=is_backward)
+            for subject, finding in places
+            if is_overruled(finding, subject.judged)
+        ]
+        operations = format_names(each.operation.describe() for each, _ in places)
+        sentences = [f"{operations}.", *dict.fromkeys(failures), f"[{code}]"]
+        reasons = dict.fromkeys(finding.reason for _, finding in places)
+        yield Risk(migration, " ".join(sentences), "\n".join(reasons))
+
+
+def _find_accepted_errors(
+    subject: LintedOperation, *, is_backward: bool
+) -> Iterator[Finding]:
+    """Yield the findings of an operation that a declared stage has accepted."""
+    if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
+        return
+    for finding in run_checks(subject):
+        if is_ignored(finding.code, subject.migration, subject.position):
+            continue
+        # In a rollback, the other errors are about applying the migration.
+        is_relevant = finding.rounds_values or not is_backward
+        if is_overruled(finding, subject.judged) or (finding.is_error and is_relevant):
+            yield finding
+
+
+def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
+    """Return what happens to a release if an operation runs in the wrong stage."""
+    if subject.stage is Stage.POST_DEPLOY:
+        end = "it is replaced" if is_backward else '"migrate" has run'
+        return f"The new release may fail until {end}."
+    if subject.description.is_python and not is_backward:
+        return ROWS_ARE_MISSED
+    end = "the undo is finished" if is_backward else "it is replaced"
+    return f"The old release may fail until {end}."

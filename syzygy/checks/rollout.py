@@ -1,0 +1,118 @@
+"""All findings of a schedule, for each command that judges migrations.
+
+``review.py``, ``deployment/problems.py`` and ``checks.py`` get them from
+:func:`examine`. Each of these says which findings it refuses, prints or leaves out.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy.checks.copies import describe_possible_copies
+from syzygy.checks.findings import Finding
+from syzygy.checks.foreign_keys import find_referenced_tables
+from syzygy.checks.gaps import report_gaps
+from syzygy.checks.linter import is_overruled, lint, select_own
+from syzygy.checks.per_operation.backfills import report_empty_backfills
+from syzygy.checks.problems import report_kept_fields, report_problems
+from syzygy.checks.risks import Risk, find_exempt_copies, find_risks
+from syzygy.checks.third_party import report_third_party_copies
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.schedule import Schedule
+
+
+@dataclass(frozen=True)
+class RolloutFindings:
+    """What is known against a schedule. Each kind is found when it is first read.
+
+    Nothing here sends a query. ``checked`` are the migrations that the project has to
+    correct: its own, after the baseline.
+    """
+
+    loader: MigrationLoader
+    schedule: Schedule
+    checked: Sequence[JudgedMigration]
+    connection: BaseDatabaseWrapper
+
+    # About the checked migrations.
+
+    @cached_property
+    def of_operations(self) -> list[Finding]:
+        """The errors and warnings of the checks on operations, and on their copies."""
+        return list(lint(self.checked, self.schedule.verdicts, self.connection))
+
+    @cached_property
+    def gaps(self) -> list[Finding]:
+        """The constraints that are missing for a time while they are replaced."""
+        return list(report_gaps(self.schedule, self.checked))
+
+    @cached_property
+    def of_guards(self) -> list[Finding]:
+        """The errors that a guard of ``migrate`` refuses, in either stage."""
+        graph = self.loader.graph
+        kept_fields = report_kept_fields(graph, self.checked)
+        return [*kept_fields, *report_empty_backfills(graph, self.checked)]
+
+    def is_overruled(self, finding: Finding) -> bool:
+        """Return whether one of these findings only disagrees with a declared stage."""
+        by_name = {str(judged.migration): judged for judged in self.checked}
+        return is_overruled(finding, by_name[finding.migration])
+
+    # About all migrations of the schedule.
+
+    @cached_property
+    def third_party_copies(self) -> list[Finding]:
+        """The error for the copies of third-party apps that would lose writes."""
+        loader, schedule = self.loader, self.schedule
+        return list(report_third_party_copies(loader, schedule, self.connection))
+
+    def find_problems(
+        self, reported: Sequence[Finding], *, may_ignore: bool
+    ) -> list[Finding]:
+        """Return why no stage or no order is safe, unless ``reported`` says so.
+
+        With ``may_ignore``, leave out the problems that a comment ignores.
+        """
+        problems = self.schedule.problems
+        return list(report_problems(problems, reported, may_ignore=may_ignore))
+
+    def find_risks(self, history: History) -> list[Risk]:
+        """Return what may break a release, although the project has to accept it."""
+        return list(find_risks(self.schedule, history))
+
+    @cached_property
+    def exempt_copies(self) -> list[Risk]:
+        """The copies that aren't errors, because the baseline exempts a file."""
+        return list(find_exempt_copies(self.loader, self.schedule, self.connection))
+
+    @cached_property
+    def possible_copies(self) -> list[str]:
+        """One line if the rollout has both a data migration and a drop."""
+        backend = get_backend(self.connection)
+        return list(describe_possible_copies(self.schedule, backend))
+
+    @cached_property
+    def referenced_tables(self) -> set[str]:
+        """The old release's tables to which a new foreign key refers."""
+        return find_referenced_tables(self.schedule)
+
+
+def examine(
+    loader: MigrationLoader,
+    schedule: Schedule,
+    connection: BaseDatabaseWrapper,
+    checked: Sequence[JudgedMigration] | None = None,
+) -> RolloutFindings:
+    """Return the findings of a schedule.
+
+    A caller that has already selected the project's migrations passes them as
+    ``checked``.
+    """
+    if checked is None:
+        checked = select_own(loader, schedule.judged)
+    return RolloutFindings(loader, schedule, checked, connection)

@@ -1,0 +1,154 @@
+"""Find the unique constraints that all rows violate, because their fields are new."""
+
+from collections.abc import Iterator
+
+from django.db.migrations import (
+    AddConstraint,
+    AddField,
+    AlterField,
+    AlterUniqueTogether,
+    RenameField,
+)
+from django.db.migrations.state import ProjectState
+from django.db.models import Case, Field, Q, UniqueConstraint, Value
+from django.db.models.functions import NullIf
+
+from syzygy.analysis.constraints import Constraint, Declaration, read_constraint
+from syzygy.analysis.description import FieldOrModel
+from syzygy.analysis.fields import (
+    has_column,
+    has_computed_default,
+    has_one_default_for_all_rows,
+)
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.utils import internals
+
+# Stands for the result of a function, which a check doesn't call.
+_COMPUTED = object()
+
+
+def find_shared_keys(subject: LintedOperation) -> Iterator[Constraint]:
+    """Yield an operation's unique constraints whose key is the same in all old rows."""
+    model = subject.model
+    if model is None or not subject.table or not subject.has_effect:
+        return
+    reversals = subject.judged.new_release.restrictions.reversals
+    reversal = reversals.get(subject.description)
+    if reversal and reversal.is_complete:
+        return  # The same rollout removes the constraint again.
+    for declaration in _get_unique_declarations(subject):
+        state = ProjectState(dict(subject.judged.models))
+        constraint = read_constraint(declaration, model, state)
+        values = _find_shared_values(subject, model)
+        if not _has_shared_key(constraint, values):
+            continue
+        if all(_may_select_rows(term, subject, values) for term in constraint.terms):
+            yield constraint
+
+
+def _get_unique_declarations(subject: LintedOperation) -> list[Declaration]:
+    match subject.operation:
+        case AlterUniqueTogether(option_value=unique_together):
+            return [*sorted(get_unique_sets(unique_together))]
+        case AddConstraint(constraint=UniqueConstraint() as constraint):
+            return [constraint]
+    return []
+
+
+def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, object]:
+    """Return the new fields that have one value in all old rows, with these values."""
+    values: dict[str, object] = {}
+    for other in subject.earlier:
+        operation = other.operation
+        if isinstance(operation, AddField) and other.model == model:
+            if other.has_effect and _gets_one_value(operation.field):
+                values[operation.name] = _get_value(operation.field)
+        elif isinstance(operation, AlterField) and other.model == model:
+            if not _gets_one_value(operation.field):
+                values.pop(operation.name, None)
+            elif operation.name in values and _fills_nulls(operation, values):
+                values[operation.name] = _get_value(operation.field)
+        elif isinstance(operation, RenameField) and other.model == model:
+            if operation.old_name in values:
+                values[operation.new_name] = values.pop(operation.old_name)
+        elif not _precedes_old_inserts(other, subject):
+            values = {
+                name: value
+                for name, value in values.items()
+                if not other.may_backfill(FieldOrModel(model, name))
+            }
+    return values
+
+
+def _fills_nulls(operation: AlterField, values: dict[str, object]) -> bool:
+    """Return whether Django replaces a field's NULLs with its default."""
+    if values[operation.name] is not None or operation.field.null:
+        return False
+    return has_one_default_for_all_rows(operation.field)
+
+
+def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) -> bool:
+    """Return whether the old release inserts rows between two operations.
+
+    A conversion doesn't count, because its sync triggers cover these rows.
+    """
+    if earlier.description.conversion:
+        return False
+    return earlier.stage is Stage.PRE_DEPLOY and subject.stage is Stage.POST_DEPLOY
+
+
+def _gets_one_value(field: Field) -> bool:
+    """Return whether all rows get the same value in a new field, which may be NULL."""
+    if field.unique or field.generated or not has_column(field):
+        return False
+    return not field.has_db_default() or has_one_default_for_all_rows(field)
+
+
+def _get_value(field: Field) -> object:
+    """Return the value that the rows get in a new field."""
+    if isinstance(field.db_default, Value):
+        return field.db_default.value
+    if field.has_db_default():
+        return field.db_default
+    if has_computed_default(field):
+        return _COMPUTED
+    return internals.get_effective_default(field)
+
+
+def _has_shared_key(constraint: Constraint, values: dict[str, object]) -> bool:
+    """Return whether two rows with these values are duplicates for a constraint."""
+    # Such an expression stands in for a condition: it turns some values into NULL.
+    if any(isinstance(key, Case | NullIf) for key in constraint.keys):
+        return False
+    names = constraint.columns.keys()
+    if not names or not names <= values.keys():
+        return False
+    if constraint.options.get("nulls_distinct") is False:
+        return True
+    return all(values[name] is not None for name in names)
+
+
+def _may_select_rows(
+    term: object, subject: LintedOperation, values: dict[str, object]
+) -> bool:
+    """Return whether a term of a condition is only about old fields, or evidently true.
+
+    Any other term is assumed to exclude the rows that have these values.
+    """
+    names = Q(term).referenced_base_fields
+    # A foreign key can also be named by its column.
+    names = names | {name.removesuffix("_id") for name in names}
+    if all(subject.is_old_field(name) for name in names):
+        return True
+    match term:
+        case Q(negated=True, children=[(name, excluded)]) if name in values:
+            return bool(values[name] != excluded)
+        case (str(path), expected):
+            name, _, lookup = path.partition("__")
+            if name in values and lookup == "isnull":
+                return (values[name] is None) == bool(expected)
+            return path in values and values[path] == expected
+    return False

@@ -1,0 +1,1 @@
+"""What sends SQL: the servers, the journal, and the rows."""

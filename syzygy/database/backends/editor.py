@@ -1,0 +1,294 @@
+"""What Syzygy adds to Django's schema editor on every server."""
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from copy import copy
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+from django.core.management import CommandError
+from django.db.backends import ddl_references
+from django.db.models import NOT_PROVIDED, Field, Model, Value
+
+from syzygy.analysis.fields import has_computed_default
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.statements import Statement
+from syzygy.utils import internals
+from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
+
+# The arguments of a schema editor's execute().
+EditorSQL: TypeAlias = ddl_references.Statement | str
+Params: TypeAlias = Sequence[object] | None
+
+# Django formats these templates with "%", so the resulting statements are plain strings
+# that have lost their placeholders.
+PLAIN_TEMPLATES = (
+    "sql_alter_column",
+    "sql_create_column",
+    "sql_delete_column",
+    "sql_delete_table",
+    "sql_rename_column",
+    "sql_rename_table",
+    "sql_update_with_default",
+)
+# The digest in the names that Django generates for indexes and foreign keys. It loses
+# a character if the name of the table begins with a digit or an underscore.
+_GENERATED_NAME = re.compile(r"_[0-9a-f]{7,8}(_|$)")
+
+
+class _FilledTemplate(str):
+    """The text of a statement, with the attributes of Django's ``Statement``."""
+
+    template: str
+    parts: Mapping[str, object]  # Django's name for the placeholders.
+
+
+class Template(str):
+    """A template of Django's SQL whose statements remember their placeholders."""
+
+    def __mod__(self, placeholders: Mapping[str, object]) -> str:
+        """Fill the template."""
+        statement = _FilledTemplate(super().__mod__(placeholders))
+        statement.template = str(self)
+        statement.parts = placeholders
+        return statement
+
+
+@dataclass(frozen=True)
+class EditorOptions:
+    """How a schema editor treats one migration."""
+
+    # Returns the views that use a column, or a table if the column is None.
+    find_views: Callable[[str, str | None], list[str]] | None = None
+    # Whether the editor makes or ends a temporary change. Such a change must keep
+    # everything that raw SQL has added to a table.
+    is_temporary: bool = False
+    # Whether the editor only ends temporary changes. It then acts on the word of the
+    # journal alone, which may be forged.
+    only_ends_changes: bool = False
+    # Whether a column that no model declares has to stay, because postponed SQL is
+    # going to drop it.
+    precedes_dropped_column: bool = False
+    # Whether a new column gets its constraints from separate statements, so that they
+    # can be built online.
+    separates_constraints: bool = False
+    # Returns whether the server has to refuse a statement rather than take a long lock
+    # on a table. Only MySQL and MariaDB can do that.
+    is_guarded: Callable[[str], bool] = lambda table: False
+    # A function for each statement whose work was done by earlier steps, by the key of
+    # the statement. The function returns the SQL that runs instead, or None if the
+    # statement has to run after all.
+    replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
+        default_factory=dict
+    )
+    # Each table that the editor creates is added to this.
+    created_tables: set[str] = field(default_factory=set)
+    # While SQL is collected, each statement is added to both of these.
+    collected: list[Statement] = field(default_factory=list)
+    forecast: Forecast = field(default_factory=Forecast)
+
+
+def has_temporary_default(field: Field) -> bool:
+    """Return whether the ``db_default`` of a field is a temporary change."""
+    # Only temporary defaults have a purpose. Their classes are in a higher layer.
+    return hasattr(field.db_default, "purpose")
+
+
+def _defaults_to_current_time(field: Field) -> bool:
+    """Return whether the temporary default of a field reads the server's clock."""
+    return getattr(field.db_default, "is_current_time", False)
+
+
+def _with_db_default(field: Field, db_default: object) -> Field:
+    """Return a copy of a model's field, with another ``db_default``."""
+    changed = copy(field)
+    internals.set_field_options(changed, {"db_default": db_default})
+    return changed
+
+
+class Editor(EditorHooks):
+    """A mixin for Django's schema editors, which follows its ``syzygy_options``."""
+
+    syzygy_options: EditorOptions
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Collect a statement, or run the statement or its replacement."""
+        if self.collect_sql:
+            self._collect(sql, params)
+            return
+        replacement = self._get_replacement(sql)
+        if replacement is None:
+            super().execute(sql, params)
+            return
+        for statement in replacement:
+            super().execute(statement, None)
+
+    def _get_replacement(self, sql: EditorSQL) -> Iterable[str] | None:
+        """Return the SQL that runs instead of a statement, if there is any."""
+        replace = self.syzygy_options.replacements.get(str(sql))
+        if replace is None:
+            return None
+        return replace()
+
+    def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
+        start = len(self.collected_sql)
+        if isinstance(params, Mapping):
+            # Django runs a statement with named parameters, but can't collect it.
+            values = {name: self.quote_value(value) for name, value in params.items()}
+            super().execute(str(sql) % values, None)
+        else:
+            super().execute(sql, params)
+        # The editor of a third-party backend may send several statements for one.
+        for text in self.collected_sql[start:]:
+            parts = getattr(sql, "parts", {})
+            statement = Statement(
+                sql=text.strip().removesuffix(";"),
+                key=str(sql),
+                template=getattr(sql, "template", ""),
+                placeholders={name: str(value) for name, value in parts.items()},
+                vendor=self.connection.vendor,
+            )
+            self.syzygy_options.collected.append(statement)
+            self.syzygy_options.forecast.add(statement)
+
+    def effective_default(self, field: Field) -> Any:
+        """Return the value that existing rows get for a field."""
+        if has_computed_default(field):
+            self._note_computed_default(field)
+        return super().effective_default(field)
+
+    def db_default_sql(self, field: Field) -> Any:
+        """Return the SQL of a column's default, and its parameters."""
+        if getattr(field.db_default, "is_computed", False):
+            self._note_computed_default(field)
+        return super().db_default_sql(field)
+
+    def _note_computed_default(self, field: Field) -> None:
+        caveat = f"a function computes the default of {field.column}"
+        self.syzygy_options.forecast.add_caveat(caveat)
+
+    def drop_defaults(
+        self, model: type[Model], fields: Iterable[tuple[Field, Field]]
+    ) -> None:
+        """Drop the defaults of several columns of a table with one statement.
+
+        ``fields`` has each field with its default, and without.
+        """
+        clauses = []
+        params: list[object] = []
+        for old_field, new_field in fields:
+            clause, clause_params = self.get_drop_default_clause(
+                model, old_field, new_field
+            )
+            clauses.append(clause)
+            params += clause_params
+        table = self.quote_name(model._meta.db_table)
+        changes = ", ".join(clauses)
+        sql = self.sql_alter_column % {"table": table, "changes": changes}
+        self.execute(sql, params)
+
+    def create_model(self, model: type[Model]) -> None:
+        """Create a table."""
+        super().create_model(model)
+        if not self.collect_sql:
+            self.syzygy_options.created_tables.add(model._meta.db_table)
+
+    def delete_model(self, model: type[Model], **options: Any) -> None:
+        """Drop a table. Raises ``CommandError`` if a view uses the table."""
+        # SQLite's editor also drops a table that it has just copied. In that case, it
+        # passes handle_autom2m=False.
+        if options.get("handle_autom2m", True):
+            self._refuse_if_used_by_view(model._meta.db_table, column=None)
+        super().delete_model(model, **options)
+
+    def add_field(self, model: type[Model], field: Field) -> None:
+        """Add a column. Only later rows get the current time of the server."""
+        if not _defaults_to_current_time(field):
+            super().add_field(model, field)
+            return
+        initial_field = self._with_initial_value(field)
+        super().add_field(model, initial_field)
+        self.change_temporary_default(initial_field, field)
+
+    def _with_initial_value(self, field: Field) -> Field:
+        """Return a field whose default is the value that Django gives to existing rows.
+
+        That value may be a one-off default, NULL, or a date in the project's time zone.
+        """
+        value = self.effective_default(field)
+        if value is None:
+            return _with_db_default(field, NOT_PROVIDED)
+        return _with_db_default(field, Value(value))
+
+    def change_temporary_default(self, old_field: Field, new_field: Field) -> None:
+        """Alter a column of which nothing but the temporary default changes."""
+        super().alter_field(new_field.model, old_field, new_field)
+
+    def remove_field(self, model: type[Model], field: Field) -> None:
+        """Drop a column. Raises ``CommandError`` if a view uses the column."""
+        if field.column and not field.many_to_many:
+            self._refuse_if_used_by_view(model._meta.db_table, field.column)
+        super().remove_field(model, field)
+
+    def alter_field(
+        self,
+        model: type[Model],
+        old_field: Field,
+        new_field: Field,
+        strict: bool = False,
+    ) -> None:
+        """Alter a column. Its NULLs never get the current time of the server."""
+        replaces_nulls = old_field.null and not new_field.null
+        with self._protecting_objects(old_field, new_field):
+            if replaces_nulls and _defaults_to_current_time(new_field):
+                initial_field = self._with_initial_value(new_field)
+                super().alter_field(model, old_field, initial_field, strict)
+                self.change_temporary_default(initial_field, new_field)
+            else:
+                super().alter_field(model, old_field, new_field, strict)
+
+    def _protecting_objects(
+        self, old_field: Field, new_field: Field
+    ) -> AbstractContextManager[None]:
+        """Hide from Django what the end of a temporary change must not drop.
+
+        Django drops all foreign keys of a column that it alters, and all indexes of a
+        column that becomes unique, whoever has created them.
+        """
+        if not self.syzygy_options.only_ends_changes:
+            return nullcontext()
+        # No server needs a foreign key dropped in order to change a default.
+        keeps_foreign_keys = (
+            old_field.is_relation
+            and old_field.null == new_field.null
+            and old_field.unique == new_field.unique
+        )
+
+        def look_up(read: Callable[[], Constraints], table: str) -> Constraints:
+            return {
+                name: constraint
+                for name, constraint in read().items()
+                if _GENERATED_NAME.search(name)
+                and not (keeps_foreign_keys and constraint["foreign_key"])
+            }
+
+        return filtering_constraints(self.connection, look_up)
+
+    def _refuse_if_used_by_view(self, table: str, column: str | None) -> None:
+        # On PostgreSQL, Django drops tables with CASCADE, and before version 6.0
+        # columns as well, so the view would vanish. MySQL and SQLite would keep a view
+        # that no longer works.
+        find_views = self.syzygy_options.find_views
+        if find_views is None:
+            return
+        views = find_views(table, column)
+        if not views:
+            return
+        target = f"column {table}.{column}" if column else f"table {table}"
+        view_names = ", ".join(views)
+        raise CommandError(
+            f"The {target} wasn't dropped, because a view uses it: {view_names}.\n"
+            "Change or drop the view, for example with RunSQL in an earlier migration, "
+            "and run the command again."
+        )

@@ -1,0 +1,105 @@
+"""Tracks the effects of statements that are planned but haven't run.
+
+The database catalog doesn't show these effects yet, so later steps of the plan look
+them up here.
+"""
+
+import re
+from collections import defaultdict
+from dataclasses import dataclass, field
+
+from syzygy.analysis.sql.text import unquote
+from syzygy.database.backends.statements import Statement
+
+# The caveat for a statement that still has its placeholders, and so can't be run.
+UNKNOWN_VALUE = "the database driver doesn't know the type of a value yet"
+# Matches statements that may add, drop or rename a table's constraints and indexes, or
+# rename the columns that they cover.
+_CHANGES_CONSTRAINTS = (
+    r"\b(?:CONSTRAINT|INDEX|KEY|UNIQUE|CHECK|REFERENCES|RENAME|CHANGE|IDENTITY)\b"
+    r"|^(?:CREATE|DROP) TABLE\b"
+)
+_SYNC_TRIGGER = re.compile(
+    r"(?P<action>CREATE|DROP) (?:OR REPLACE )?(?:TRIGGER|FUNCTION) (?:IF EXISTS )?"
+    r'(?:(?:"[^"]+"|\w+)\.)?(?P<name>syzygy_\w+)'
+)
+
+
+@dataclass
+class Forecast:
+    """The statements that have been planned so far, and their effects."""
+
+    # The planned statements, by table.
+    statements: dict[str, list[Statement]] = field(
+        default_factory=lambda: defaultdict(list)
+    )
+    # The reasons why the SQL of the current step may differ when it runs.
+    caveats: list[str] = field(default_factory=list)
+    # Maps the name of a sync trigger to True if the plan creates the trigger, or to
+    # False if the plan drops it.
+    triggers: dict[str, bool] = field(default_factory=dict)
+    # Maps the new name of a table to the name that the catalog still has.
+    renamed_tables: dict[str, str] = field(default_factory=dict)
+    # Whether the plan resumes an interrupted migration.
+    is_resumed: bool = False
+
+    def add(self, statement: Statement) -> None:
+        """Record a planned statement, and its effect on table names and triggers."""
+        table = statement.table
+        self.statements[table].append(statement)
+
+        new_table = unquote(statement.get_placeholder("new_table"))
+        # SQLite rewrites a table by copying it to "new__<table>" and renaming the copy.
+        # That doesn't count as renaming the table.
+        if new_table and table != f"new__{new_table}":
+            self.statements[new_table].append(statement)
+            self.renamed_tables[new_table] = self.get_current_name(table)
+
+        trigger = _SYNC_TRIGGER.match(statement.sql)
+        if trigger:
+            is_created = trigger["action"] == "CREATE"
+            self.triggers[trigger["name"]] = is_created
+
+    def copy(self) -> "Forecast":
+        """Return an independent forecast for another step, without ``caveats``."""
+        statements = defaultdict(list)
+        for table, planned in self.statements.items():
+            statements[table] = list(planned)
+        return Forecast(
+            statements=statements,
+            triggers=dict(self.triggers),
+            renamed_tables=dict(self.renamed_tables),
+            is_resumed=self.is_resumed,
+        )
+
+    def get_current_name(self, table: str) -> str:
+        """Return the catalog's name for a table that the plan may have renamed."""
+        return self.renamed_tables.get(table, table)
+
+    def get_statements(self, table: str) -> list[Statement]:
+        """Return the planned statements that affect a table, in their order."""
+        return self.statements.get(table, [])
+
+    def changes(self, table: str) -> bool:
+        """Return whether any planned statement affects a table."""
+        return bool(self.get_statements(table))
+
+    def changes_constraints(self, table: str) -> bool:
+        """Return whether the plan may change the constraints or indexes of a table."""
+        planned = self.get_statements(table)
+        return any(statement.matches(_CHANGES_CONSTRAINTS) for statement in planned)
+
+    def mentions(self, table: str, name: str) -> bool:
+        """Return whether a planned statement about a table contains a name."""
+        planned = self.get_statements(table)
+        return any(name in statement.sql for statement in planned)
+
+    def creates(self, table: str) -> bool:
+        """Return whether a planned statement creates a table."""
+        planned = self.get_statements(table)
+        return any(statement.sql.startswith("CREATE TABLE") for statement in planned)
+
+    def add_caveat(self, caveat: str) -> None:
+        """Record a reason why the SQL of the current step may differ when it runs."""
+        if caveat not in self.caveats:
+            self.caveats.append(caveat)

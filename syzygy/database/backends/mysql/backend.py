@@ -1,0 +1,508 @@
+"""MySQL and MariaDB."""
+
+import re
+from collections.abc import Generator, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+from django.db import ProgrammingError
+from django.db.models import CharField, Field, TextField
+
+from syzygy.analysis.table_changes import TableChange
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import (
+    PROBE_TABLE,
+    Backend,
+    Blocker,
+    Column,
+    Locks,
+    MigrationLock,
+    Remedy,
+    StatementProgress,
+    Triggers,
+)
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.mysql import (
+    binlog,
+    blockers,
+    digests,
+    locks,
+    online,
+    predictions,
+    privileges,
+    probe,
+    server,
+)
+from syzygy.database.backends.mysql.editor import MySQLEditor
+from syzygy.database.backends.mysql.online import Algorithm
+from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.utils.output import say
+
+_FIND_COLUMN = """
+    SELECT is_nullable = 'YES', column_default,
+        extra LIKE '%%DEFAULT_GENERATED%%' OR version() LIKE '%%MariaDB%%'
+    FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+_FIND_SIZE = """
+    SELECT table_rows, data_length, index_length, data_free
+    FROM information_schema.tables
+    WHERE table_schema = database() AND table_name = %s AND table_type <> 'VIEW'
+"""
+_FIND_LARGE_COLUMNS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s
+        AND (data_type LIKE '%%text' OR data_type LIKE '%%blob' OR data_type = 'json')
+"""
+_SAMPLED_ROWS = 100
+_FIND_VIEWS = """
+    SELECT table_name, view_definition, database() FROM information_schema.views
+    WHERE locate(%s, view_definition) > 0
+"""
+_FIND_TIMESTAMPS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s
+    AND lower(extra) LIKE '%%on update%%'
+"""
+_FIND_TRIGGERS = """
+    SELECT trigger_name FROM information_schema.triggers
+    WHERE trigger_schema = database() AND event_object_table = %s
+"""
+_FIND_SYNC_TRIGGERS = """
+    SELECT 1 FROM information_schema.triggers
+    WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
+"""
+# A version 4 UUID as 32 hexadecimal digits, which MariaDB's uuid type also accepts. The
+# server's own uuid() is based on the time, so its values can be guessed.
+_RANDOM_UUID = (
+    "lower(concat("
+    "hex(random_bytes(6)), "
+    "'4', "  # The version.
+    "substr(hex(random_bytes(2)), 2), "
+    "hex((ascii(random_bytes(1)) >> 6) | 8), "  # The variant: 8, 9, a or b.
+    "substr(hex(random_bytes(8)), 2)"
+    "))"
+)
+_READ_LOCK_TIMEOUTS = "SELECT @@lock_wait_timeout, @@innodb_lock_wait_timeout"
+_SET_LOCK_TIMEOUTS = "SET SESSION lock_wait_timeout = {}, innodb_lock_wait_timeout = {}"
+# ``old`` and ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name} BEFORE INSERT ON {table} FOR EACH ROW "
+    "IF {new.is_missing} THEN SET {new.assignments}; "
+    "ELSEIF {old.is_missing} THEN SET {old.assignments}; "
+    "END IF"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
+    "IF {old.is_erased} OR {new.is_erased} THEN SIGNAL SQLSTATE '23000' SET "
+    "MYSQL_ERRNO = 1048, MESSAGE_TEXT = 'A required column cannot be set to NULL.'; "
+    "ELSEIF {old.was_written} THEN SET {new.assignments}; "
+    "ELSEIF {new.was_written} THEN SET {old.assignments}; "
+    "END IF"
+)
+_AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
+# The names of locks are shared by all databases of a server.
+_MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
+
+# The errors of SHOW CREATE TABLE if the table doesn't exist yet, or if find_table() has
+# found a word in a RunSQL that isn't a table name (1064: syntax error, 1103: incorrect
+# table name).
+_NO_TABLE = {*errors.UNDEFINED_TABLE, 1064, 1103}
+
+
+class MySQLLocks(Locks):
+    """The timeouts are settings of the session."""
+
+    default_lock_timeout = 1  # The server accepts only whole seconds.
+
+    def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
+        return _using_lock_timeout(self.backend, max(1, round(seconds)))
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        original = self.backend.query_value("SELECT @@lock_wait_timeout")
+        # The timeout for rows stays, because a user's transaction can't be retried.
+        self.backend.execute(
+            f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}"
+        )
+        return f"SET SESSION lock_wait_timeout = {original}"
+
+    def roll_back_own_transaction(self) -> None:
+        # In this order, because the last two statements commit.
+        for sql in ("ROLLBACK", "UNLOCK TABLES"):
+            server.clean_up_session(self.connection, sql)
+        if self.connection.autocommit:
+            server.clean_up_session(self.connection, "SET autocommit = 1")
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        return blockers.find_blocker(self.backend, str(statement))
+
+
+class MySQLMigrationLock(MigrationLock):
+    """A named lock, which the connection that migrates holds itself."""
+
+    advice_if_lost = (
+        "Run the command again. If a migration or a signal receiver closes the "
+        "connection, which holds the lock, remove that call or set "
+        "MIGRATION_LOCK = False."
+    )
+
+    def attempt(self) -> Generator[bool, None, None]:
+        try_lock = f"SELECT GET_LOCK({_MIGRATION_LOCK}, 0)"
+        try:
+            while self.backend.query_value(try_lock) != 1:
+                yield False
+            yield from self._confirm_session()
+        finally:
+            # The caller may have locks of its own, which stay.
+            release = f"DO RELEASE_LOCK({_MIGRATION_LOCK})"
+            server.clean_up_session(self.connection, release)
+
+    def _confirm_session(self) -> Iterator[bool]:
+        """Yield whether the connection still has the session that has taken a lock.
+
+        No statement can run in a session that has ended. But Django opens a new session
+        without notice, for example after a failed rollback.
+        """
+        session = self.connection.connection
+        while True:
+            yield self.connection.connection is session
+
+    def describe_holder(self) -> str | None:
+        connection_id = self.backend.query_value(
+            f"SELECT IS_USED_LOCK({_MIGRATION_LOCK})"
+        )
+        if not connection_id:
+            return None
+        return f"held by connection {connection_id}"
+
+
+class MySQLTriggers(Triggers):
+    """Two triggers for each conversion, which run as the account that creates them."""
+
+    sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+
+    def find_on(self, table: str) -> list[str]:
+        return self.backend.query_values(_FIND_TRIGGERS, table)
+
+    def are_visible(self, table: str) -> bool:
+        return not privileges.find_missing(self.backend, table, ["TRIGGER"])
+
+    def find_missing_privilege(self, table: str) -> str | None:
+        missing = []
+        if not self.are_visible(table):
+            missing.append(f"the privilege TRIGGER on {table}")
+        if privileges.is_distrusted(self.backend):
+            missing.append(
+                "the server's setting log_bin_trust_function_creators = 1, because "
+                "the server writes a binary log"
+            )
+        return " and ".join(missing) or None
+
+    def advise(self, table: str) -> list[Remedy]:
+        remedies = []
+        if not self.are_visible(table):
+            remedies.append(privileges.make_grant(self.backend, ["TRIGGER"]))
+        if privileges.is_distrusted(self.backend):
+            remedies.append(privileges.TRUST)
+        return remedies
+
+    def exist(self, name: str) -> bool:
+        return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+    def create(self, table: str, statements: Sequence[str]) -> None:
+        super().create(table, statements)
+        account = self.backend.query_value("SELECT current_user()")
+        say(
+            f"The sync triggers of {table} run as the account {account}. Don't drop "
+            "that account before the rollout is complete, or each write to the table "
+            "fails."
+        )
+
+
+class MySQLBackend(Backend):
+    """See :class:`~syzygy.database.backends.base.Backend` for what each method does."""
+
+    editor_class = MySQLEditor
+    locks_class = MySQLLocks
+    migration_lock_class = MySQLMigrationLock
+    triggers_class = MySQLTriggers
+    statistics_class = digests.MySQLStatistics
+    replication_class = binlog.MySQLReplication
+    has_lock_timeout = True
+    has_replication = True
+    backfills_online = True
+    enforces_online_ddl = True
+    resumes_operations = True
+    drops_defaults_together = True
+    coalesces_json_to_text = True
+    # A collation may ignore case.
+    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
+    conversion_warning = (
+        "Writes to {table} may wait for a second while its columns and triggers change."
+    )
+
+    @property
+    def is_mariadb(self) -> bool:
+        """Whether the server is MariaDB."""
+        return server.is_mariadb(self.connection)
+
+    # In the base class, the next three are attributes. Nothing assigns to them.
+    @property
+    def can_index_text(self) -> bool:  # type: ignore[override]
+        # MariaDB shortens the index to a prefix of the column.
+        return self.is_mariadb
+
+    @property
+    def always_waits_for_rows(self) -> bool:  # type: ignore[override]
+        # MySQL's shortest lock timeout is a second, and MariaDB's is 0.
+        return not self.is_mariadb
+
+    @property
+    def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
+        if self.is_mariadb and server.get_version(self.connection) < (10, 10):
+            # These versions have no random_bytes().
+            return {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+        return {"uuid": _RANDOM_UUID, "char(32)": _RANDOM_UUID}
+
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        with self.connection.cursor() as cursor:
+            return str(cursor.mogrify(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        count = f"COUNT(*) FROM ({query}) AS found"
+        if self.is_mariadb:
+            sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
+        else:
+            milliseconds = round(timeout * 1000)
+            sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
+        return int(self.query_value(sql))
+
+    def read_definition(self, table: str) -> str:
+        # The name may come from the journal, so each of its parts is quoted again.
+        parts = re.findall(r"`[^`]+`|[\w$]+", table)
+        name = ".".join(self.quote(part) for part in parts)
+        try:
+            [row] = self.query_rows(f"SHOW CREATE TABLE {name}")
+        except ProgrammingError as error:
+            if errors.get_code(error) not in _NO_TABLE:
+                raise
+            return ""
+        definition = row[1]
+        # The counter changes whenever a client inserts a row.
+        return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default, is_sql = rows[0]
+        if is_sql and default == "NULL":
+            default = None
+        is_expression = is_sql and default
+        if is_expression and not self.is_mariadb:
+            # MySQL's catalog escapes the quotes in an expression once more.
+            default = re.sub(r"\\(.)", r"\1", default)
+        return Column(
+            is_nullable=bool(is_nullable), default=default, is_sql=bool(is_sql)
+        )
+
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        column = self.read_column(table, name)
+        if column is None or column.default is None:
+            return column
+        is_text = isinstance(field, (CharField, TextField))
+        if not is_text or not field.has_default():
+            return column
+        declared_default = field.get_default()
+        if str(declared_default).isascii():
+            return column
+        # information_schema garbles non-ASCII characters, so use the field's default.
+        return replace(column, default=declared_default, is_sql=False)
+
+    def read_size(self, table: str) -> TableSize | None:
+        rows = self._query_statistics(_FIND_SIZE, table)
+        if not rows:
+            return None
+        figures = [int(value or 0) for value in rows[0]]
+        row_count, data_bytes, index_bytes, free_bytes = figures
+        # InnoDB doesn't update its statistics when an UPDATE only makes values longer.
+        # But the table's file grows, by several megabytes of free space at a time.
+        if free_bytes > data_bytes:
+            data_bytes = max(data_bytes, row_count * self._sample_large_values(table))
+        return TableSize(row_count, data_bytes, total_bytes=data_bytes + index_bytes)
+
+    def _sample_large_values(self, table: str) -> int:
+        """Return the average bytes of text, JSON and binary data in the first rows."""
+        columns = self.query_values(_FIND_LARGE_COLUMNS, table)
+        if not columns:
+            return 0
+        lengths = [f"coalesce(length({self.quote(column)}), 0)" for column in columns]
+        sample = (
+            f"SELECT {' + '.join(lengths)} AS bytes FROM {self.quote(table)} "
+            f"LIMIT {_SAMPLED_ROWS}"
+        )
+        return int(self.query_value(f"SELECT avg(bytes) FROM ({sample}) sample") or 0)
+
+    def _query_statistics(self, sql: str, *params: object) -> list[Any]:
+        """Return the rows of a query for the current sizes of tables."""
+        if self.is_mariadb:
+            return self.query_rows(sql, *params)
+        # By default, MySQL answers from a cache that is up to a day old.
+        self.execute("SET SESSION information_schema_stats_expiry = 0")
+        rows = self.query_rows(sql, *params)
+        self.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
+        return rows
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = []
+        candidates = self.query_rows(_FIND_VIEWS, f"`{table}`")
+        for name, definition, database in candidates:
+            if _view_uses(definition, database, table, column):
+                views.append(name)
+        return sorted(views)
+
+    def predict_obstacle(self, change: TableChange) -> Obstacle | None:
+        return predictions.predict_obstacle(change)
+
+    def estimate(self, statement: Statement) -> Access | None:
+        return locks.analyze(statement, Forecast(), prober=None)
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        prober = None
+        current_name = forecast.get_current_name(statement.table)
+        if self.is_large(current_name) and not forecast.creates(statement.table):
+            prober = self._prober
+        access = locks.analyze(statement, forecast, prober)
+        if access is None:
+            return []
+        return [access]
+
+    def advise_on_probes(self) -> list[Remedy]:
+        remedies = []
+        if privileges.find_missing(self, probe.COPY, probe.PRIVILEGES):
+            needed = [*probe.PRIVILEGES, "INDEX"]
+            remedies.append(privileges.make_grant(self, needed, probe.COPY))
+        # For store_temporarily().
+        missing = privileges.find_missing(
+            self, PROBE_TABLE, ["CREATE TEMPORARY TABLES"]
+        )
+        if missing:
+            remedies.append(privileges.make_grant(self, missing))
+        return remedies
+
+    def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
+        sql = statement.sql
+        if not online.takes_algorithm(sql) or online.checks_foreign_key(sql):
+            return sql
+        try:
+            result = self._prober.probe(statement, forecast)
+        except errors.CannotProbe:
+            return sql  # The plan has the reason, from analyze().
+        if isinstance(result.answer, Algorithm):
+            return result.answer.add_to(sql)
+        return sql
+
+    @cached_property
+    def _prober(self) -> probe.Prober:
+        return probe.Prober(self)
+
+    def prepare_backfill(self) -> None:
+        # The server scans the whole table for (a, b) > (1, 2). Make Django write the
+        # equivalent a > 1 OR a = 1 AND b > 2, which can use the index.
+        self.connection.features.supports_tuple_lookups = False
+
+    def _can_use_read_committed(self) -> bool:
+        # At that level, InnoDB refuses to write to a statement-based binary log.
+        return not self.query_value(
+            "SELECT @@log_bin AND @@binlog_format = 'STATEMENT'"
+        )
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        seconds = 1 if self.always_waits_for_rows else 0
+        with _using_lock_timeout(self, seconds), self.read_committed():
+            yield
+
+    def find_automatic_timestamps(self, table: str) -> list[str]:
+        return self.query_values(_FIND_TIMESTAMPS, table)
+
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
+        if is_text:
+            # Compare regardless of the column's collation and character set.
+            stored_bytes = _AS_UTF8_BYTES.format(column)
+            expected_bytes = _AS_UTF8_BYTES.format(value)
+            return f"{stored_bytes} <=> {expected_bytes}"
+        # A cast doesn't always give what an assignment stores.
+        return f"({column} <=> ({value}) OR {column} <=> ({cast}))"
+
+    def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
+        definitions = [f"{name} {definition}" for name, definition in columns.items()]
+        # Managed servers often set sql_require_primary_key.
+        definitions.append("syzygy_row bigint AUTO_INCREMENT PRIMARY KEY")
+        definition_list = ", ".join(definitions)
+        column_list = ", ".join(columns)
+        # Without the word TEMPORARY, DROP TABLE would end the transaction.
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list})")
+        self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
+        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+
+    def find_work_id(self, table: str) -> int | None:
+        return int(self.query_value("SELECT connection_id()"))
+
+    def read_progress(self, work_id: int | None) -> StatementProgress:
+        # Only MariaDB reports a percentage, and only for some of the phases.
+        percentage_sql = "nullif(progress, 0)" if self.is_mariadb else "NULL"
+        sql = (
+            f"SELECT state, {percentage_sql} "
+            "FROM information_schema.processlist WHERE id = %s"
+        )
+        rows = self.query_rows(sql, work_id)
+        if not rows:
+            return StatementProgress()
+        phase, percentage = rows[0]
+        fraction = None
+        if percentage is not None:
+            fraction = float(percentage) / 100
+        return StatementProgress(phase=phase or "", fraction=fraction)
+
+    def find_imitation(self) -> str | None:
+        version = self.query_value("SELECT version()")
+        # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
+        product = re.search("TiDB|Vitess", version)
+        if product is None:
+            return None
+        return product[0]
+
+
+def _view_uses(definition: str, database: str, table: str, column: str | None) -> bool:
+    """Return whether a view uses a column, or the table if ``column`` is ``None``."""
+    # In the definition that the server stores, each table is `database`.`table`,
+    # followed by its alias. Each column is qualified by the table's name or alias.
+    qualified_table = f"`{database}`.`{table}`"
+    if qualified_table not in definition:
+        return False
+    if column is None:
+        return True
+    alias_pattern = re.escape(qualified_table) + r" (`[^`]+`)"
+    aliases = re.findall(alias_pattern, definition)
+    qualifiers = [f"`{table}`", *aliases]
+    return any(f"{qualifier}.`{column}`" in definition for qualifier in qualifiers)
+
+
+@contextmanager
+def _using_lock_timeout(backend: Backend, whole_seconds: int) -> Iterator[None]:
+    # An init_command or a user's SQL may have changed them from their defaults.
+    [originals] = backend.query_rows(_READ_LOCK_TIMEOUTS)
+    reset_sql = _SET_LOCK_TIMEOUTS.format(*originals)
+    backend.execute(_SET_LOCK_TIMEOUTS.format(whole_seconds, whole_seconds))
+    try:
+        yield
+    except BaseException:
+        server.clean_up_session(backend.connection, reset_sql)
+        raise
+    backend.execute(reset_sql)

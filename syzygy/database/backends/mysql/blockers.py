@@ -1,0 +1,191 @@
+"""Finds the sessions that block a statement, and waits for them without queueing.
+
+Each time that DDL queues for a table, the server ends those transactions with a
+deadlock that have read the table and then write to it. So a hopeless retry does harm.
+
+Only the Performance Schema knows who holds a metadata lock, and by default MariaDB's
+doesn't. Otherwise, each open transaction on the server is a candidate.
+"""
+
+import time
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from syzygy.analysis.sql import text
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Backend, Blocker
+from syzygy.database.backends.mysql import online, server
+
+# The text of a query may contain binary values, which the driver would fail to decode.
+_FIND_HOLDERS = """
+    SELECT processlist_id, owner_event_id, coalesce(processlist_time, 0),
+        object_name, true, convert(processlist_info USING ascii)
+    FROM performance_schema.metadata_locks
+    JOIN performance_schema.threads ON thread_id = owner_thread_id
+    WHERE object_type = 'TABLE' AND object_schema = database() AND object_name IN %s
+        AND lock_status = 'GRANTED' AND processlist_id <> connection_id()
+"""
+# The likeliest candidate comes first. The query requires the PROCESS privilege.
+_FIND_TRANSACTIONS = """
+    SELECT id, trx_started, timestampdiff(SECOND, trx_started, now()) AS age,
+        coalesce(db, 'no database'), coalesce(db = database(), true)
+    FROM information_schema.innodb_trx
+    JOIN information_schema.processlist ON id = trx_mysql_thread_id
+    WHERE id <> connection_id() ORDER BY age = 0, db <=> database() DESC, age DESC
+"""
+_FIND_TABLES_IN_USE = """
+    SHOW OPEN TABLES WHERE `Database` = database() AND `Table` IN %s AND In_use > 0
+"""
+_SINGLE_DDL = r"^(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) [^;]*$"
+_LISTED_CANDIDATES = 3
+_POLL_SECONDS = 0.5
+# The holder may be none of the candidates, so a retry follows within this many seconds.
+_MAX_WAIT_FOR_CANDIDATES = 60
+
+
+@dataclass(frozen=True)
+class _Activity:
+    """A lock or a transaction of a session. It compares equal for as long as it lasts.
+
+    ``place`` is the table of a lock, or the default database of a transaction.
+    ``is_local`` is false if that is another database than the one being migrated.
+    """
+
+    process: int
+    start: object
+    seconds: int = field(compare=False)
+    place: str = field(compare=False)
+    is_local: bool = field(compare=False)
+    query: str | None = field(default=None, compare=False)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Holders(Blocker):
+    """The locks that the server reports. The statement needs all of them released."""
+
+    tables: list[str]
+    locks: set[_Activity]
+
+    def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
+        remaining = self.locks
+        while time.monotonic() < deadline:
+            remaining = remaining & _read_locks(backend, self.tables)
+            if not remaining:
+                return
+            time.sleep(_POLL_SECONDS)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Candidates(Blocker):
+    """Open transactions. The end of any of them may have released the lock."""
+
+    tables: list[str]
+    transactions: list[_Activity]
+    # LOCK TABLES needs no transaction, but keeps its tables in use.
+    was_in_use: bool
+
+    def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
+        if attempts == 1:
+            return  # The holder may be too young to stand out.
+        # Younger transactions may only have queued behind the statement. They count if
+        # they are still open after the pause.
+        min_age = max(1, backend.locks.get_lock_timeout() or 0) + 1
+        watched = {each for each in self.transactions if each.seconds >= min_age}
+        if not watched:
+            return
+        watched |= set(self.transactions) & set(_read_transactions(backend))
+        has_likely_holder = self.was_in_use or any(each.is_local for each in watched)
+        began = time.monotonic()
+        seconds = min(2**attempts, _MAX_WAIT_FOR_CANDIDATES)
+        while time.monotonic() < min(began + seconds, deadline):
+            transactions = set(_read_transactions(backend))
+            if not watched.issubset(transactions):
+                return
+            if self.was_in_use and not _is_in_use(backend, self.tables):
+                return
+            has_clients = any(each.is_local for each in transactions - watched)
+            if has_likely_holder and has_clients:
+                # An early retry would probably fail, and give these clients deadlocks.
+                seconds = _MAX_WAIT_FOR_CANDIDATES
+            time.sleep(_POLL_SECONDS)
+
+
+def find_blocker(backend: Backend, statement: str) -> Blocker:
+    """Return the holders of the lock that a statement needs, or else candidates."""
+    is_ddl = online.matches(statement, _SINGLE_DDL)
+    tables = _find_tables(backend, statement) if is_ddl else []
+    transactions = _read_transactions(backend)
+    locks = _read_locks(backend, tables)
+    if locks:
+        # The clients that have queued behind the statement hold the table for a moment.
+        time.sleep(_POLL_SECONDS)
+        locks &= _read_locks(backend, tables)
+    if locks:
+        return _Holders(_describe_holder(locks), tables=tables, locks=locks)
+    description = _describe_candidates(transactions)
+    if not is_ddl:
+        return Blocker(description)
+    return _Candidates(
+        description,
+        tables=tables,
+        transactions=transactions,
+        was_in_use=_is_in_use(backend, tables),
+    )
+
+
+def _find_tables(backend: Backend, ddl: str) -> list[str]:
+    """Return the tables that a statement names, and has to lock exclusively."""
+    names = [text.find_table(ddl, "mysql")]
+    if not server.is_mariadb(backend.connection):
+        pattern = rf"\bREFERENCES ({text.QUALIFIED_NAME})"
+        names += text.find_captures(ddl, pattern, "mysql")
+    return [text.unquote(name) for name in names]
+
+
+def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
+    rows = _query_if_permitted(backend, _FIND_HOLDERS, tables) if tables else []
+    if not rows:
+        return set()
+    transactions = {each.process: each for each in _read_transactions(backend)}
+    locks = set()
+    for row in rows:
+        lock = _Activity(*row)
+        if transaction := transactions.get(lock.process):
+            # The server counts events only if it records statements, and otherwise has
+            # only the age of the last statement.
+            lock = replace(lock, start=transaction.start, seconds=transaction.seconds)
+        locks.add(lock)
+    return locks
+
+
+def _read_transactions(backend: Backend) -> list[_Activity]:
+    return [_Activity(*row) for row in _query_if_permitted(backend, _FIND_TRANSACTIONS)]
+
+
+def _is_in_use(backend: Backend, tables: list[str]) -> bool:
+    return bool(_query_if_permitted(backend, _FIND_TABLES_IN_USE, tables))
+
+
+def _query_if_permitted(backend: Backend, sql: str, *params: object) -> list[Any]:
+    try:
+        with backend.optional():
+            return backend.query_rows(sql, *params)
+    except errors.Declined:
+        return []
+
+
+def _describe_holder(locks: set[_Activity]) -> str:
+    oldest = max(locks, key=lambda lock: lock.seconds)
+    query = oldest.query or "(idle)"
+    return f"Process {oldest.process} holds a lock on {oldest.place}: {query[:60]}"
+
+
+def _describe_candidates(transactions: list[_Activity]) -> str:
+    unknown = "The session that holds the lock is unknown."
+    if not transactions:
+        return f'{unknown} See "A lock isn\'t available" in the documentation.'
+    candidates = ", ".join(
+        f"process {each.process} ({each.seconds} seconds, in {each.place})"
+        for each in transactions[:_LISTED_CANDIDATES]
+    )
+    return f"{unknown} These open transactions are only candidates: {candidates}."

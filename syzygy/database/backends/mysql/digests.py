@@ -1,0 +1,182 @@
+"""The query statistics of the Performance Schema, and what is missing from them.
+
+The server counts queries by their *digest*, which has their tokens without literals. It
+keeps only the first bytes of a digest, and only a fixed number of digests. See
+"Performance Schema Statement Digests and Sampling" in the manual of MySQL.
+"""
+
+import math
+import re
+from collections.abc import Iterator, Sequence
+
+from django.db.models import Model
+
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Remedy, Statistics, StatisticsGap
+from syzygy.database.backends.mysql import privileges
+from syzygy.database.backends.query_statistics import BlindSpot
+
+DIGESTS_TABLE = "performance_schema.events_statements_summary_by_digest"
+
+_FIND_QUERIES = f"""
+    SELECT digest_text, count_star FROM {DIGESTS_TABLE}
+    WHERE last_seen > now() - INTERVAL %s SECOND
+    AND schema_name = database() AND digest_text REGEXP %s
+"""
+# When the table is full, the server counts all other queries in a row without a digest.
+_FIND_ANY_OVERFLOW = f"SELECT 1 FROM {DIGESTS_TABLE} WHERE digest IS NULL"
+_FIND_OVERFLOW = f"{_FIND_ANY_OVERFLOW} AND last_seen > now() - INTERVAL %s SECOND"
+_COUNT_ALL_QUERIES = f"SELECT sum(count_star) FROM {DIGESTS_TABLE}"
+_ENABLE_CONSUMERS = (
+    "UPDATE performance_schema.setup_consumers SET enabled = 'YES' WHERE name IN "
+    "('global_instrumentation', 'thread_instrumentation', 'statements_digest')"
+)
+# A server may be built without the Performance Schema, and then lacks its variables.
+_FIND_VARIABLES = """
+    SHOW GLOBAL VARIABLES WHERE variable_name IN (
+        'max_digest_length',
+        'performance_schema',
+        'performance_schema_digests_size',
+        'performance_schema_max_digest_length'
+    )
+"""
+
+# A name in quotes, a word, or any other character.
+_TOKEN = re.compile(r"`(?P<name>[^`]*)`|\w+|\.\.\.|[<>!=]+|\S")
+# A digest has 2 bytes for each token. For a name, it also has the name and its length.
+_TOKEN_BYTES = 2
+_NAME_OVERHEAD_BYTES = 4
+_LONGEST_NAME_BYTES = 64
+# The tokens with which the ORM ends a query.
+_LAST_TOKEN = re.compile(r"(`|\?|\)|\b(ASC|DESC|NULL|FOR UPDATE|NOWAIT|LOCKED))\s*$")
+
+
+class MySQLStatistics(Statistics):
+    """The table of digests."""
+
+    are_recent = True
+
+    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        if not self._read_max_length():
+            return None
+        return dict(self.backend.query_rows(_FIND_QUERIES, seconds, pattern))
+
+    def find_blind_spots(self, seconds: int) -> Iterator[BlindSpot]:
+        if self.backend.query_rows(_FIND_OVERFLOW, seconds):
+            yield BlindSpot(
+                cause="the table of digests is full",
+                remedy="start the server with a larger performance_schema_digests_size",
+            )
+        max_length = self._read_max_length()
+        for query, _ in self.backend.query_rows(_FIND_QUERIES, seconds, "^."):
+            if _is_cut_off(query, max_length):
+                yield BlindSpot(
+                    cause="the digest of a running query is cut off",
+                    remedy=(
+                        "start the server with max_digest_length and "
+                        f"performance_schema_max_digest_length both above {max_length}"
+                    ),
+                    query=query,
+                )
+
+    def advise_on_missing(self) -> Iterator[Remedy]:
+        is_enabled = self._read_max_length() > 0
+        if not is_enabled:
+            yield Remedy(
+                instruction=(
+                    "Start the server with performance_schema = ON, and without a "
+                    "limit of 0 for the number or the length of digests."
+                )
+            )
+        try:
+            with self.backend.optional():
+                count = self.backend.query_value(_COUNT_ALL_QUERIES)
+        except errors.Declined:
+            account = privileges.read_account(self.backend)
+            yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
+            return
+        # If the server counts any queries, it has counted that one.
+        if is_enabled and self.backend.query_value(_COUNT_ALL_QUERIES) == count:
+            instruction = "Don't disable these consumers in the server's configuration."
+            yield Remedy(_ENABLE_CONSUMERS, instruction)
+
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
+        max_length = self._read_max_length()
+        if not max_length:
+            return
+        lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
+        cut_off = [label for label in sorted(lengths) if lengths[label] > max_length]
+        if cut_off:
+            # With room for select_related(), in whole kilobytes.
+            needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
+            instruction = (
+                f"Start the server with max_digest_length = {needed} and "
+                f"performance_schema_max_digest_length = {needed}."
+            )
+            yield StatisticsGap(
+                f"The Performance Schema keeps only {max_length} bytes of a query, "
+                f"which cuts off those for {', '.join(cut_off)}.",
+                [Remedy(instruction=instruction)],
+            )
+        if self._is_full():
+            advice = "Start the server with a larger performance_schema_digests_size."
+            yield StatisticsGap(
+                "The Performance Schema's table of digests is full.",
+                [Remedy(instruction=advice)],
+            )
+
+    def _read_max_length(self) -> int:
+        """Return how many bytes of a digest the server keeps, or 0 if it keeps none."""
+        variables = dict(self.backend.query_rows(_FIND_VARIABLES))
+        if variables.get("performance_schema") != "ON":
+            return 0
+        if variables["performance_schema_digests_size"] == "0":
+            return 0
+        return min(
+            int(variables["max_digest_length"]),
+            int(variables["performance_schema_max_digest_length"]),
+        )
+
+    def _is_full(self) -> bool:
+        try:
+            with self.backend.optional():
+                return bool(self.backend.query_rows(_FIND_ANY_OVERFLOW))
+        except errors.Declined:
+            return False  # advise_on_missing() names the privilege.
+
+
+def _get_query(model: type[Model]) -> str:
+    """Return the query with which the ORM gets a row, apart from any joins."""
+    options = model._meta
+    columns = [
+        f"`{field.model._meta.db_table}`.`{field.column}`"
+        for field in options.concrete_fields
+    ]
+    return (
+        f"SELECT {', '.join(columns)} FROM `{options.db_table}` "
+        f"WHERE {columns[0]} = ? LIMIT ?"
+    )
+
+
+def _measure(sql: str) -> int:
+    """Return how many bytes the digest of a query needs, or a few more."""
+    length = 0
+    for token in _TOKEN.finditer(sql):
+        name = token["name"]
+        if name is None:
+            length += _TOKEN_BYTES
+        else:
+            length += _NAME_OVERHEAD_BYTES + len(name.encode())
+    return length
+
+
+def _is_cut_off(digest_text: str, max_length: int) -> bool:
+    """Return whether a digest may have had no room for the next token of its query.
+
+    The server doesn't mark such a digest.
+    """
+    room = max_length - _measure(digest_text)
+    if _LAST_TOKEN.search(digest_text):
+        # The longest name that can follow such a token is an alias of the ORM.
+        return room < _measure("`T10`")
+    return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES

@@ -1,0 +1,271 @@
+"""What Syzygy adds to Django's schema editor on MySQL and MariaDB."""
+
+import re
+from collections.abc import Callable
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from django.db.models import NOT_PROVIDED, Field, ForeignKey, Model, Value
+
+from syzygy.analysis.column_types import get_kind
+from syzygy.analysis.sql.text import find_table, unquote
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.editor import (
+    Editor,
+    EditorSQL,
+    Params,
+    has_temporary_default,
+)
+from syzygy.database.backends.mysql import online, server
+from syzygy.database.backends.timeouts import get_lock_timeouts
+from syzygy.utils import internals
+from syzygy.utils.internals import Fragment
+
+# The attributes that raw SQL may have given to a column. A MODIFY clause that is built
+# from the model would remove them.
+_FIND_ATTRIBUTES = """
+    SELECT nullif(collation_name, table_collation), column_comment, extra
+    FROM information_schema.columns
+    JOIN information_schema.tables USING (table_schema, table_name)
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+"""
+_LITERAL_DEFAULT_OF_TEXT = re.compile(
+    r"^(?P<type>\w*text) DEFAULT (?P<default>'.*')(?P<null>(?: NOT)? NULL)$", re.DOTALL
+)
+_DEFAULT_AS_EXPRESSION = r"\g<type> DEFAULT (\g<default>)\g<null>"
+_ON_UPDATE = re.compile(r"on update \w+(\(\d?\))?", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class _LiteralDefault:
+    """A ``db_default`` whose SQL is used without the parentheses that Django adds."""
+
+    sql: str
+
+
+def _with_default(field: Field, sql: str, *, null: bool) -> Field:
+    """Return a copy of a field with only this default, so Django updates no rows."""
+    changed = copy(field)
+    options = {
+        "db_default": _LiteralDefault(sql),
+        "default": NOT_PROVIDED,
+        "null": null,
+    }
+    internals.set_field_options(changed, options)
+    return changed
+
+
+def is_empty_relation(field: Field) -> bool:
+    """Return whether a new field is a foreign key that is NULL in every row."""
+    if not isinstance(field, ForeignKey) or not field.null:
+        return False
+    if field.has_db_default():
+        return False
+    return not field.has_default() or field.default is None
+
+
+def _escape_percent_signs(sql: str) -> str:
+    """Protect SQL from the formatting that Django later applies to the statement."""
+    return sql.replace("%", "%%")
+
+
+class MySQLEditor(Editor):
+    """Keeps statements online, and corrects Django's SQL for temporary defaults."""
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Collect or run a statement. On a guarded table, it may only run online."""
+        if self.collect_sql:
+            super().execute(sql, params)
+            return
+        text = str(sql)
+        table = unquote(find_table(text, self.connection.vendor))
+        with online.session_for(self.connection, text):
+            if online.takes_algorithm(text) and self._is_guarded(table):
+                self._execute_online(text, params, table)
+            else:
+                super().execute(sql, params)
+
+    def _is_guarded(self, table: str) -> bool:
+        timeouts = get_lock_timeouts(self.connection)
+        # A user's SQL that has locked its tables blocks writes to them anyway.
+        if timeouts is not None and timeouts.own_transactions.has_locked_tables:
+            return False
+        return self.syzygy_options.is_guarded(table)
+
+    def _execute_online(self, sql: str, params: Params, table: str) -> None:
+        """Run a statement online, or raise the error by which the server refuses."""
+        execute = partial(super().execute, params=params)
+        answer = online.execute_online(self.connection, sql, execute)
+        if isinstance(answer, online.Refusal):
+            answer.error.add_note(
+                f"This statement wasn't run, because it would block writes to {table}, "
+                f"which is larger than MIGRATION_LONG_LOCK_LIMIT: {sql}\n"
+                "To accept the lock, run the command again with --allow-long-locks."
+            )
+            raise answer.error
+
+    def add_field(self, model: type[Model], field: Field) -> None:
+        """Add a column. If its default is temporary, avoid copying the table.
+
+        MySQL copies the table for a new column whose default is an expression, and a
+        text column can have no other kind of default. But MySQL can instantly give such
+        a default to an existing column.
+        """
+        default = field.db_default
+        if is_empty_relation(field):
+            self._add_empty_relation(model, field)
+        elif has_temporary_default(field) and isinstance(default, Value):
+            self._add_with_constant(model, field, default.value)
+        else:
+            super().add_field(model, field)
+
+    def _add_empty_relation(self, model: type[Model], field: Field) -> None:
+        """Add a column, and mark its foreign key as one that needs no check."""
+        template = self.sql_create_column_inline_fk
+        self.sql_create_column_inline_fk = f"{template} {online.UNCHECKED_KEY}"
+        try:
+            super().add_field(model, field)
+        finally:
+            self.sql_create_column_inline_fk = template
+
+    def _add_with_constant(
+        self, model: type[Model], field: Field, value: object
+    ) -> None:
+        """Add a column whose temporary default is a constant value."""
+        if not self.is_large_object(field):
+            super().add_field(model, field)
+        elif value is None:
+            self._add_with_default(model, field, "NULL")
+        elif value in ("", b""):
+            self._add_empty_text(model, field)
+        else:
+            super().add_field(model, field)
+
+    def _add_with_default(self, model: type[Model], field: Field, sql: str) -> None:
+        """Add a column with this SQL in place of the field's default."""
+        changed_field = _with_default(field, sql, null=field.null)
+        super().add_field(model, changed_field)
+
+    def _add_empty_text(self, model: type[Model], field: Field) -> None:
+        if server.is_mariadb(self.connection):
+            self._add_with_default(model, field, "''")
+            return
+        if server.get_version(self.connection) >= (9,):
+            # MySQL 9.6 would reject the old release's rows between the two statements
+            # below. A single statement is safe, but copies the table.
+            self._add_with_default(model, field, "('')")
+            return
+        # Outside of strict mode, MySQL 8 discards DEFAULT '' with a warning, but notes
+        # that an INSERT may omit the column. So the old release can insert rows before
+        # the second statement. NOT NULL gives the existing rows ''. If the field is
+        # nullable, the second statement rebuilds the table without blocking it, where
+        # Django would update all rows at once.
+        initial_field = _with_default(field, f"'' {online.NOT_STRICT}", null=False)
+        super().add_field(model, initial_field)
+
+        final_field = _with_default(field, "('')", null=field.null)
+        definition, params = self.column_sql(model, final_field)
+        column = self._quote_column(field)
+        modify = f"MODIFY {column} {definition}"
+        self._alter_table(model, modify, params)
+
+    def _alter_table(self, model: type[Model], changes: str, params: Params) -> None:
+        table = self.quote_name(model._meta.db_table)
+        sql = self.sql_alter_column % {"table": table, "changes": changes}
+        self.execute(sql, params or None)
+
+    def _quote_column(self, field: Field) -> str:
+        return self.quote_name(str(field.column))
+
+    def db_default_sql(self, field: Field) -> Any:
+        """Return the SQL of a column's default, and its parameters."""
+        if isinstance(field.db_default, _LiteralDefault):
+            return field.db_default.sql, []
+        return super().db_default_sql(field)
+
+    def quote_value(self, value: object) -> str:
+        """Return the SQL of a value as a string."""
+        if isinstance(value, bytes):
+            return f"x'{value.hex()}'"
+        # For some types, Django returns bytes.
+        quoted: str | bytes = super().quote_value(value)
+        if isinstance(quoted, bytes):
+            return quoted.decode()
+        return quoted
+
+    def get_default_change(
+        self,
+        build: Callable[[], Fragment],
+        model: type[Model],
+        fields: tuple[Field, Field],
+        *,
+        drop: bool,
+    ) -> Fragment:
+        """Return the clause that changes the default of a column.
+
+        ``build`` returns Django's own clause. ``fields`` are the old and the new field.
+        """
+        old_field, new_field = fields
+        # After DROP DEFAULT, a column that allows NULL has no default at all, not even
+        # NULL.
+        sets_null = drop and new_field.null
+        sets_default = sets_null or has_temporary_default(new_field)
+        # MySQL has no SET DEFAULT for text, BLOB and JSON columns.
+        if self.is_large_object(new_field) and sets_default:
+            return self._get_modify_clause(model, old_field, new_field)
+        if sets_null:
+            column = self._quote_column(new_field)
+            return f"ALTER COLUMN {column} SET DEFAULT NULL", []
+        return build()
+
+    def _get_modify_clause(
+        self, model: type[Model], old_field: Field, new_field: Field
+    ) -> Fragment:
+        """Return a MODIFY clause that gives a column the default of ``new_field``."""
+        field = copy(new_field)
+        # Another clause changes NULL or NOT NULL.
+        field.null = old_field.null
+        definition, params = self.column_sql(model, field)
+        definition = str(definition).replace(" UNIQUE", "")
+        if field.db_comment:
+            comment = self.quote_value(field.db_comment)
+            escaped_comment = _escape_percent_signs(comment)
+            definition = definition.replace(comment, escaped_comment)
+        column = self._quote_column(field)
+        modify = f"MODIFY {column} {definition}"
+        sql = self._with_attributes(model, old_field, modify)
+        return sql, list(params or ())
+
+    def amend_column_type(self, field: Field, definition: str) -> str:
+        """Correct a temporary default that Django writes for the column's old type."""
+        if not has_temporary_default(field):
+            return definition
+        # MySQL accepts the default of a text column only as an expression.
+        definition = _LITERAL_DEFAULT_OF_TEXT.sub(_DEFAULT_AS_EXPRESSION, definition)
+        return _escape_percent_signs(definition)
+
+    def amend_column_change(self, model: type[Model], field: Field, sql: str) -> str:
+        """In a temporary change, keep the column attributes that raw SQL has added."""
+        if not self.syzygy_options.is_temporary:
+            return sql
+        return self._with_attributes(model, field, sql)
+
+    def _with_attributes(self, model: type[Model], field: Field, sql: str) -> str:
+        """Return a MODIFY clause with the column attributes that it would remove."""
+        backend = Backend(self.connection)
+        table = model._meta.db_table
+        rows = backend.query_rows(_FIND_ATTRIBUTES, table, field.column)
+        # There is no row if the column doesn't exist yet.
+        for collation, comment, extra in rows:
+            loses_collation = collation and " COLLATE " not in sql
+            if loses_collation and get_kind(field) == "text":
+                sql += f" COLLATE {self.quote_name(collation)}"
+            on_update = _ON_UPDATE.search(extra)
+            if on_update:
+                sql += f" {on_update.group()}"
+            if comment and " COMMENT " not in sql:
+                quoted_comment = self.quote_value(comment)
+                sql += f" COMMENT {_escape_percent_signs(quoted_comment)}"
+        return sql

@@ -1,0 +1,156 @@
+"""The lock that a statement takes on MySQL and MariaDB, and the work that it does."""
+
+from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
+from syzygy.database.backends import errors
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.mysql import online, predictions, probe, probe_fallback
+from syzygy.database.backends.mysql.online import Algorithm, Refusal
+from syzygy.database.backends.statements import Access, Obstacle, Statement
+
+# Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
+# holds one of the other two locks, which are named after its LOCK clause. See "Online
+# DDL Operations" in the manual of MySQL.
+METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
+ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
+SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
+
+_POSSIBLE_COPY = Obstacle(
+    cause="the server may copy the table for its SQL",
+    remedy=predictions.ACCEPT_COPY,
+    depends_on="the definition of the table, and on the server",
+)
+
+_ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
+_CHANGES_ONLY_INDEXES_OR_NAMES = (
+    r"^CREATE\b"
+    r"|^ALTER TABLE \S+ "
+    r"(ADD CONSTRAINT \S+ UNIQUE|(ADD|DROP|RENAME) INDEX|RENAME COLUMN) "
+)
+_MAY_COPY_TABLE = (
+    r"\b(MODIFY|CHANGE|CONVERT|ENGINE|PRIMARY KEY|STORED|FULLTEXT|SPATIAL|CHECK)\b"
+    r"|\bADD .* DEFAULT \("
+)
+_RENAMES_TABLE = r"^ALTER TABLE \S+ RENAME (TO |AS )?[\w?$.]+$"
+_DEMANDS_INSTANT = r"\bALGORITHM( ?= ?| )INSTANT\b"
+_DEMANDS_NO_LOCK = r"\bLOCK( ?= ?| )NONE\b"
+
+
+def analyze(
+    statement: Statement, forecast: Forecast, prober: probe.Prober | None
+) -> Access | None:
+    """Return what a statement does to its table, or ``None`` if it changes no table.
+
+    ``prober`` tries an alteration on an empty copy of the table. Without a prober, the
+    result is estimated from the text of the statement.
+    """
+    table = statement.table
+    locking = statement.locking
+    if statement.matches(r"^(ALTER (\w+ )?TABLE|CREATE (\w+ )?INDEX)\b"):
+        return _analyze_alteration(statement, forecast, prober)
+    if locking.has_timeout:
+        return Access(table, METADATA_LOCK)
+    if locking.lock == ROW_LOCKS:
+        work = Work.NONE if statement.needs_no_scan else locking.work
+        return Access(table, ROW_LOCKS, work)
+    return None
+
+
+def _analyze_alteration(
+    statement: Statement, forecast: Forecast, prober: probe.Prober | None
+) -> Access:
+    access = _analyze_without_probe(statement)
+    if access is not None:
+        return access
+    if prober is None:
+        return _estimate(statement)
+    try:
+        result = prober.probe(statement, forecast)
+    except errors.CannotProbe as error:
+        assumption = f"the statement can't be tried on an empty copy: {error}"
+        if probe_fallback.runs_online(prober.backend, statement, forecast):
+            work = _estimate_work_in_place(statement.sql)
+            return Access(statement.table, ONLINE, work, assumption)
+        return _assume_copy(statement, assumption)
+    return _interpret(statement, result)
+
+
+def _analyze_without_probe(statement: Statement) -> Access | None:
+    """Return what a statement does if that is the same for every table."""
+    sql = statement.sql
+    has_several_statements = online.matches(sql, ";")
+    if has_several_statements:
+        return None
+    for pattern in (_RENAMES_TABLE, _DEMANDS_INSTANT, online.DROPS_CONSTRAINT):
+        if online.matches(sql, pattern):
+            return Access(statement.table, METADATA_LOCK)
+    if online.matches(sql, _DEMANDS_NO_LOCK):
+        return Access(statement.table, ONLINE, _estimate_work_in_place(sql))
+    if online.checks_foreign_key(sql):
+        return _describe_copy(statement, "to check a foreign key")
+    return None
+
+
+def _interpret(statement: Statement, result: probe.Result) -> Access:
+    """Return what a statement does, given the result of trying it on an empty copy."""
+    answer = result.answer
+    if isinstance(answer, Refusal):
+        if answer.reason:
+            return _describe_copy(statement, f"({answer.reason})")
+        return _describe_copy(statement, "for this change")
+    work = _get_online_work(statement.sql, result)
+    if work is Work.NONE:
+        return Access(statement.table, METADATA_LOCK)
+    return Access(statement.table, ONLINE, work)
+
+
+def _get_online_work(sql: str, result: probe.Result) -> Work:
+    """Return the work of a statement that the server has agreed to run online."""
+    if result.answer is Algorithm.INSTANT:
+        return Work.NONE
+    if result.is_rebuilt is None:
+        return _estimate_work_in_place(sql)
+    if result.is_rebuilt:
+        return Work.REWRITE
+    return _get_work_without_rebuild(sql)
+
+
+def _estimate_work_in_place(sql: str) -> Work:
+    """Return the most work that a statement may do with LOCK=NONE."""
+    if online.matches(sql, _CHANGES_ONLY_INDEXES_OR_NAMES):
+        return _get_work_without_rebuild(sql)
+    return Work.REWRITE
+
+
+def _get_work_without_rebuild(sql: str) -> Work:
+    if online.matches(sql, _ADDS_INDEX):
+        return Work.SCAN
+    return Work.NONE
+
+
+def _estimate(statement: Statement) -> Access:
+    """Return what a statement usually does. On a small table, a mistake is harmless."""
+    sql = statement.sql
+    if online.matches(sql, _MAY_COPY_TABLE):
+        return _assume_copy(statement, "statements are tried only for large tables")
+    if online.matches(sql, _ADDS_INDEX):
+        return Access(statement.table, ONLINE, _estimate_work_in_place(sql))
+    return Access(statement.table, METADATA_LOCK)
+
+
+def _describe_copy(statement: Statement, detail: str) -> Access:
+    """Return the access of a statement that is known to copy its table."""
+    cause = f"the server copies the table {detail}"
+    obstacle = _predict_obstacle(statement) or Obstacle(cause, predictions.ACCEPT_COPY)
+    return Access(statement.table, SHARED, Work.REWRITE, obstacle=obstacle)
+
+
+def _predict_obstacle(statement: Statement) -> Obstacle | None:
+    if statement.change is None:
+        return None
+    return predictions.predict_obstacle(statement.change)
+
+
+def _assume_copy(statement: Statement, assumption: str) -> Access:
+    """Return the access of a statement that copies its table in the worst case."""
+    obstacle = _predict_obstacle(statement) or _POSSIBLE_COPY
+    return Access(statement.table, SHARED, Work.REWRITE, assumption, obstacle)

@@ -1,0 +1,194 @@
+"""Online DDL: the clauses ALGORITHM and LOCK make the server refuse a long lock.
+
+A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the
+same order on the table itself, where a refusal costs nothing either.
+"""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from enum import Enum
+
+from django.db import DatabaseError
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from syzygy.analysis.sql import text
+from syzygy.database.backends import errors
+from syzygy.database.backends.mysql import server
+
+# Marks the statement that adds a text column with an implicit default. See
+# MySQLEditor.add_field().
+NOT_STRICT = "/* without strict mode */"
+_STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
+
+# Ends the statement with which MySQLEditor adds an empty column and its foreign key. To
+# check that key, the server would copy the table and block writes meanwhile. With
+# foreign_key_checks = 0 it doesn't.
+UNCHECKED_KEY = "/* without foreign_key_checks: the column is empty */"
+
+# The errors with which the server refuses an algorithm.
+_REFUSALS = {
+    1800,  # The algorithm is unknown.
+    1845,  # The algorithm or the lock isn't supported for this change.
+    1846,  # The same, with a reason.
+    4092,  # The limit of ALGORITHM=INSTANT on row versions is reached.
+    4157,  # The limit of ALGORITHM=INSTANT on the size of a row is reached.
+    4158,  # The limit of ALGORITHM=INSTANT on the number of columns is reached.
+}
+
+_ALTERS_TABLE = (
+    r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
+)
+# Further statements, comments that the server runs, and clauses that concern other
+# tables, files or the algorithm.
+_UNUSUAL = (
+    r";|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
+    r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
+)
+# Dropping a constraint changes only the catalog.
+DROPS_CONSTRAINT = (
+    r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
+)
+
+
+class Algorithm(Enum):
+    """The ways to alter a table without blocking writes, the cheapest first.
+
+    Each value has the clauses that demand the algorithm.
+    """
+
+    INSTANT = ("ALGORITHM=INSTANT",)
+    INPLACE = ("ALGORITHM=INPLACE", "LOCK=NONE")
+    ONLINE_COPY = ("ALGORITHM=COPY", "LOCK=NONE")  # MariaDB 11.2 and later.
+
+    def add_to(self, sql: str) -> str:
+        """Return a statement with the clauses that demand this algorithm."""
+        # CREATE INDEX takes its clauses without commas.
+        separator = ", " if matches(sql, r"^ALTER\b") else " "
+        return separator.join([_strip(sql), *self.value])
+
+
+@dataclass(frozen=True)
+class Refusal:
+    """The server has no online algorithm for a statement.
+
+    ``error`` is the server's answer to ALGORITHM=INPLACE.
+    """
+
+    error: DatabaseError
+
+    @property
+    def reason(self) -> str:
+        """The server's reason, such as "Cannot change column type INPLACE", or ""."""
+        message = errors.get_reason(self.error)
+        match = re.search(r"Reason: (?P<reason>.+?)\.* Try ", message)
+        if match is None:
+            return ""
+        return match["reason"]
+
+
+def _strip(sql: str) -> str:
+    return sql.strip().removesuffix(";")
+
+
+def matches(sql: str, pattern: str) -> bool:
+    """Return whether a regular expression is found in the masked form of SQL."""
+    return text.matches(sql, pattern, "mysql")
+
+
+def takes_algorithm(sql: str) -> bool:
+    """Return whether SQL is a single alteration to which an algorithm may be added."""
+    # A comment could swallow the added clauses.
+    unmarked_sql = sql.replace(find_marker(sql), "")
+    if text.remove_comments(unmarked_sql, "mysql") != unmarked_sql:
+        return False
+    if matches(sql, _UNUSUAL) or matches(sql, DROPS_CONSTRAINT):
+        return False
+    return matches(sql, _ALTERS_TABLE)
+
+
+def checks_foreign_key(sql: str) -> bool:
+    """Return whether the server copies a table to check a statement's foreign key."""
+    adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
+    return adds_foreign_key and find_marker(sql) != UNCHECKED_KEY
+
+
+def find_marker(sql: str) -> str:
+    """Return the comment that tells :func:`session_for` what to set, or ""."""
+    if _strip(sql).endswith(UNCHECKED_KEY):
+        return UNCHECKED_KEY
+    if NOT_STRICT in sql:
+        return NOT_STRICT
+    return ""
+
+
+def execute_online(
+    connection: BaseDatabaseWrapper, sql: str, execute: Callable[[str], object]
+) -> Algorithm | Refusal:
+    """Run a statement with the cheapest online algorithm that the server accepts.
+
+    ``execute`` sends each attempt. Returns the algorithm that was used, or a
+    :class:`Refusal` if the statement hasn't run. Any other ``DatabaseError`` is raised.
+    """
+    refusals = {}
+    for algorithm in _list_algorithms(connection, sql):
+        try:
+            execute(algorithm.add_to(sql))
+        except DatabaseError as error:
+            if errors.get_code(error) not in _REFUSALS:
+                raise
+            refusals[algorithm] = Refusal(error)
+        else:
+            return algorithm
+    return refusals[Algorithm.INPLACE]
+
+
+def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:
+    # MySQL refuses INSTANT for renaming a column that a foreign key refers to, which a
+    # copy of the table doesn't show. With INPLACE, a rename changes only the catalog as
+    # well.
+    if not matches(sql, r"^CREATE\b|\bRENAME COLUMN\b"):
+        yield Algorithm.INSTANT
+    yield Algorithm.INPLACE
+    if server.is_mariadb(connection) and server.get_version(connection) >= (11, 2):
+        yield Algorithm.ONLINE_COPY
+
+
+@contextmanager
+def session_for(connection: BaseDatabaseWrapper, sql: str) -> Iterator[None]:
+    """Set the session variable, if any, that keeps a statement from copying its table.
+
+    The variable is restored at the end of the block.
+    """
+    marker = find_marker(sql)
+    if marker == UNCHECKED_KEY:
+        with _changing_variable(connection, "foreign_key_checks", lambda _: 0):
+            yield
+    elif marker == NOT_STRICT:
+        with _changing_variable(connection, "sql_mode", _remove_strict_modes):
+            yield
+    else:
+        yield
+
+
+def _remove_strict_modes(sql_mode: str) -> str:
+    modes = sql_mode.split(",")
+    lenient_modes = [mode for mode in modes if mode not in _STRICT_MODES]
+    return ",".join(lenient_modes)
+
+
+@contextmanager
+def _changing_variable(
+    connection: BaseDatabaseWrapper, name: str, change: Callable[[str], str | int]
+) -> Iterator[None]:
+    """Set a session variable to ``change(its value)`` until the end of the block."""
+    set_sql = f"SET SESSION {name} = %s"
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT @@SESSION.{name}")
+        (original_value,) = cursor.fetchone()
+        cursor.execute(set_sql, [change(original_value)])
+    try:
+        yield
+    finally:
+        server.clean_up_session(connection, set_sql, [original_value])

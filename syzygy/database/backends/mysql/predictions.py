@@ -1,0 +1,271 @@
+"""The changes for which MySQL or MariaDB copy a table, and how to avoid each copy.
+
+These rules send no query, so they know neither the server nor a column's character set.
+``check_migrations`` reports what they predict. A plan asks the server whether it copies
+the table, and takes only the cause and the remedy from here. If the account can't try a
+statement, ``probe_fallback.py`` lets these rules decide.
+
+The facts are from "Online DDL Operations" in the manual of MySQL, and from the tests,
+which compare the rules with both servers.
+"""
+
+from collections.abc import Iterator
+
+from django.db.models import (
+    NOT_PROVIDED,
+    CheckConstraint,
+    Field,
+    UniqueConstraint,
+    Value,
+)
+
+from syzygy.analysis.column_types import (
+    can_compute,
+    get_internal_type,
+    get_max_length,
+    has_check,
+    has_same_type,
+)
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import get_collation, has_constraint
+from syzygy.analysis.table_changes import (
+    AlteredColumn,
+    CheckedJoinTable,
+    NewColumn,
+    NewIndexOrConstraint,
+    RenamedTarget,
+    RetypedReference,
+    TableChange,
+    is_index_on_expression,
+)
+from syzygy.database.backends.editor import has_temporary_default
+from syzygy.database.backends.mysql.editor import is_empty_relation
+from syzygy.database.backends.statements import Obstacle
+
+ACCEPT_COPY = (
+    "Set allow_long_locks = True in the migration, and deploy it while few clients "
+    'write to the table. See "When the server has to copy" in the documentation.'
+)
+_NO_RECIPE = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
+
+# What decides whether the copy blocks writes.
+_VERSION = "the version of the server: MariaDB 11.2 and later may copy it online"
+_PRODUCT = "the server: MariaDB usually needs no copy for this"
+CHARACTER_SET = "the character set of the column, and on the server"
+
+_USE_VALIDATOR = (
+    "Use an IntegerField or a BigIntegerField with validators=[MinValueValidator(0)], "
+    "which has no check constraint."
+)
+# The most bytes that a character takes in latin1, utf8mb3 and utf8mb4.
+_BYTES_PER_CHARACTER = (1, 3, 4)
+# A varchar of up to so many bytes stores its length in one byte, and otherwise in two.
+_MAX_SHORT_VARCHAR = 255
+_LARGE_OBJECTS = {"BinaryField", "JSONField", "TextField"}
+
+
+def predict_obstacle(change: TableChange) -> Obstacle | None:
+    """Return why a change may copy its table, or ``None`` if it always runs online."""
+    return next(_find_obstacles(change), None)
+
+
+def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
+    """Yield the reasons for a copy. The remedy of the first one also covers others."""
+    if isinstance(change, NewColumn):
+        yield from _judge_new_column(change)
+    elif isinstance(change, AlteredColumn):
+        yield from _judge_altered_column(change)
+    elif isinstance(change, RetypedReference):
+        purpose = f"to change the type of a foreign key to {change.target_table}"
+        yield _copy(purpose, _NO_RECIPE)
+    elif isinstance(change, RenamedTarget):
+        purpose = f"to check a foreign key to {change.target_table} again"
+        yield _copy(purpose, ACCEPT_COPY)
+    elif isinstance(change, CheckedJoinTable):
+        yield _copy("to check its foreign keys", _NO_RECIPE)
+    else:
+        yield from _judge_index_or_constraint(change)
+
+
+def _copy(purpose: str, remedy: str, depends_on: str = _VERSION) -> Obstacle:
+    return Obstacle(f"the server copies the table {purpose}", remedy, depends_on)
+
+
+# New columns.
+
+
+def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
+    name = change.name
+    field = change.field
+    if getattr(field, "db_persist", False):
+        remedy = "Set db_persist=False. Such a column can still have an index."
+        yield _copy(f"to compute the stored generated column {name}", remedy)
+    if field.generated:
+        return
+    if field.primary_key:
+        yield _copy(f"to add the primary key {name}", _NO_RECIPE)
+    if has_constraint(field) and not is_empty_relation(field):
+        remedy = (
+            "Add the field with null=True and no default, and run a Backfill on it in "
+            "a second migration. Keep null=True: Django adds the foreign key again "
+            "whenever the field is altered."
+        )
+        yield _copy(f"to check the foreign key {name}", remedy)
+    has_default_expression = _has_default_expression(field)
+    if has_check(field):
+        remedy = _USE_VALIDATOR
+        if has_default_expression:
+            remedy += f"\n{_advise_on_default(field)}"
+        yield _copy(f"to add the check that {name} isn't negative", remedy, _PRODUCT)
+    if has_default_expression:
+        purpose = f"to add {name} with a default that is an expression in SQL"
+        yield _copy(purpose, _advise_on_default(field), _PRODUCT)
+    # The statement also adds an index, so it can't be instant. MySQL can't run it in
+    # place either, because of the hidden column of the other index.
+    if change.has_index_on_expression and (field.unique or has_constraint(field)):
+        purpose = f"to add {name} with its index, beside an index on an expression"
+        yield _copy(purpose, ACCEPT_COPY, _PRODUCT)
+
+
+def _has_db_default(field: Field) -> bool:
+    """Return whether the model declares a ``db_default`` for a field."""
+    return field.has_db_default() and not has_temporary_default(field)
+
+
+def _has_default_expression(field: Field) -> bool:
+    """Return whether ADD COLUMN has a default in parentheses.
+
+    MySQL accepts no other default for a text, BLOB or JSON column.
+    """
+    is_large_object = get_internal_type(field) in _LARGE_OBJECTS
+    if _has_db_default(field):
+        is_expression = hasattr(field.db_default, "resolve_expression")
+        is_constant = not is_expression or isinstance(field.db_default, Value)
+        return is_large_object or not is_constant
+    # Django gives a nullable column no such default, and MySQLEditor.add_field() has a
+    # way around an empty one.
+    if not is_large_object or field.null or not field.has_default():
+        return False
+    return field.default not in ("", b"", str, bytes)
+
+
+def _advise_on_default(field: Field) -> str:
+    advice = (
+        "Add the field with null=True and no default. In a second migration, give it "
+        "its final definition with AlterField."
+    )
+    if get_internal_type(field) in _LARGE_OBJECTS and _has_db_default(field):
+        # MySQL rejects the SQL with which Django gives such a column a db_default.
+        advice = f"Use default instead of db_default. {advice}"
+    if field.null:
+        return f"{advice} Run a Backfill on the existing rows in a third."
+    return f"{advice} Then migrate backfills the existing rows in batches."
+
+
+# Altered columns.
+
+
+def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
+    name = change.name
+    old = change.old
+    new = change.new
+    if has_constraint(new):
+        yield from _judge_foreign_key(change)
+    if old.primary_key and not new.primary_key:
+        yield _copy(f"to drop the primary key {name}", _NO_RECIPE)
+    if not has_same_type(old, new):
+        yield from _judge_new_type(change)
+    if get_collation(old) != get_collation(new):
+        depends_on = (
+            "the character set and the indexes of the column, and on the server"
+        )
+        yield _copy(f"to change the collation of {name}", _NO_RECIPE, depends_on)
+    if change.is_renamed and has_check(new):
+        purpose = f"to add the check of {name} again"
+        yield _copy(purpose, "Keep the name of the column with db_column.", _PRODUCT)
+    if new.unique and not old.unique and get_internal_type(new) in _LARGE_OBJECTS:
+        yield _copy(f"to make {name}, which has no maximum length, unique", _NO_RECIPE)
+
+
+def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
+    """Django drops a foreign key and adds it again for almost any change of a field."""
+    purpose = f"to check the foreign key {change.name}, which Django adds again"
+    differences = change.altered_options
+    if not has_constraint(change.old):
+        yield _copy(f"to check the foreign key {change.name}", _NO_RECIPE)
+    elif change.is_renamed:
+        yield _copy(purpose, "Keep the name of the column with db_column.")
+    elif differences == {"default"}:
+        remedy = (
+            "The default isn't stored in the database, so put the operation in the "
+            "state_operations of a SeparateDatabaseAndState."
+        )
+        yield _copy(purpose, remedy)
+    elif differences:
+        yield _copy(purpose, _NO_RECIPE)
+
+
+def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
+    name = change.name
+    old_length = get_max_length(change.old)
+    new_length = get_max_length(change.new)
+    remedy = _advise_on_type(change)
+    if old_length is None or new_length is None or new_length <= old_length:
+        yield _copy(f"to change the type of {name}", remedy)
+        return
+    if not all(
+        can_grow_in_place(old_length * size, new_length * size)
+        for size in _BYTES_PER_CHARACTER
+    ):
+        purpose = f"to let {name} have more than {_MAX_SHORT_VARCHAR} bytes"
+        yield _copy(purpose, remedy, CHARACTER_SET)
+
+
+def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
+    """Return whether a varchar can get a new maximum size without a copy."""
+    crosses_limit = old_bytes <= _MAX_SHORT_VARCHAR < new_bytes
+    return old_bytes <= new_bytes and not crosses_limit
+
+
+def _advise_on_type(change: AlteredColumn) -> str:
+    """Return how to convert the values to a new column, where that is possible."""
+    old = change.old
+    new = change.new
+    # In a plan, either field may have a temporary default, which is no obstacle.
+    plain_fields = [
+        with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
+    ]
+    if not can_compute(*plain_fields):
+        return _NO_RECIPE
+    if change.is_referenced or _has_db_default(old) or _has_db_default(new):
+        return (
+            "makemigrations can't convert a field that has a db_default, or that an "
+            f"index, a constraint or a foreign key refers to. {ACCEPT_COPY}"
+        )
+    remedy = (
+        f'Delete the migration, add db_column="{change.name}_new" to the field, and '
+        "run makemigrations again. Then migrate converts the values to the new column "
+        "in batches. During the rollout, each value has to fit both columns.\n"
+        "If the field isn't deployed yet, give it its final type in its AddField."
+    )
+    if has_check(new):
+        return f"{_USE_VALIDATOR} If the type still changes:\n{remedy}"
+    return remedy
+
+
+# Indexes and constraints.
+
+
+def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacle]:
+    definition = change.definition
+    if isinstance(definition, CheckConstraint):
+        yield _copy(f"to validate the check constraint {definition.name}", _NO_RECIPE)
+    # Django creates no unique constraint with a condition on these servers.
+    is_skipped = isinstance(definition, UniqueConstraint) and definition.condition
+    if is_index_on_expression(definition) and not is_skipped:
+        remedy = (
+            "Add the expression as a GeneratedField with db_persist=False, and put the "
+            "index or the constraint on that field."
+        )
+        cause = f"MySQL blocks writes to build {definition.name} on an expression"
+        yield Obstacle(cause, remedy, "the server: MariaDB gets no such index")

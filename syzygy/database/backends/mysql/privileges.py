@@ -1,0 +1,127 @@
+"""The privileges of the current account, from SHOW GRANTS.
+
+Unlike information_schema, that statement includes the privileges of the active roles.
+"""
+
+import re
+from collections.abc import Sequence
+
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Backend, Remedy
+
+_NAME = r"""\*|`(?:[^`]|``)+`|"(?:[^"]|"")+"|\w+"""
+_GRANT = re.compile(
+    rf"(?P<verb>GRANT|REVOKE) (?P<privileges>.+?) "
+    rf"ON (?P<database>{_NAME})\.(?P<table>{_NAME}) (?:TO|FROM) "
+)
+_ALL = "ALL PRIVILEGES"
+_WILDCARDS = {"%": ".*", "_": "."}
+# Each of these lets an account create triggers on a server with a binary log. The last
+# two are MySQL's, before and since version 8.2.
+_TRUSTED = (_ALL, "SUPER", "SET_USER_ID", "SET_ANY_DEFINER")
+_DISTRUSTS_TRIGGERS = "SELECT @@log_bin AND NOT @@log_bin_trust_function_creators"
+TRUST = Remedy(
+    "SET GLOBAL log_bin_trust_function_creators = 1",
+    instruction=(
+        "The server writes a binary log, so add log_bin_trust_function_creators = 1 to "
+        "its configuration."
+    ),
+)
+
+
+def find_missing(backend: Backend, table: str, needed: Sequence[str]) -> list[str]:
+    """Return the ``needed`` privileges that the account doesn't have on a table."""
+    database = backend.query_value("SELECT database()")
+    grants = _read_grants(backend)
+    if not grants:
+        return []  # The statement that needs a privilege is going to tell.
+    granted: set[str] = set()
+    for grant in grants:
+        if not _covers(grant, database, table):
+            continue
+        privileges = _get_privileges(grant)
+        if _ALL in privileges:
+            privileges = set(needed)
+        if grant["verb"] == "GRANT":
+            granted |= privileges
+        else:  # A partial revoke follows the global grant that it restricts.
+            granted -= privileges
+    return [privilege for privilege in needed if privilege not in granted]
+
+
+def is_distrusted(backend: Backend) -> bool:
+    """Return whether the binary log keeps the account from creating any trigger.
+
+    See "Stored Program Binary Logging" in the manual of MySQL.
+    """
+    if not backend.query_value(_DISTRUSTS_TRIGGERS):
+        return False
+    grants = _read_grants(backend)
+    for grant in grants:
+        if grant["database"] == "*" and _get_privileges(grant).intersection(_TRUSTED):
+            return False
+    return bool(grants)
+
+
+def make_grant(backend: Backend, privileges: Sequence[str], table: str = "") -> Remedy:
+    """Return the statement that grants privileges on a table, or on all tables."""
+    database = backend.query_value("SELECT database()")
+    if table:
+        target = f"{backend.quote(database)}.{backend.quote(table)}"
+    else:
+        target = f"{_get_database_pattern(backend, database)}.*"
+    names = ", ".join(privileges)
+    return Remedy(f"GRANT {names} ON {target} TO {read_account(backend)}")
+
+
+def read_account(backend: Backend) -> str:
+    """Return the current account as a GRANT statement names it."""
+    user, _, host = backend.query_value("SELECT current_user()").rpartition("@")
+    return f"{backend.quote(user)}@{backend.quote(host)}"
+
+
+def _get_database_pattern(backend: Backend, database: str) -> str:
+    """Return the quoted name or pattern by which the account has the database.
+
+    Of several grants whose patterns match a database, the server uses only one.
+    """
+    for grant in _read_grants(backend):
+        is_on_database = grant["database"] != "*" and grant["table"] == "*"
+        if is_on_database and _covers(grant, database, table=""):
+            return grant["database"]
+    return backend.quote(database)
+
+
+def _read_grants(backend: Backend) -> list[re.Match[str]]:
+    """Return the grants on databases and tables. There are none if they are unknown."""
+    try:
+        with backend.optional():
+            lines = backend.query_values("SHOW GRANTS")
+    except errors.Declined:  # The server runs with --skip-grant-tables.
+        return []
+    matches = [_GRANT.match(line) for line in lines]
+    return [match for match in matches if match]
+
+
+def _get_privileges(grant: re.Match[str]) -> set[str]:
+    return {privilege.strip() for privilege in grant["privileges"].split(",")}
+
+
+def _covers(grant: re.Match[str], database: str, table: str) -> bool:
+    """Return whether a grant applies to a table."""
+    if grant["database"] == "*":
+        return True
+    if grant["table"] != "*" and _unquote(grant["table"]).lower() != table.lower():
+        return False
+    # The name of a database is a pattern, as in LIKE.
+    pattern = ""
+    for piece in re.findall(r"\\?.", _unquote(grant["database"])):
+        pattern += _WILDCARDS.get(piece) or re.escape(piece[-1])
+    return re.fullmatch(pattern, database, re.IGNORECASE) is not None
+
+
+def _unquote(name: str) -> str:
+    quote = name[0]
+    if quote not in '`"':
+        return name
+    return name[1:-1].replace(quote * 2, quote)

@@ -1,0 +1,251 @@
+"""Tries statements on an empty copy of a table, to learn the server's algorithm.
+
+The copy is a real table, because the server always alters a temporary table by copying
+it. The copy has no foreign keys, which would lock the referenced tables. A separate
+connection creates the copy, so that no transaction is committed and no session variable
+has to be restored.
+"""
+
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+
+from django.db import DatabaseError
+
+from syzygy.analysis.sql.text import NAME, parse
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import PROBE_TABLE, Backend
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.mysql import online, privileges, server
+from syzygy.database.backends.mysql.online import Algorithm, Refusal
+from syzygy.database.backends.statements import Statement
+
+# The name differs from PROBE_TABLE, because a temporary table hides a real table of the
+# same name.
+COPY = f"{PROBE_TABLE}_copy"
+PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
+# This lock lets one process at a time use the copy. So if the new holder of the lock
+# finds a copy, that copy is a leftover.
+_LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
+_LOCK_TIMEOUT_SECONDS = 10
+
+_FIND_READ_ONLY = """
+    SHOW SESSION VARIABLES
+    WHERE variable_name IN ('read_only', 'transaction_read_only', 'tx_read_only')
+    AND value <> 'OFF'
+"""
+_CREATED_TABLE = re.compile(r"^CREATE TABLE (?:`[^`]+`|\S+) \(")
+# A line of SHOW CREATE TABLE. The copy omits these constraints, because their names
+# have to be unique in the whole database.
+_FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
+_NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
+    r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
+    r"ADD CONSTRAINT (?P<name>\S+) FOREIGN KEY (?P<key>\S+) REFERENCES [^,]+"
+)
+_NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Result:
+    """How the server runs a statement.
+
+    ``is_rebuilt`` tells whether the server has rewritten the table. It is ``None`` if
+    the user doesn't have the PROCESS privilege to find out. ``definition`` is the
+    CREATE TABLE statement of the copy after the statement has run.
+    """
+
+    answer: Algorithm | Refusal
+    is_rebuilt: bool | None
+    definition: str
+
+
+def _can_try(sql: str) -> bool:
+    """Return whether a statement can run on the copy without touching other tables."""
+    if online.matches(sql, r"^DROP INDEX [\w?$]+ ON [\w?$]+$"):
+        return True
+    tried_sql = _replace_foreign_key(sql)
+    if online.matches(tried_sql, r"\bREFERENCES\b"):
+        return False
+    return online.takes_algorithm(sql)
+
+
+class Prober:
+    """Tries statements for one connection, and caches the results."""
+
+    def __init__(self, backend: Backend) -> None:
+        self.backend = backend
+        # The key is the definition of the copy, and the statement that was tried on it.
+        self._results: dict[tuple[str, str], Result] = {}
+
+    def probe(self, statement: Statement, forecast: Forecast) -> Result:
+        """Try a statement that alters a table, and return how the server runs it.
+
+        The copy is the table as the statements in ``forecast`` are going to leave it.
+        Raises ``CannotProbe`` if the statement can't be tried.
+        """
+        if not _can_try(statement.sql):
+            raise errors.CannotProbe("it may affect more than the copy")
+        earlier_statements = _get_earlier_statements(statement.table, forecast)
+        current_name = forecast.get_current_name(statement.table)
+        quoted_name = self.backend.quote(current_name)
+        try:
+            definition = _read_definition(self.backend, quoted_name)
+            for sql in earlier_statements:
+                result = self._try_once(definition, sql)
+                definition = result.definition
+            return self._try_once(definition, statement.sql)
+        except DatabaseError as error:
+            if errors.is_cancellation(error):
+                raise
+            reason = errors.get_reason(error).rstrip(".")
+            raise errors.CannotProbe(reason) from error
+
+    def _try_once(self, definition: str, sql: str) -> Result:
+        """Try a statement on a copy with this definition, or reuse the result."""
+        key = (definition, sql)
+        if key not in self._results:
+            with self._empty_copy(definition) as session:
+                sql_on_copy = _redirect(sql)
+                self._results[key] = _run(session, sql_on_copy)
+        return self._results[key]
+
+    @contextmanager
+    def _empty_copy(self, definition: str) -> Iterator[Backend]:
+        """Provide a new session in which ``COPY`` exists."""
+        # An administrator could write to a read-only replica, and must not do so by
+        # accident.
+        if self.backend.query_rows(_FIND_READ_ONLY):
+            raise errors.CannotProbe("the server or the session is read-only")
+        missing = privileges.find_missing(self.backend, COPY, PRIVILEGES)
+        if missing:
+            needed = f"the privileges {', '.join(missing)} on {COPY}"
+            raise errors.CannotProbe(f"the account needs {needed}")
+        if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
+            raise errors.CannotProbe("the table's engine isn't InnoDB")
+        with closing(self.backend.copy_connection()) as connection:
+            session = Backend(connection)
+            session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
+            _leave_binary_log(session)
+            _lock_copy(session)
+            # Drop any leftover. Without the DROP privilege, this statement fails before
+            # a copy is created that the user couldn't remove.
+            session.execute(f"DROP TABLE IF EXISTS {COPY}")
+            session.execute(definition)
+            try:
+                yield session
+            finally:
+                session.execute(f"DROP TABLE {COPY}")
+
+
+def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
+    """Return the SQL of a table's planned statements that can run on the copy."""
+    current_name = forecast.get_current_name(table)
+    planned = forecast.get_statements(current_name)
+    if table != current_name:
+        planned = planned + forecast.get_statements(table)
+    return [statement.sql for statement in planned if _can_try(statement.sql)]
+
+
+def _lock_copy(session: Backend) -> None:
+    """Keep other processes from using the copy until the session ends."""
+    sql = f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
+    if not session.query_value(sql):
+        raise errors.CannotProbe(f"another process has been using {COPY} for too long")
+
+
+def _leave_binary_log(session: Backend) -> None:
+    """Keep the copy from being replicated, if the user has the privilege to do so."""
+    try:
+        session.execute("SET SESSION sql_log_bin = 0")
+    except DatabaseError as error:
+        if errors.get_code(error) not in errors.ACCESS_DENIED:
+            raise
+
+
+def _read_definition(backend: Backend, quoted_table: str) -> str:
+    """Return the statement that creates the copy of a table."""
+    [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
+    definition = row[1]
+    # The default of a binary column may be any bytes.
+    if isinstance(definition, bytes):
+        definition = definition.decode(errors="replace")
+    definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
+    if not count:
+        raise errors.CannotProbe("it isn't an ordinary table")
+    definition = re.sub(r" AUTO_INCREMENT=\d+", "", definition)
+    return _FOREIGN_KEY_OR_CHECK.sub("", definition)
+
+
+def _replace_foreign_key(sql: str) -> str:
+    """Return a statement in which a new column's foreign key is only an index.
+
+    The server doesn't check this foreign key, so it costs no more than its index.
+    """
+    relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
+    if relation is None:
+        return sql
+    return relation.expand(r"\g<column>, ADD INDEX \g<name> \g<key>")
+
+
+def _redirect(sql: str) -> str:
+    """Return the statement that does to the copy what ``sql`` does to its table."""
+    [statement] = parse(_replace_foreign_key(sql), "mysql")
+    if not statement.table:
+        raise errors.CannotProbe("the table of the statement isn't recognized")
+    without_names = _NAME_OF_CHECK.sub("", statement.masked)
+    sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
+    # Parsing has removed the comments.
+    return f"{sql_on_copy} {online.find_marker(sql)}".strip()
+
+
+def _run(session: Backend, sql: str) -> Result:
+    """Run a statement on the copy, and return how the server has run it."""
+    old_table_id = _read_table_id(session)
+    try:
+        answer = _alter(session, sql)
+    except DatabaseError as error:
+        # Django looks up indexes in the catalog, which doesn't show the earlier steps
+        # of a plan. Either such a statement won't be sent, or it fails at once.
+        if errors.get_code(error) not in errors.ALREADY_DONE:
+            raise
+        answer = Algorithm.INSTANT
+    is_rebuilt = None
+    if old_table_id is not None:
+        is_rebuilt = _read_table_id(session) != old_table_id
+    definition = _read_definition(session, COPY)
+    return Result(answer, is_rebuilt, definition)
+
+
+def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
+    """Alter the copy, online if possible, and return the server's answer."""
+    # MariaDB's DROP INDEX has no ALGORITHM clause.
+    if not online.takes_algorithm(sql):
+        session.execute(sql)
+        return Algorithm.INPLACE
+    with online.session_for(session.connection, sql):
+        answer = online.execute_online(session.connection, sql, session.execute)
+        if isinstance(answer, Refusal):
+            session.execute(sql)  # Later statements need its result.
+    return answer
+
+
+def _read_table_id(session: Backend) -> int | None:
+    """Return InnoDB's ID of the copy, or ``None`` if the user may not read it.
+
+    The ID changes when the server rebuilds the table.
+    """
+    if server.is_mariadb(session.connection):
+        view = "innodb_sys_tables"
+    else:
+        view = "innodb_tables"
+    try:
+        table_id: int | None = session.query_value(
+            f"SELECT table_id FROM information_schema.{view} "
+            f"WHERE name = concat(database(), '/{COPY}')"
+        )
+    except DatabaseError as error:
+        if errors.get_code(error) not in errors.ACCESS_DENIED:
+            raise
+        return None
+    return table_id

@@ -1,0 +1,100 @@
+"""Recognizes changes that run online, for an account that can't try them on a copy.
+
+Django's operations are judged by ``predictions.py``, as in ``check_migrations``. Other
+SQL has no fields to judge, so this module reads its text. In doubt, the answer is no.
+If it is wrong, the server still refuses the statement: see ``online.py``.
+"""
+
+import re
+
+from syzygy.analysis.sql.text import NAME, ParsedStatement, parse, unquote
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.mysql import online, predictions
+from syzygy.database.backends.statements import Statement
+
+_CREATES_INDEX = r"^CREATE (UNIQUE )?INDEX\b"
+_ONLINE_ACTION = (
+    rf"^ADD (CONSTRAINT {NAME} )?(UNIQUE|INDEX|KEY)\b"
+    r"|^ADD COLUMN (?!.*\b(AS|AUTO_INCREMENT|CHECK|PRIMARY|REFERENCES|SERIAL)\b"
+    r"|.*\bDEFAULT (\(|\w+\())"
+    rf"|^ALTER (COLUMN )?{NAME} (SET|DROP) DEFAULT\b"
+    r"|^(DROP|RENAME) (COLUMN|INDEX|KEY)\b"
+)
+_MODIFY = (
+    rf"^MODIFY (COLUMN )?(?P<column>{NAME}) (?P<type>.+?)"
+    r"( DEFAULT [^\s(]+)?(( NOT)? NULL)?$"
+)
+# Django's names of types, and those in the catalog.
+_SYNONYMS = {
+    "bool": "tinyint",
+    "double precision": "double",
+    "integer": "int",
+    "numeric": "decimal",
+}
+_FIND_ENGINE = """
+    SELECT engine FROM information_schema.tables
+    WHERE table_schema = database() AND table_name = %s
+"""
+# A column with a collation of its own would lose it.
+_FIND_TYPE = """
+    SELECT column_type, character_octet_length / nullif(character_maximum_length, 0)
+    FROM information_schema.columns
+    JOIN information_schema.tables USING (table_schema, table_name)
+    WHERE table_schema = database() AND table_name = %s AND column_name = %s
+        AND coalesce(collation_name = table_collation, TRUE)
+"""
+
+
+def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
+    """Return whether the server is known to run a statement without blocking writes."""
+    if not online.takes_algorithm(statement.sql):
+        return False
+    table = forecast.get_current_name(statement.table)
+    if backend.query_value(_FIND_ENGINE, table) != "InnoDB":
+        return False
+    if statement.change is not None:
+        obstacle = predictions.predict_obstacle(statement.change)
+        # The catalog has the character set, which the fields don't tell.
+        if obstacle is None or obstacle.depends_on != predictions.CHARACTER_SET:
+            return obstacle is None
+    if statement.matches(_CREATES_INDEX):
+        return True
+    [parsed] = parse(statement.sql, "mysql")
+    actions = parsed.get_actions()
+    if online.find_marker(statement.sql) == online.UNCHECKED_KEY:
+        actions = [action for action in actions if not action.search("FOREIGN KEY")]
+    return bool(actions) and all(
+        action.search(_ONLINE_ACTION) or _keeps_type(backend, table, action)
+        for action in actions
+    )
+
+
+def _keeps_type(backend: Backend, table: str, action: ParsedStatement) -> bool:
+    """Return whether an action redefines a column, and its values are stored alike."""
+    change = action.search(_MODIFY)
+    if change is None:
+        return False
+    column = unquote(action.unmask(change["column"]))
+    rows = backend.query_rows(_FIND_TYPE, table, column)
+    if not rows:
+        return False
+    [(old_type, bytes_per_character)] = rows
+    old_type = _normalize(old_type)
+    new_type = _normalize(change["type"])
+    lengths = re.fullmatch(
+        r"varchar\((\d+)\) varchar\((\d+)\)", f"{old_type} {new_type}"
+    )
+    if lengths is None or not bytes_per_character:
+        return old_type == new_type
+    old_bytes = int(lengths[1]) * bytes_per_character
+    new_bytes = int(lengths[2]) * bytes_per_character
+    return predictions.can_grow_in_place(old_bytes, new_bytes)
+
+
+def _normalize(column_type: str) -> str:
+    """Return a type as the catalog spells it, without the display width of integers."""
+    text = column_type.lower().replace(", ", ",")
+    for name, synonym in _SYNONYMS.items():
+        text = re.sub(rf"^{name}\b", synonym, text)
+    return re.sub(r"(?<=int)\(\d+\)", "", text)

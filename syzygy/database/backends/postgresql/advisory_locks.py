@@ -1,0 +1,159 @@
+"""The migration lock.
+
+An open transaction of a second connection holds the lock, so that it works through
+PgBouncer. No process keeps a snapshot while it waits, because CREATE INDEX CONCURRENTLY
+would wait for that.
+"""
+
+import re
+from collections.abc import Generator, Iterator
+from contextlib import (
+    AbstractContextManager,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
+from threading import Timer
+
+from django.db import OperationalError, transaction
+
+from syzygy.analysis.sql.transactions import TransactionControl, get_control
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Backend, MigrationLock
+from syzygy.database.backends.postgresql.tenant_schemas import find_history_schema
+
+# Seconds for which one of the two connections waits for a pool to serve it.
+POOL_SECONDS = 10
+
+# Keeps the server from ending a connection that does nothing but hold a lock.
+_DISABLE_IDLE_TIMEOUTS = """
+    SELECT set_config(name, '0', true)
+    FROM (VALUES ('idle_in_transaction_session_timeout'), ('transaction_timeout'))
+        AS timeouts (name)
+    WHERE current_setting(name, true) IS NOT NULL
+"""
+_TRY_LOCK = "SELECT pg_try_advisory_xact_lock(hashtext('syzygy migrate'), hashtext(%s))"
+_FIND_HOLDER = """
+    SELECT pid FROM pg_locks
+    JOIN pg_database ON pg_database.oid = database
+    WHERE locktype = 'advisory' AND granted AND datname = current_database()
+        AND classid = hashtext('syzygy migrate')::oid
+        AND objid = hashtext(%s)::oid
+"""
+_DESCRIBE_PROCESS = """
+    SELECT concat(' of the role ' || usename, ' from ' || client_addr)
+    FROM pg_stat_activity WHERE pid = %s
+"""
+_CHANGES_ROWS = re.compile(r"\s*(INSERT|UPDATE|DELETE|MERGE)\b", re.IGNORECASE)
+
+
+class PostgreSQLMigrationLock(MigrationLock):
+    """An advisory lock for the schema of ``django_migrations``."""
+
+    def attempt(self) -> Generator[bool, None, None]:
+        # The schema is read here, because the lock's connection may have another.
+        schema = find_history_schema(self.backend)
+        try_lock = self.backend.interpolate(_TRY_LOCK, [schema])
+        is_pooled = has_pooler(self.backend)
+        with (
+            _connecting(self.backend, is_pooled=is_pooled) as holder,
+            # Unlike the connection, a cursor never opens a new session.
+            holder.connection.cursor() as cursor,
+        ):
+            while True:
+                with _scope_of_lock(holder):
+                    if holder.query_value(try_lock):
+                        if is_pooled:
+                            _require_answer(self.backend, other=holder)
+                        while True:
+                            yield True
+                            cursor.execute("SELECT 1")  # It fails if the lock is lost.
+                yield False
+
+    def describe_holder(self) -> str | None:
+        schema = find_history_schema(self.backend)
+        pid = self.backend.query_value(_FIND_HOLDER, schema)
+        if pid is None:
+            return None
+        details = ""
+        # Some hosts hide pg_stat_activity.
+        with suppress(errors.Declined), self.backend.optional():
+            details = self.backend.query_value(_DESCRIBE_PROCESS, pid) or ""
+        return f"held by process {pid}{details}"
+
+    def committing_separately(self, sql: str) -> AbstractContextManager[object]:
+        # DDL with a lock timeout has a transaction already. Other DDL may refuse one.
+        if not _CHANGES_ROWS.match(sql):
+            return nullcontext()
+        # Nor may Django's transaction enclose those of a RunSQL.
+        is_open = self.backend.locks.has_own_transaction()
+        if is_open or get_control(sql, "postgresql") != TransactionControl():
+            return nullcontext()
+        return transaction.atomic(self.connection.alias)
+
+    def lock_history(self) -> None:
+        if self.connection.in_atomic_block:
+            [sql] = self.backend.locks.get_block_writes_sql("django_migrations")
+            self.backend.execute(sql)
+
+
+@contextmanager
+def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
+    """Provide the connection that holds the lock."""
+    with closing(backend.copy_connection()) as connection:
+        holder = Backend(connection)
+        try:
+            if is_pooled:
+                _require_answer(holder, other=backend)
+            connection.ensure_connection()
+        except OperationalError as error:
+            reason = errors.get_reason(error)
+            message = f"It needs a second connection, which was refused: {reason}"
+            raise errors.CannotLock(message) from error
+        yield holder
+
+
+@contextmanager
+def _scope_of_lock(holder: Backend) -> Iterator[None]:
+    """Release the lock that the block takes, at its end."""
+    holder.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+    holder.execute(_DISABLE_IDLE_TIMEOUTS)
+    session = holder.connection.connection
+    try:
+        yield
+    finally:
+        # A session that has ended has no locks. The next check or attempt reports that.
+        if not session.closed:
+            with suppress(OperationalError):
+                holder.execute("ROLLBACK")
+
+
+def _require_answer(backend: Backend, other: Backend) -> None:
+    """Raise ``CannotLock`` if a pool can't serve a connection beside the ``other`` one.
+
+    A pooler lets the query wait until the other connection is closed. In session mode
+    the other connection is the one that migrates, and in transaction mode the holder.
+    """
+    session = other.connection.connection
+    timer = Timer(POOL_SECONDS, session.close)
+    timer.start()
+    try:
+        backend.execute("SELECT 1")
+    finally:
+        timer.cancel()
+        timer.join()
+    if session.closed:
+        other.connection.close()
+        raise errors.CannotLock(
+            "It needs a second connection, and the pool had none free for "
+            f"{POOL_SECONDS} seconds."
+        )
+
+
+def has_pooler(backend: Backend) -> bool:
+    """Return whether the connection leads through a pooler such as PgBouncer."""
+    actual_pid = backend.query_value("SELECT pg_backend_pid()")
+    # A pooler makes up the process ID that it reports to the driver.
+    reported_pid = backend.connection.connection.info.backend_pid
+    return bool(actual_pid != reported_pid)

@@ -1,0 +1,347 @@
+"""The backend for PostgreSQL."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
+
+from django.db import NotSupportedError, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from syzygy.analysis.sql.text import SQL
+from syzygy.analysis.table_changes import TableChange
+from syzygy.database.backends.base import (
+    Backend,
+    Column,
+    FoundTables,
+    LogPosition,
+    Remedy,
+    Replication,
+    StatementProgress,
+)
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.postgresql import (
+    locks,
+    predictions,
+    privileges,
+    tenant_schemas,
+)
+from syzygy.database.backends.postgresql.advisory_locks import PostgreSQLMigrationLock
+from syzygy.database.backends.postgresql.editor import PostgreSQLEditor
+from syzygy.database.backends.postgresql.statistics import PostgreSQLStatistics
+from syzygy.database.backends.postgresql.timeouts import PostgreSQLLocks
+from syzygy.database.backends.postgresql.triggers import PostgreSQLTriggers
+from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.utils import internals
+from syzygy.utils.internals import Constraints
+
+# The catalog.
+
+# Lower OIDs belong to the server's own tables.
+_FIND_ANY_TABLE = "SELECT 1 FROM pg_class WHERE relkind = 'r' AND oid >= 16384 LIMIT 1"
+_FIND_COLUMN = """
+    SELECT NOT attnotnull, pg_get_expr(adbin, adrelid)
+    FROM pg_attribute
+    LEFT JOIN pg_attrdef ON (adrelid, adnum) = (attrelid, attnum)
+    WHERE attrelid = to_regclass(%s) AND attname = (parse_ident(%s))[1]::name
+"""
+_FIND_KEY_COLUMNS = """
+    SELECT attname
+    FROM pg_constraint
+    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+    WHERE conrelid = to_regclass(%s) AND contype = 'p'
+    ORDER BY array_position(conkey, attnum)
+"""
+_FIND_DERIVED_CONSTRAINTS = """
+    SELECT derived.conname
+    FROM pg_constraint derived
+    JOIN pg_constraint own
+        ON (own.oid, own.conrelid) = (derived.conparentid, derived.conrelid)
+    WHERE own.conrelid = to_regclass(%s)
+"""
+# Either estimate of the rows may be too low: reltuples is as old as the last ANALYZE,
+# and the count of live rows starts again when the statistics are reset. Values of
+# more than about 2 kB are stored in the TOAST table, if the table has one.
+# With OR in place of the array, the server would read all of pg_class.
+_FIND_SIZE = """
+    SELECT
+        sum(greatest(reltuples, pg_stat_get_live_tuples(oid)))::bigint,
+        sum(
+            pg_relation_size(oid) + coalesce(pg_relation_size(reltoastrelid), 0)
+        )::bigint,
+        sum(pg_total_relation_size(oid))::bigint
+    FROM pg_class
+    WHERE relkind = 'r' AND oid = ANY(ARRAY(
+        SELECT coalesce(relid, target)::oid
+        FROM to_regclass(%s) AS target LEFT JOIN pg_partition_tree(target) ON true
+    ))
+"""
+_FIND_VIEWS = """
+    SELECT DISTINCT rule.ev_class::regclass::text
+    FROM pg_depend dep
+    JOIN pg_rewrite rule
+        ON (dep.classid, dep.objid) = ('pg_rewrite'::regclass, rule.oid)
+    LEFT JOIN pg_attribute att
+        ON (att.attrelid, att.attnum) = (dep.refobjid, dep.refobjsubid)
+    WHERE (dep.refclassid, dep.refobjid) = ('pg_class'::regclass, to_regclass(%s))
+        AND rule.ev_type = '1'
+        AND (%s::text IS NULL OR att.attname = %s::name)
+"""
+# A table without any pages has no rows to hide. That is the case in a new database.
+_FIND_RESTRICTED_ROLE = """
+    SELECT current_user
+    FROM pg_class
+    WHERE oid = to_regclass(%s)
+        AND row_security_active(oid)
+        AND (relhassubclass OR pg_relation_size(oid) > 0)
+"""
+
+
+# Slow statements.
+
+# The index build is found by its table, because behind a pooler the process differs
+# from statement to statement.
+_FIND_PROGRESS = """
+    SELECT
+        phase,
+        coalesce(tuples_done::float / nullif(tuples_total, 0),
+            blocks_done::float / nullif(blocks_total, 0)),
+        nullif(current_locker_pid, 0),
+        concat(
+            'Process ', current_locker_pid, ' has had it open',
+            ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+            ': ' || left(query, 60)
+        )
+    FROM pg_stat_progress_create_index progress
+    LEFT JOIN pg_stat_activity locker ON locker.pid = current_locker_pid
+    WHERE progress.datname = current_database() AND relid = %s::oid
+"""
+
+
+# Replicas.
+
+_FIND_START_TIME = "SELECT extract(epoch FROM pg_postmaster_start_time())"
+# Standbys receive only the part of the log that is flushed. An asynchronous commit is
+# flushed a moment later.
+_FIND_LOG_POSITION = """
+    SELECT CASE current_setting('synchronous_commit')
+        WHEN 'off' THEN pg_current_wal_insert_lsn() ELSE pg_current_wal_flush_lsn()
+    END::text
+"""
+_HAS_REPLAYED = """
+    SELECT pg_last_wal_replay_lsn() >= %s::pg_lsn WHERE pg_is_in_recovery()
+"""
+
+
+class PostgreSQLReplication(Replication):
+    """The write-ahead log, which physical standbys replay."""
+
+    def read_server_id(self) -> str:
+        # A standby has the same system identifier as its primary, but it hasn't started
+        # in the same microsecond.
+        return str(self.backend.query_value(_FIND_START_TIME))
+
+    def read_log_position(self) -> LogPosition:
+        return str(self.backend.query_value(_FIND_LOG_POSITION))
+
+    def has_replayed(self, position: LogPosition) -> bool:
+        has_replayed = self.backend.query_value(_HAS_REPLAYED, position)
+        if has_replayed is None:
+            raise NotSupportedError(
+                "it isn't a physical standby, so its lag is unknown"
+            )
+        return bool(has_replayed)
+
+
+class PostgreSQLBackend(Backend):
+    """See :class:`~syzygy.database.backends.base.Backend` for what each method does."""
+
+    editor_class = PostgreSQLEditor
+    locks_class = PostgreSQLLocks
+    migration_lock_class = PostgreSQLMigrationLock
+    triggers_class = PostgreSQLTriggers
+    statistics_class = PostgreSQLStatistics
+    replication_class = PostgreSQLReplication
+    has_lock_timeout = True
+    has_replication = True
+    backfills_online = True
+    builds_online = True
+    drops_defaults_together = True
+    has_unique_constraints_as_indexes = False
+    sql_random_uuid = {"uuid": "gen_random_uuid()"}
+
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        operations: Any = self.connection.ops
+        return str(operations.compose_sql(sql, params))
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        milliseconds = round(timeout * 1000)
+        with transaction.atomic(self.connection.alias):
+            self.execute(f"SET LOCAL statement_timeout = {milliseconds}")
+            count = super().count_rows(query, timeout)
+            # Otherwise the timeout would last until the caller's transaction ends.
+            transaction.set_rollback(True, self.connection.alias)
+        return count
+
+    def migration_transaction(
+        self, *, sees_commits: bool
+    ) -> AbstractContextManager[object]:
+        if sees_commits:
+            return self.read_committed()
+        return transaction.atomic(self.connection.alias)
+
+    def find_beside_history(self, tables: Sequence[str]) -> FoundTables:
+        tenant = tenant_schemas.get_tenant_schema(self)
+        rows = self.query_rows(tenant_schemas.FIND_BESIDE_HISTORY, list(tables), tenant)
+        if not rows:
+            return FoundTables(prefix="", names=[])
+        schema, is_first, names = rows[0]
+        prefix = "" if is_first else f"{self.quote(schema)}."
+        return FoundTables(prefix, names)
+
+    def get_grant_sql(self, table: str) -> list[str]:
+        return privileges.get_table_sql(self, table)
+
+    def get_search_path_sql(self) -> list[str]:
+        names = self.query_values("SELECT unnest(current_schemas(false))")
+        if names == ["public"]:
+            return []
+        path = ", ".join(self.quote(name) for name in names)
+        return [f"SET search_path TO {path}"]
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        quoted_table = self.quote(table)
+        quoted_column = self.quote(name)
+        rows = self.query_rows(_FIND_COLUMN, quoted_table, quoted_column)
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable, default, is_sql=True)
+
+    def select_constraints(
+        self, read: Callable[[], Constraints], table: str
+    ) -> Constraints:
+        constraints = super().select_constraints(read, table)
+        foreign_keys = [
+            constraint
+            for constraint in constraints.values()
+            if constraint["foreign_key"]
+        ]
+        # A foreign key has a derived constraint for each partition that it refers to.
+        # These are dropped with the foreign key, so Django would fail to drop them.
+        if len(foreign_keys) > 1:
+            derived = self.query_values(_FIND_DERIVED_CONSTRAINTS, self.quote(table))
+            for name in derived:
+                constraints.pop(name, None)
+        return constraints
+
+    def has_table(self, table: str) -> bool:
+        schema = tenant_schemas.get_tenant_schema(self)
+        if schema:
+            return tenant_schemas.has_table(self, schema, table)
+        return super().has_table(table)
+
+    def is_empty(self) -> bool:
+        return not self.query_rows(_FIND_ANY_TABLE)
+
+    def read_size(self, table: str) -> TableSize | None:
+        [size] = self.query_rows(_FIND_SIZE, self.quote(table))
+        rows, data_bytes, total_bytes = size
+        if data_bytes is None:
+            return None
+        return TableSize(rows, data_bytes, total_bytes)
+
+    def find_key_columns(self, table: str) -> list[str]:
+        # Django's introspection finds no table outside of the search path.
+        return self.query_values(_FIND_KEY_COLUMNS, self.quote(table))
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = self.query_values(_FIND_VIEWS, self.quote(table), column, column)
+        return sorted(views)
+
+    def find_named_tables(self, script: SQL) -> set[str]:
+        return locks.find_named_tables(self, script)
+
+    def explain_long_lock(self, statement: Statement) -> Obstacle | None:
+        return locks.explain_long_lock(statement)
+
+    def predict_obstacle(self, change: TableChange) -> Obstacle | None:
+        return predictions.predict_obstacle(change)
+
+    def needs_online_ddl(self, change: TableChange) -> bool:
+        return predictions.needs_online_ddl(change)
+
+    def advise_on_probes(self) -> list[Remedy]:
+        if privileges.may_probe(self):
+            return []
+        database = self.query_value("SELECT quote_ident(current_database())")
+        return [privileges.make_grant(self, f"TEMPORARY ON DATABASE {database}")]
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        return locks.analyze(self, statement, forecast)
+
+    def can_interrupt_statements(self) -> bool:
+        # Imported here, because the module needs one of the two drivers.
+        from django.db.backends.postgresql.psycopg_any import is_psycopg3
+
+        return bool(is_psycopg3)
+
+    def copy_connection(self) -> BaseDatabaseWrapper:
+        connection = self.connection.copy()
+        options = connection.settings_dict["OPTIONS"]
+        options.pop("pool", None)
+        # A prepared SELECT keeps its snapshot.
+        options.pop("prepare_threshold", None)
+        return connection
+
+    def find_work_id(self, table: str) -> int | None:
+        sql = "SELECT to_regclass(%s)::oid"
+        oid: int | None = self.query_value(sql, self.quote(table))
+        return oid
+
+    def read_progress(self, work_id: int | None) -> StatementProgress:
+        rows = self.query_rows(_FIND_PROGRESS, work_id)
+        if not rows:
+            # PostgreSQL reports nothing about VALIDATE CONSTRAINT or a table rewrite.
+            return StatementProgress()
+        phase, fraction, blocker_id, blocker = rows[0]
+        # The columns that don't apply to the current phase keep their last values.
+        if phase.startswith("waiting"):
+            blocker = " ".join(blocker.split())
+            return StatementProgress(phase, blocker_id=blocker_id, blocker=blocker)
+        return StatementProgress(phase, fraction)
+
+    def get_analyze_sql(self, table: str) -> list[str]:
+        return [f"ANALYZE {self.quote(table)}"]
+
+    def get_isolation_sql(self, level: str) -> list[str]:
+        return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
+
+    def _can_use_read_committed(self) -> bool:
+        return True
+
+    @contextmanager
+    def refusing_row_waits(self) -> Iterator[None]:
+        with self.read_committed():
+            # This is enough for the server's internal locks, such as the one to extend
+            # a table. It also applies to the foreign keys that are checked on commit.
+            self.execute("SET LOCAL lock_timeout = '10ms'")
+            yield
+
+    def find_restricted_role(self, table: str) -> str | None:
+        role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
+        return role
+
+    def find_imitation(self) -> str | None:
+        version = self.query_value("SELECT version()")
+        if "CockroachDB" in version:
+            return "CockroachDB"
+        return None
+
+    def drop_scratch_database(self) -> None:
+        name = self.quote(self.connection.settings_dict["NAME"])
+        self.connection.close()
+        with internals.cursor_without_database(self.connection) as cursor:
+            # A pooler keeps its connections to the database open.
+            cursor.execute(f"DROP DATABASE {name} WITH (FORCE)")

@@ -1,0 +1,219 @@
+"""What Syzygy adds to Django's schema editor on PostgreSQL."""
+
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any
+
+from django.db import ProgrammingError
+from django.db.backends import ddl_references
+from django.db.backends.utils import split_identifier
+from django.db.models import Field, Model
+
+from syzygy.analysis.column_types import get_kind
+from syzygy.analysis.fields import has_constraint
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.editor import (
+    Editor,
+    EditorSQL,
+    Params,
+    has_temporary_default,
+)
+from syzygy.database.backends.forecast import UNKNOWN_VALUE
+from syzygy.database.backends.postgresql import partitions
+from syzygy.utils.internals import Fragment
+
+# The parameters are the name of a constraint, and a table of its schema.
+_FIND_CONSTRAINT_IN_SCHEMA = """
+    SELECT 1 FROM pg_constraint JOIN pg_class c ON relnamespace = connamespace
+    WHERE conname = %s AND c.oid = to_regclass(%s)
+"""
+# The same for an index or another relation. Those of other schemas don't count.
+_FIND_RELATION_IN_SCHEMA = """
+    SELECT 1 FROM pg_class other JOIN pg_class c USING (relnamespace)
+    WHERE other.relname = %s AND c.oid = to_regclass(%s)
+"""
+
+
+class PostgreSQLEditor(Editor):
+    """Can add each constraint of a new column by a statement of its own."""
+
+    def omits_inline_unique(self) -> bool:
+        """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
+        return self.syzygy_options.separates_constraints
+
+    def add_field(self, model: type[Model], field: Field) -> None:
+        """Add a column, and then its check and its unique constraint."""
+        check = self._get_separate_check(field)
+        deferred_count = len(self.deferred_sql)
+        if check:
+            self._add_field_without_check(model, field)
+            self._add_check(model, field, check)
+        else:
+            super().add_field(model, field)
+        has_unique_constraint = field.unique and not field.primary_key
+        if self.omits_inline_unique() and has_unique_constraint and field.column:
+            self._add_unique_constraint(model, field)
+        if not field.many_to_many:
+            for statement in self.deferred_sql[deferred_count:]:
+                self._note_separate_key(statement)
+
+    def alter_field(
+        self,
+        model: type[Model],
+        old_field: Field,
+        new_field: Field,
+        strict: bool = False,
+    ) -> None:
+        """Alter a column, and replace its separate foreign key if that still waits."""
+        # Django would drop the foreign key from ADD COLUMN, and add that of the new
+        # field. It does neither if the catalog has no foreign key.
+        table = self.quote_name(model._meta.db_table)
+        column = self.quote_name(str(old_field.column))
+        waiting = self._find_waiting_key((table, column))
+        if waiting is None or not self.drops_foreign_key(old_field, new_field):
+            super().alter_field(model, old_field, new_field, strict)
+            return
+        self.deferred_sql.remove(waiting)
+        super().alter_field(model, old_field, new_field, strict)
+        if has_constraint(new_field):
+            statement = self.get_foreign_key_statement(model, new_field)
+            self.deferred_sql.append(statement)
+            self._note_separate_key(statement)
+
+    def get_default_change(
+        self,
+        build: Callable[[], Fragment],
+        model: type[Model],
+        fields: tuple[Field, Field],
+        *,
+        drop: bool,
+    ) -> Fragment:
+        """Return the clauses that change the default of a column.
+
+        ``build`` returns Django's own clause. ``fields`` are the old and the new field.
+        """
+        old_field, new_field = fields
+        clause, params = build()
+        changes_kind = get_kind(old_field) != get_kind(new_field)
+        if drop or not changes_kind or not has_temporary_default(old_field):
+            return clause, params
+        # PostgreSQL may be unable to cast the temporary default to the new type. It
+        # drops a default before it changes the type, whatever the order of the clauses.
+        column = self.quote_name(str(new_field.column))
+        return f"ALTER COLUMN {column} DROP DEFAULT, {clause}", params
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Run a statement. A foreign key supersedes a separate one that still waits."""
+        super().execute(sql, params)
+        column = self._get_key_column(sql)
+        if column is None:
+            return
+        # When the type of a key changes, Django drops the foreign keys to it, and
+        # creates them again. It would have dropped the one from ADD COLUMN, too.
+        waiting = self._find_waiting_key(column)
+        if waiting is not None and waiting is not sql:
+            self.deferred_sql.remove(waiting)
+
+    def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
+        try:
+            with self.connection.wrap_database_errors:
+                super()._collect(sql, params)
+        except ProgrammingError:
+            # The driver learns a type such as hstore when its extension is created.
+            # With placeholders, the statement still shows its lock.
+            self.syzygy_options.forecast.add_caveat(UNKNOWN_VALUE)
+            super()._collect(sql, None)
+
+    @cached_property
+    def _separate_foreign_keys(self) -> list[EditorSQL]:
+        """The deferred foreign keys that Django would have put into ADD COLUMN."""
+        return []
+
+    def _note_separate_key(self, sql: EditorSQL) -> None:
+        """Remember a deferred statement of a new column if it adds a foreign key."""
+        if isinstance(sql, ddl_references.Statement) and self._get_key_column(sql):
+            # The name of a deferred statement would follow later renames, unlike that
+            # of an existing constraint.
+            parts: dict[str, Any] = sql.parts
+            parts["name"] = str(parts["name"])
+            self._separate_foreign_keys.append(sql)
+
+    def _find_waiting_key(self, column: tuple[str, str]) -> EditorSQL | None:
+        """Return the separate foreign key of a quoted column, if it still waits."""
+        for key in self._separate_foreign_keys:
+            if self._get_key_column(key) == column and key in self.deferred_sql:
+                return key
+        return None
+
+    def _get_key_column(self, sql: EditorSQL) -> tuple[str, str] | None:
+        """Return the table and the column, if a statement adds a foreign key."""
+        if not isinstance(sql, ddl_references.Statement):
+            return None
+        if sql.template != self.sql_create_fk:
+            return None
+        return str(sql.parts["table"]), str(sql.parts["column"])
+
+    def _get_separate_check(self, field: Field) -> str | None:
+        """Return the check of a new column, if ADD COLUMN has to leave it out."""
+        if not (self.syzygy_options.separates_constraints and field.column):
+            return None
+        parameters = field.db_parameters(self.connection)
+        check: str | None = parameters["check"]
+        # What "%%" means in ADD COLUMN depends on whether the column has a default.
+        if not parameters["type"] or not check or "%%" in check:
+            return None
+        return check
+
+    def _add_field_without_check(self, model: type[Model], field: Field) -> None:
+        template = self.sql_check_constraint
+        self.sql_check_constraint = ""
+        try:
+            super().add_field(model, field)
+        finally:
+            self.sql_check_constraint = template
+
+    def _add_check(self, model: type[Model], field: Field, check: str) -> None:
+        table = model._meta.db_table
+        name = self._choose_check_name(table, str(field.column))
+        statement = ddl_references.Statement(
+            self.sql_create_check,
+            table=ddl_references.Table(table, self.quote_name),
+            name=self.quote_name(name),
+            check=check,
+        )
+        self.execute(statement, None)
+
+    def _choose_check_name(self, table: str, column: str) -> str:
+        """Return the name that PostgreSQL would give to the check of a new column."""
+        backend = Backend(self.connection)
+        forecast = self.syzygy_options.forecast
+        _, unqualified_table = split_identifier(table)
+        quoted_table = self.quote_name(forecast.get_current_name(table))
+        suffix = "check"
+        number = 0
+        while True:
+            name = partitions.make_name(unqualified_table, column, suffix)
+            exists = backend.query_rows(_FIND_CONSTRAINT_IN_SCHEMA, name, quoted_table)
+            if exists and forecast.changes(table):
+                forecast.add_caveat(f"the name {name} may be free by then")
+            if not exists and not forecast.mentions(table, self.quote_name(name)):
+                return name
+            number += 1
+            suffix = f"check{number}"
+
+    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
+        table = model._meta.db_table
+        # PostgreSQL gives this name to the constraint of a new column, if it is free.
+        _, unqualified_table = split_identifier(table)
+        name = f"{unqualified_table}_{field.column}_key"
+        backend = Backend(self.connection)
+        forecast = self.syzygy_options.forecast
+        quoted_table = self.quote_name(forecast.get_current_name(table))
+        is_taken = backend.query_rows(_FIND_RELATION_IN_SCHEMA, name, quoted_table)
+        if is_taken and forecast.changes(table):
+            forecast.add_caveat(f"the name {name} may be free by then")
+        if is_taken or len(name) > partitions.MAX_NAME_BYTES:
+            statement = self.get_unique_statement(field)  # Django chooses a name.
+        else:
+            statement = self.get_unique_statement(field, name=name)
+        self.execute(statement, None)

@@ -1,0 +1,80 @@
+"""A statement that drops a foreign key locks the key's target, without naming it."""
+
+from collections.abc import Iterator
+
+from syzygy.analysis.sql.actions import DROP_TABLES
+from syzygy.analysis.sql.text import NAME, QUALIFIED_NAME, SQL, parse, unquote
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.forecast import Forecast
+
+_DROP_ACTION = (
+    rf"^DROP (?:(?P<kind>CONSTRAINT|COLUMN) )?(?:IF EXISTS )?(?P<name>{NAME})"
+)
+# The parameters are a table, and the kind and the name of what is dropped from it.
+_FIND_KEYS = """
+    SELECT conname,
+        CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END
+        || relname
+    FROM pg_constraint
+    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+    JOIN pg_class c ON c.oid = confrelid
+    JOIN pg_namespace n ON n.oid = relnamespace
+    WHERE conrelid = to_regclass(%s) AND conparentid = 0
+        AND has_schema_privilege(n.oid, 'USAGE')
+        AND (%s::text, %s::name)
+            IN (('TABLE', ''), ('COLUMN', attname), ('CONSTRAINT', conname))
+"""
+
+
+def find_targets_of_dropped_keys(
+    backend: Backend, sql: SQL, forecast: Forecast | None = None
+) -> list[str]:
+    """Return the ``db_table`` of the target of each foreign key that SQL drops.
+
+    The keys are those of the catalog, unless a statement of ``forecast`` drops them.
+    """
+    forecast = forecast or Forecast()
+    targets = set()
+    for table, key, target in _find_dropped_keys(backend, sql, forecast):
+        exists = True
+        for earlier in forecast.get_statements(table):
+            dropped = _find_dropped_keys(backend, earlier.sql, forecast)
+            if (table, key, target) in dropped:
+                exists = False
+            elif key in earlier.sql:
+                exists = True  # Django adds an altered key again.
+        if exists:
+            targets.add(target)
+    return sorted(targets)
+
+
+def _find_dropped_keys(
+    backend: Backend, sql: SQL, forecast: Forecast
+) -> Iterator[tuple[str, str, str]]:
+    """Yield the table, the name and the target of each key that SQL drops."""
+    for written_name, kind, name in _read_drops(sql):
+        if "`" in written_name:
+            continue  # SQL for MySQL, on which to_regclass() may fail.
+        table = unquote(written_name)
+        current_name = written_name
+        if table in forecast.renamed_tables:
+            current_name = backend.quote(forecast.get_current_name(table))
+        for key, target in backend.query_rows(_FIND_KEYS, current_name, kind, name):
+            yield table, key, target
+
+
+def _read_drops(sql: SQL) -> Iterator[tuple[str, str, str]]:
+    """Yield the parameters of ``_FIND_KEYS`` for each drop."""
+    for statement in parse(sql, "postgresql"):
+        drop = statement.search(DROP_TABLES)
+        if drop:
+            for table in statement.split_list(drop["tables"]):
+                if table.search(f"^{QUALIFIED_NAME}$"):
+                    yield table.sql, "TABLE", ""
+        for action in statement.get_actions():
+            drop = action.search(_DROP_ACTION)
+            if drop:
+                kind = drop["kind"] or "COLUMN"
+                # A quoted name is masked, so it keeps its capital letters.
+                name = action.unmask(drop["name"].lower())
+                yield statement.table, kind.upper(), unquote(name)

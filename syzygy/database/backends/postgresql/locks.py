@@ -1,0 +1,204 @@
+"""Refines the rules of ``sql/locks.py`` with what a PostgreSQL server knows."""
+
+from dataclasses import replace
+
+from syzygy.analysis.sql.locks import (
+    ACCESS_EXCLUSIVE,
+    NO_LOCK,
+    SHARE_ROW_EXCLUSIVE,
+    Work,
+    get_locking,
+)
+from syzygy.analysis.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    SQL,
+    find_captures,
+    find_table,
+    parse,
+    unquote,
+)
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import UNKNOWN_WORK, Backend
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.postgresql import probe, probe_fallback
+from syzygy.database.backends.postgresql.foreign_keys import (
+    find_targets_of_dropped_keys,
+)
+from syzygy.database.backends.postgresql.predictions import (
+    EXCLUSION,
+    IDENTITY_COLUMN,
+    STORED_COLUMN,
+    VOLATILE_DEFAULT,
+)
+from syzygy.database.backends.statements import Access, Obstacle, Statement
+
+_REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
+_RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
+# Finds a table, or the table of an index. The given name may have a schema, and capital
+# letters without quotes.
+_RESOLVE_TABLE = """
+    SELECT CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END
+        || relname
+    FROM to_regclass(%s) AS target
+    LEFT JOIN pg_index ON indexrelid = target
+    JOIN pg_class c ON c.oid = coalesce(indrelid, target)
+    JOIN pg_namespace n ON n.oid = relnamespace
+"""
+_MAY_LOCK = """
+    SELECT relkind IN ('r', 'p') AND has_table_privilege(oid, 'UPDATE')
+    FROM pg_class WHERE oid = to_regclass(%s)
+"""
+_FIND_PARTITIONED_INDEX = """
+    SELECT 1 FROM pg_class c JOIN pg_index ON indrelid = c.oid
+    JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
+    WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
+"""
+
+# The first pattern that matches a statement decides.
+_OBSTACLES = {
+    r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
+    r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
+    r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
+    r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
+}
+# These are only for the project's SQL, which is never changed to its online form.
+_OBSTACLES_IN_OWN_SQL = {
+    r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
+        "its SQL builds an index without CONCURRENTLY",
+        "Write CREATE INDEX CONCURRENTLY, alone in a migration with atomic = False.",
+    ),
+    r"\bADD (CONSTRAINT \S+ )?(CHECK|FOREIGN KEY)\b(?!.*NOT VALID)": Obstacle(
+        "its SQL adds a constraint without NOT VALID",
+        "Add NOT VALID, and run VALIDATE CONSTRAINT in a migration of its own.",
+    ),
+    r"\bALTER .*\b(TYPE|SET NOT NULL)\b|\bADD\b.*\bUNIQUE\b": Obstacle(
+        "its SQL changes a column or a constraint, and runs as it is written",
+        "Make the change with AlterField or AddConstraint, in a migration without "
+        "RunSQL. Then migrate makes it online.",
+    ),
+}
+
+
+def explain_long_lock(statement: Statement) -> Obstacle | None:
+    """Return why a statement blocks its table in any migration, if known."""
+    obstacles = _OBSTACLES
+    if not (statement.placeholders or statement.needs_no_scan):
+        obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
+    for pattern, obstacle in obstacles.items():
+        if statement.matches(pattern):
+            return obstacle
+    return None
+
+
+def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
+    """Return what a statement does to its table, and to the tables that it references.
+
+    ``forecast`` has the statements that are planned before this statement.
+    """
+    if statement.needs_no_scan and not statement.table:
+        return []  # Syzygy's own statement about functions.
+    accesses = []
+    locking = statement.locking
+    is_projects_own_sql = not (statement.placeholders or statement.needs_no_scan)
+    if is_projects_own_sql:
+        statement = _resolve_table(backend, statement)
+        if locking.runs_query:
+            accesses.append(UNKNOWN_WORK)
+    if locking.lock != NO_LOCK:
+        # If earlier steps have done the work, only the lock remains.
+        work = Work.NONE if statement.needs_no_scan else locking.work
+        accesses.append(Access(statement.table, locking.lock, work))
+    if locking.may_rewrite and not statement.needs_no_scan:
+        probed_access = _probe(backend, statement, forecast)
+        if probed_access is not None:
+            accesses = [probed_access]
+    for table in find_captures(statement.sql, _REFERENCED_TABLE, "postgresql"):
+        accesses.append(Access(unquote(table), SHARE_ROW_EXCLUSIVE))
+    for table in find_targets_of_dropped_keys(backend, statement.sql, forecast):
+        accesses.append(Access(table, ACCESS_EXCLUSIVE))
+    return accesses
+
+
+def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
+    """See :meth:`Backend.get_early_lock_sql`. Only the first DDL of a script counts."""
+    for statement in parse(sql, "postgresql"):
+        if not statement.search(r"^((ALTER|DROP) TABLE|CREATE (UNIQUE )?INDEX)\b"):
+            continue
+        referenced = find_captures(statement.sql, _REFERENCED_TABLE, "postgresql")
+        locks = dict.fromkeys(referenced, SHARE_ROW_EXCLUSIVE)
+        for target in find_targets_of_dropped_keys(backend, statement.sql):
+            locks[backend.quote(target)] = ACCESS_EXCLUSIVE
+        locks[statement.table] = get_locking(statement.sql, "postgresql").lock
+        return [
+            f"LOCK TABLE {table} IN {lock.name} MODE"
+            for table, lock in locks.items()
+            if backend.query_value(_MAY_LOCK, table)
+        ]
+    return []
+
+
+def find_named_tables(backend: Backend, script: SQL) -> set[str]:
+    """Return the tables that :func:`analyze` may report for a ``RunSQL``."""
+    referenced: list[str] = []
+    # A long script names few tables, so each name is resolved once.
+    statements_by_target = {}
+    for parsed in parse(script, "postgresql"):
+        target = find_table(parsed.sql, "postgresql")
+        statements_by_target[target] = Statement(parsed.sql, vendor="postgresql")
+        referenced += find_captures(parsed.sql, _REFERENCED_TABLE, "postgresql")
+    tables = {unquote(table) for table in referenced}
+    tables.update(find_targets_of_dropped_keys(backend, script))
+    for statement in statements_by_target.values():
+        tables.add(_resolve_table(backend, statement).table)
+    return tables - {""}
+
+
+def _resolve_table(backend: Backend, statement: Statement) -> Statement:
+    """Return a statement whose table has the name that ``db_table`` would have."""
+    target = find_table(statement.sql, "postgresql")
+    if not target or "`" in target:
+        return statement
+    table = backend.query_value(_RESOLVE_TABLE, target)
+    if not table:
+        return statement
+    return replace(statement, placeholders={"table": table})
+
+
+def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
+    """Return the access of a statement that may scan or rewrite its table, or ``None``.
+
+    The statement is tried on an empty copy of the table, if that is possible.
+    """
+    table = statement.table
+    if forecast.creates(table):
+        # The table has no rows, and no client knows it.
+        return None
+    try:
+        with probe.empty_copy(backend, table, forecast):
+            work = probe.measure_work(backend, statement)
+    except errors.CannotProbe as error:
+        if probe_fallback.keeps_rows(backend, statement, forecast):
+            return None
+        assumption = f"the statement can't be tried on a temporary table: {error}"
+        return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
+    if work is not Work.NONE:
+        return Access(table, ACCESS_EXCLUSIVE, work)
+    if _rebuilds_partitioned_index(backend, statement, forecast):
+        return Access(table, ACCESS_EXCLUSIVE, Work.SCAN)
+    return None
+
+
+def _rebuilds_partitioned_index(
+    backend: Backend, statement: Statement, forecast: Forecast
+) -> bool:
+    """Return whether a column with a partitioned index gets a new type.
+
+    PostgreSQL rebuilds such an index even if the new type is only a longer varchar.
+    """
+    current_name = forecast.get_current_name(statement.table)
+    table = backend.quote(current_name)
+    for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):
+        if backend.query_rows(_FIND_PARTITIONED_INDEX, table, unquote(column)):
+            return True
+    return False

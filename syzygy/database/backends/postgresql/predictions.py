@@ -1,0 +1,174 @@
+"""Predicts from the fields which changes scan or rewrite a table on PostgreSQL.
+
+These rules send no query. The facts are from "ALTER TABLE" in PostgreSQL's manual, and
+from the tests, which compare the rules with the server.
+"""
+
+from django.db.models import AutoField, DecimalField, Field, Func, TextField
+from django.db.models.expressions import BaseExpression, RawSQL
+
+from syzygy.analysis.column_types import (
+    can_store,
+    get_internal_type,
+    get_kind,
+    get_size,
+    has_check,
+    has_same_type,
+)
+from syzygy.analysis.constraints import get_field_names
+from syzygy.analysis.fields import get_collation, has_constraint, has_db_index
+from syzygy.analysis.table_changes import (
+    AlteredColumn,
+    NewColumn,
+    NewIndexOrConstraint,
+    RetypedReference,
+    TableChange,
+)
+from syzygy.database.backends.statements import Obstacle
+from syzygy.stages.recipes import EXPLAIN_RECIPES
+
+# These changes have no online form.
+EXCLUSION = Obstacle(
+    "PostgreSQL can't build an exclusion constraint concurrently",
+    "If a UniqueConstraint can express the rule, use that instead.",
+)
+STORED_COLUMN = Obstacle(
+    "PostgreSQL computes a stored generated column for each row",
+    f'Add an ordinary field instead, and follow "Derive" in "{EXPLAIN_RECIPES}".',
+)
+VOLATILE_DEFAULT = Obstacle(
+    "PostgreSQL computes the default of the new column for each row",
+    "Add the field with null=True and no db_default. Set db_default in a second "
+    "migration, and run a Backfill on the existing rows in a third.",
+)
+IDENTITY_COLUMN = Obstacle(
+    "PostgreSQL numbers each row for a new identity column",
+    "An AutoField can't be added without the lock. Set allow_long_locks = True in the "
+    "migration, and deploy it while few clients use the table.",
+)
+_NEW_COLLATION = Obstacle(
+    "PostgreSQL builds the indexes of a column again for a new collation",
+    "Nothing avoids the lock while the column has an index. Set allow_long_locks = "
+    "True in the migration, and deploy it while few clients use the table.",
+)
+# Of Django's functions, only these return another value for each row.
+_VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}
+_MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
+
+
+def predict_obstacle(change: TableChange) -> Obstacle | None:
+    """Return why a change may block its table in any migration. Sends no query."""
+    # This import needs psycopg, which a project on another database doesn't have.
+    from django.contrib.postgres.constraints import ExclusionConstraint
+
+    if isinstance(change, NewColumn):
+        return _judge_new_column(change.field)
+    if isinstance(change, AlteredColumn) and _collates_index_again(change):
+        return _NEW_COLLATION
+    if isinstance(change, NewIndexOrConstraint) and isinstance(
+        change.definition, ExclusionConstraint
+    ):
+        return EXCLUSION
+    return None
+
+
+def _collates_index_again(change: AlteredColumn) -> bool:
+    old = change.old
+    new = change.new
+    # If the values have to be rewritten, a shadow column gets the new indexes online.
+    if get_collation(old) == get_collation(new) or rewrites_column(old, new):
+        return False
+    return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
+
+
+def _judge_new_column(field: Field) -> Obstacle | None:
+    if getattr(field, "db_persist", False):
+        return STORED_COLUMN
+    if isinstance(field, AutoField):
+        return IDENTITY_COLUMN
+    if isinstance(field.db_default, BaseExpression):
+        return _judge_default(field.db_default)
+    return None
+
+
+def _judge_default(default: BaseExpression) -> Obstacle | None:
+    """Return an obstacle if the default of a new column may differ from row to row."""
+    parts = list(default.flatten())
+    if any(type(part).__name__ in _VOLATILE_FUNCTIONS for part in parts):
+        return VOLATILE_DEFAULT
+    for part in parts:
+        is_known = type(part).__module__.startswith(_MODULES_OF_FUNCTIONS)
+        if isinstance(part, (Func, RawSQL)) and not is_known:
+            depends_on = "whether the default calls a volatile function"
+            return VOLATILE_DEFAULT._replace(depends_on=depends_on)
+    return None
+
+
+def needs_online_ddl(change: TableChange) -> bool:
+    """Return whether Django's SQL for a change scans or rewrites its table."""
+    if isinstance(change, NewColumn):
+        field = change.field
+        return _is_indexed(field) or has_constraint(field) or has_check(field)
+    if not isinstance(change, AlteredColumn):
+        return True
+    old = change.old
+    new = change.new
+    if has_constraint(new) and (change.is_renamed or change.altered_options):
+        return True
+    becomes_required = old.null and not new.null
+    return becomes_required or _builds_index(old, new) or rewrites_column(old, new)
+
+
+def rules_out_shadow_column(change: TableChange, name: str) -> bool:
+    """Return whether a field gets no shadow column after a change in its table.
+
+    Both are in the same migration. Dropping an index or a constraint does no harm.
+    """
+    if isinstance(change, NewIndexOrConstraint):
+        included = getattr(change.definition, "include", ())
+        return name in {*get_field_names(change.definition), *included}
+    if isinstance(change, AlteredColumn):
+        return change.name == name and _alters_column(change)
+    if isinstance(change, NewColumn | RetypedReference):
+        # The two keys of an automatic join table have no names to tell them apart.
+        return bool(name) and change.name == name
+    return False
+
+
+def _alters_column(change: AlteredColumn) -> bool:
+    """Return whether Django's SQL for a change does more than drop other objects."""
+    old = change.old
+    new = change.new
+    if needs_online_ddl(change):
+        return True
+    if get_kind(old) != "integer" and not has_same_type(old, new):
+        # Such as a longer varchar. An integer has only lost its check.
+        return True
+    options = ("null", "db_default", "db_collation", "db_comment")
+    return any(getattr(old, each, None) != getattr(new, each, None) for each in options)
+
+
+def _is_indexed(field: Field) -> bool:
+    return has_db_index(field) or field.unique
+
+
+def _builds_index(old: Field, new: Field) -> bool:
+    if not _is_indexed(new):
+        return False
+    if not _is_indexed(old) or old.unique != new.unique:
+        return True
+    # Django builds the index for LIKE again if a varchar becomes text.
+    return isinstance(new, TextField) and not isinstance(old, TextField)
+
+
+def rewrites_column(old: Field, new: Field) -> bool:
+    """Return whether a new type does more than raise a limit, which needs no scan."""
+    if has_same_type(old, new):
+        return False
+    if isinstance(old, DecimalField) and isinstance(new, DecimalField):
+        places = get_size(old, "decimal_places")
+        return places != get_size(new, "decimal_places") or not can_store(new, old)
+    if get_kind(new) == "text":
+        return not can_store(new, old)
+    # Dropping the check of a positive integer keeps the type.
+    return get_internal_type(old) != f"Positive{get_internal_type(new)}"

@@ -1,0 +1,82 @@
+"""The privileges that a role needs to create Syzygy's objects, and their owners.
+
+An object gets the owner and the grants of its table. Otherwise it would belong to the
+login that creates it, and if logins rotate, the next one could neither use nor drop it.
+"""
+
+from syzygy.database.backends.base import Backend, Remedy
+
+# The owner of a table, if this session may give it an object in the table's schema, and
+# can still use the object afterwards. "ALTER TABLE" in the manual has the conditions.
+_FIND_NEW_OWNER = """
+    SELECT relowner::regrole::text FROM pg_class
+    WHERE oid = to_regclass(%s)
+        AND pg_get_userbyid(relowner) <> current_user
+        AND pg_has_role(relowner, 'USAGE')
+        AND pg_has_role(relowner, CASE
+            WHEN current_setting('server_version_num')::int >= 160000 THEN 'SET'
+            ELSE 'MEMBER'
+        END)
+        AND (
+            has_schema_privilege(relowner, relnamespace, 'CREATE')
+            OR current_setting('is_superuser')::boolean
+        )
+"""
+# The privileges on a table and on its sequence. Without any GRANT, relacl is NULL and
+# stands for the owner's privileges. Grantee 0 is PUBLIC.
+_FIND_GRANTS = """
+    SELECT kind, string_agg(privilege_type, ', '), grantee::regrole::text
+    FROM (VALUES
+        ('TABLE', 'r'::"char", %s),
+        ('SEQUENCE', 's', pg_get_serial_sequence(to_regclass(%s)::text, 'id'))
+    ) AS sources (kind, type, name)
+    JOIN pg_class ON oid = to_regclass(name),
+        aclexplode(coalesce(relacl, acldefault(type, relowner)))
+    WHERE grantee <> 0
+    GROUP BY kind, grantee
+    ORDER BY kind DESC, grantee
+"""
+
+
+def make_grant(backend: Backend, privilege: str) -> Remedy:
+    """Return the statement that grants a privilege or a role to the current role."""
+    role = backend.query_value("SELECT quote_ident(current_user)")
+    return Remedy(f"GRANT {privilege} TO {role}")
+
+
+def may_probe(backend: Backend) -> bool:
+    """Return whether the role may create a temporary table."""
+    sql = "SELECT has_database_privilege(current_database(), 'TEMPORARY')"
+    return bool(backend.query_value(sql))
+
+
+def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:
+    """Return the SQL that gives a new trigger function the owner of a quoted table.
+
+    There is no statement if the session's role is that owner, or isn't allowed to
+    transfer the function.
+    """
+    owner = backend.query_value(_FIND_NEW_OWNER, table)
+    if owner is None:
+        return []
+    return [f"ALTER FUNCTION {function}() OWNER TO {owner}"]
+
+
+def get_table_sql(backend: Backend, target: str) -> list[str]:
+    """Return the SQL that gives a new table the owner and grants of the history.
+
+    Both tables have a sequence for their column ``id``. Grants to PUBLIC aren't copied.
+    """
+    source = "django_migrations"
+    statements = []
+    owner = backend.query_value(_FIND_NEW_OWNER, source)
+    if owner:
+        statements.append(f"ALTER TABLE {target} OWNER TO {owner}")
+    else:
+        owner = backend.query_value("SELECT quote_ident(current_user)")
+    names = {"TABLE": target, "SEQUENCE": f"{target}_id_seq"}
+    for kind, privileges, role in backend.query_rows(_FIND_GRANTS, source, source):
+        if role != owner:
+            name = names[kind]
+            statements.append(f"GRANT {privileges} ON {kind} {name} TO {role}")
+    return statements

@@ -1,0 +1,154 @@
+"""Tries statements on an empty, temporary copy of a table.
+
+The copy exists only in a transaction that is rolled back.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from django.db import DatabaseError, transaction
+
+from syzygy.analysis.sql.locks import Work
+from syzygy.analysis.sql.text import parse
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import PREBUILT_PREFIX, PROBE_TABLE, Backend
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.postgresql import privileges
+from syzygy.database.backends.statements import Statement
+
+COPY = f"pg_temp.{PROBE_TABLE}"
+
+_FIND_INDEXES_AND_CHECKS = f"""
+    SELECT
+        CASE WHEN indisunique THEN 'CREATE UNIQUE INDEX' ELSE 'CREATE INDEX' END,
+        relname,
+        substring(pg_get_indexdef(indexrelid) FROM ' USING (.*)')
+    FROM pg_index JOIN pg_class c ON c.oid = indexrelid
+    WHERE indrelid = to_regclass(%s) AND indislive AND relname !~ '^{PREBUILT_PREFIX}'
+    UNION ALL
+    SELECT '', conname, pg_get_expr(conbin, conrelid)
+    FROM pg_constraint
+    WHERE conrelid = to_regclass(%s) AND contype = 'c'
+        AND conname !~ '^{PREBUILT_PREFIX}'
+"""
+_CHANGES_COLUMNS = (
+    r"^ALTER TABLE\b(?!.*\bREFERENCES\b).*\b(ADD|ALTER|DROP|RENAME) COLUMN\b"
+)
+
+
+class IndexOrCheck(NamedTuple):
+    """An index or a check constraint, as the catalog has it. ``name`` is unquoted.
+
+    ``create_index`` is "CREATE INDEX" or "CREATE UNIQUE INDEX", or "" for a check.
+    ``definition`` is the SQL after USING, or the condition of the check.
+    """
+
+    create_index: str
+    name: str
+    definition: str
+
+
+def find_indexes_and_checks(backend: Backend, table: str) -> list[IndexOrCheck]:
+    """Return the indexes and checks of a quoted table, except for Syzygy's own."""
+    rows = backend.query_rows(_FIND_INDEXES_AND_CHECKS, table, table)
+    return [IndexOrCheck(*row) for row in rows]
+
+
+@contextmanager
+def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[None]:
+    """Provide ``COPY``, an empty copy of an unquoted table with its indexes.
+
+    The copy has the columns that the table has after the statements in ``forecast``.
+    Raises ``CannotProbe`` if the server refuses to create the copy, or to run a
+    statement in the block.
+    """
+    if not privileges.may_probe(backend):
+        reason = "the role needs the privilege TEMPORARY on the database"
+        raise errors.CannotProbe(reason)
+    connection = backend.connection
+    current_name = forecast.get_current_name(table)
+    original = backend.quote(current_name)
+    try:
+        with transaction.atomic(connection.alias):
+            _create_copy(backend, original)
+            for statement in forecast.get_statements(table):
+                replay(backend, statement)
+            yield
+            transaction.set_rollback(True, connection.alias)
+    except DatabaseError as error:
+        # Otherwise a passing failure would make a change run under a long lock.
+        if errors.is_interruption(error):
+            raise
+        raise errors.CannotProbe(errors.get_reason(error)) from error
+
+
+def _create_copy(backend: Backend, original: str) -> None:
+    backend.execute(
+        f"CREATE TEMP TABLE {COPY} (LIKE {original} "
+        "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
+    )
+    # LIKE has copied the checks. It would give the indexes other names.
+    indexes_and_checks = find_indexes_and_checks(backend, original)
+    for create_index, name, definition in indexes_and_checks:
+        if create_index:
+            backend.execute(f'{create_index} "{name}" ON {COPY} USING {definition}')
+
+
+def replay(backend: Backend, statement: Statement) -> None:
+    """Run a statement on the copy if it changes columns, and can run there."""
+    if _is_replayed(statement):
+        backend.execute(_redirect(statement))
+
+
+def _is_replayed(statement: Statement) -> bool:
+    """Return whether a planned statement changes columns, and can run on the copy."""
+    return (
+        statement.matches(_CHANGES_COLUMNS)
+        and not statement.matches(r"\bIDENTITY\b")
+        and not _may_have_several_statements(statement)
+    )
+
+
+def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
+    """Run an ALTER TABLE on the copy, and return whether the copy was rewritten."""
+    find_file = f"SELECT pg_relation_filenode('{COPY}')"
+    file_before = backend.query_value(find_file)
+    backend.execute(_redirect(statement))
+    file_after = backend.query_value(find_file)
+    return bool(file_after != file_before)
+
+
+def measure_work(backend: Backend, statement: Statement) -> Work:
+    """Run an ALTER TABLE on the copy, and return whether it scans or rewrites the copy.
+
+    Even without a rewrite, a new type may make PostgreSQL validate checks and rebuild
+    indexes.
+    """
+    count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
+    scans_before = backend.query_value(count_scans)
+    if is_rewritten_by(backend, statement):
+        return Work.REWRITE
+    scans_after = backend.query_value(count_scans)
+    if scans_after > scans_before:
+        return Work.SCAN
+    return Work.NONE
+
+
+def _redirect(statement: Statement) -> str:
+    """Return the SQL of an ALTER TABLE, with the copy in place of its table."""
+    # A second statement would run on the real table.
+    if _may_have_several_statements(statement):
+        raise errors.CannotProbe("the SQL may have several statements")
+    [parsed] = parse(statement.sql, "postgresql")
+    if not parsed.get_actions():
+        raise errors.CannotProbe("the table of the statement isn't recognized")
+    return parsed.replace_table(COPY)
+
+
+def _may_have_several_statements(statement: Statement) -> bool:
+    # The setting standard_conforming_strings decides whether a backslash escapes a
+    # quote, and so whether a semicolon is in a string.
+    if ";" in statement.sql and "\\" in statement.sql:
+        return True
+    return len(parse(statement.sql, "postgresql")) > 1

@@ -1,0 +1,85 @@
+"""The query statistics, and what keeps a role from seeing all queries in them."""
+
+from collections.abc import Iterator, Sequence
+
+from django.db import DatabaseError
+from django.db.models import Model
+
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Remedy, Statistics, StatisticsGap
+from syzygy.database.backends.postgresql.privileges import make_grant
+
+_FIND_QUERIES = """
+    SELECT query, sum(calls)
+    FROM pg_stat_statements
+    JOIN pg_database d ON d.oid = dbid
+    WHERE datname = current_database() AND query ~* %s
+    GROUP BY query
+"""
+# The error codes if pg_stat_statements isn't installed, or isn't loaded.
+_NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
+# The library defines its settings when it is preloaded. Only some roles may read
+# shared_preload_libraries.
+_IS_LOADED = "SELECT current_setting('pg_stat_statements.max', true) IS NOT NULL"
+_FIND_SCHEMA = """
+    SELECT extnamespace::regnamespace::text FROM pg_extension
+    WHERE extname = 'pg_stat_statements'
+"""
+# NULL if the search path doesn't lead to the view.
+_MAY_READ = "SELECT has_table_privilege(to_regclass('pg_stat_statements'), 'SELECT')"
+_SEES_OTHER_ROLES = "SELECT pg_has_role('pg_read_all_stats', 'USAGE')"
+# The view shows the ID and the text of a query only to some roles.
+_FIND_HIDDEN_ROLES = """
+    SELECT DISTINCT pg_get_userbyid(userid) FROM pg_stat_statements
+    JOIN pg_database d ON d.oid = dbid
+    WHERE datname = current_database() AND queryid IS NULL
+    ORDER BY 1
+"""
+
+
+class PostgreSQLStatistics(Statistics):
+    """The view of the extension pg_stat_statements."""
+
+    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+        try:
+            with self.backend.savepoint():
+                return dict(self.backend.query_rows(_FIND_QUERIES, pattern))
+        except DatabaseError as error:
+            if errors.get_code(error) not in _NO_STATISTICS:
+                raise
+            return None
+
+    def advise_on_missing(self) -> Iterator[Remedy]:
+        if not self.backend.query_value(_IS_LOADED):
+            yield Remedy(
+                instruction=(
+                    "Add pg_stat_statements to shared_preload_libraries, and restart "
+                    "the server."
+                )
+            )
+        schema = self.backend.query_value(_FIND_SCHEMA)
+        may_read = self.backend.query_value(_MAY_READ)
+        if schema is None:
+            yield Remedy("CREATE EXTENSION pg_stat_statements")
+            if not self.backend.query_value(_SEES_OTHER_ROLES):
+                yield Remedy(
+                    make_grant(self.backend, "pg_read_all_stats").sql,
+                    instruction="pg_read_all_stats is for the queries of other logins.",
+                )
+        elif may_read is None:
+            grant = make_grant(self.backend, f"USAGE ON SCHEMA {schema}")
+            instruction = f"Add the schema {schema} to the search_path of this login."
+            yield Remedy(grant.sql, instruction)
+        elif not may_read:
+            yield make_grant(self.backend, f"SELECT ON {schema}.pg_stat_statements")
+
+    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
+        if any(self.advise_on_missing()):
+            return
+        roles = self.backend.query_values(_FIND_HIDDEN_ROLES)
+        if roles:
+            names = ", ".join(roles)
+            yield StatisticsGap(
+                f"pg_stat_statements doesn't show this login the queries of {names}.",
+                [make_grant(self.backend, "pg_read_all_stats")],
+            )

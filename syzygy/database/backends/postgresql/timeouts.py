@@ -1,0 +1,227 @@
+"""The timeouts of a session, and the sessions that block it."""
+
+import string
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+from django.db import DatabaseError, transaction
+
+from syzygy.database.backends import errors
+from syzygy.database.backends.base import Backend, Blocker, Locks
+from syzygy.database.backends.postgresql import advisory_locks, locks
+from syzygy.database.backends.postgresql.foreign_keys import (
+    find_targets_of_dropped_keys,
+)
+
+# The oldest transaction that has a lock on a table of a statement, and that table. The
+# server shows the age and the query only to some roles.
+_FIND_BLOCKER = """
+    SELECT concat(
+        'Process ', pid, ' has been using ', relation::regclass,
+        ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
+        ': ', left(query, 60)
+    ), relation::regclass
+    FROM pg_locks
+    JOIN pg_stat_activity USING (pid)
+    JOIN pg_class c ON c.oid = relation
+    WHERE datname = current_database() AND pid <> pg_backend_pid() AND granted
+        AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
+    ORDER BY xact_start LIMIT 1
+"""
+# This session's locks that block writes, except on the listed tables. A dropped table
+# has no row in pg_class. Indexes, sequences and TOAST tables go with their tables.
+_FIND_OWN_LOCKS = """
+    SELECT relation
+    FROM pg_locks
+    LEFT JOIN pg_class c ON c.oid = relation
+    WHERE pid = pg_backend_pid() AND locktype = 'relation'
+        AND mode IN (
+            'ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock'
+        )
+        AND coalesce(relkind, 'r') NOT IN ('i', 'I', 'S', 't')
+        AND NOT EXISTS (
+            SELECT FROM unnest(%s::text[]) AS name WHERE to_regclass(name) = relation
+        )
+"""
+_FIND_TIME_LIMITS = """
+    SELECT name, setting FROM pg_settings WHERE name = ANY(%s) AND setting <> '0'
+"""
+_IDLE_TIMEOUT = "idle_in_transaction_session_timeout"
+# The units in which SHOW reports a duration.
+_SECONDS_PER_UNIT = {"": 0.001, "ms": 0.001, "s": 1, "min": 60, "h": 3600, "d": 86400}
+_IN_TRANSACTION = {2, 3}  # libpq's PQTRANS_INTRANS and PQTRANS_INERROR.
+
+
+class PostgreSQLLocks(Locks):
+    """Only a session without a pooler gets a timeout that outlasts a transaction."""
+
+    # The server looks for deadlocks after a second. By then the migration has released
+    # its locks.
+    default_lock_timeout = 0.2
+
+    @contextmanager
+    def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
+        if not self.connection.in_atomic_block:
+            with limiting_all_lock_waits(self.backend, seconds):
+                yield
+            return
+        original = _read_lock_timeout(self.backend)
+        self.set_local_lock_timeout(seconds)
+        yield
+        # After an error, the rollback resets the timeout. One that a user's script has
+        # set stays.
+        if _read_lock_timeout(self.backend) == _to_milliseconds(seconds):
+            self.backend.execute(f"SET LOCAL lock_timeout = {original}")
+
+    def set_local_lock_timeout(self, seconds: float) -> None:
+        # The setting is local, because a pooler may give the session to another client.
+        self.backend.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
+
+    def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
+        in_transaction = self.has_own_transaction() or (
+            self.connection.in_atomic_block and not self.has_left_transaction()
+        )
+        lasts_long_enough = in_transaction and not spans_commits
+        if not lasts_long_enough and not advisory_locks.has_pooler(self.backend):
+            original = _read_lock_timeout(self.backend)
+            milliseconds = _to_milliseconds(seconds)
+            self.backend.execute(f"SET SESSION lock_timeout = {milliseconds}")
+            return f"SET SESSION lock_timeout = {original}"
+        if in_transaction:
+            self.set_local_lock_timeout(seconds)
+        return ""
+
+    def has_own_transaction(self) -> bool:
+        connection = self.connection
+        if connection.connection is None or not connection.autocommit:
+            return False
+        return connection.connection.info.transaction_status in _IN_TRANSACTION
+
+    def has_left_transaction(self) -> bool:
+        # psycopg 3 begins another transaction. psycopg2 doesn't notice the COMMIT.
+        driver_connection = self.connection.connection
+        if not type(driver_connection).__module__.startswith("psycopg2"):
+            return False
+        return driver_connection.info.transaction_status not in _IN_TRANSACTION
+
+    def roll_back_own_transaction(self) -> None:
+        # Django's cursor may send other statements first, such as a tenant's search
+        # path, which a failed transaction refuses.
+        with self.connection.connection.cursor() as cursor:
+            cursor.execute("ROLLBACK")
+
+    def limit_idle_time(self, seconds: int) -> None:
+        # Unlike SELECT, these statements take no snapshot. With REPEATABLE READ, a
+        # snapshot from before LOCK TABLE would hide what the lock has waited for.
+        setting = self.backend.query_value(f"SHOW {_IDLE_TIMEOUT}")
+        if not 0 < _parse_seconds(setting) <= seconds:
+            self.backend.execute(f"SET LOCAL {_IDLE_TIMEOUT} = '{seconds}s'")
+
+    def blocks_clients(self, new_tables: Collection[str]) -> bool:
+        ignored = [self.quote(table) for table in ("django_migrations", *new_tables)]
+        try:
+            with self.backend.optional():
+                return bool(self.backend.query_rows(_FIND_OWN_LOCKS, ignored))
+        except errors.Declined:
+            return True  # The host hides pg_locks.
+
+    def get_early_lock_sql(self, sql: str) -> list[str]:
+        return locks.get_early_lock_sql(self.backend, sql)
+
+    def find_blocker(self, statement: str) -> Blocker | None:
+        with transaction.atomic(self.connection.alias):
+            targets = find_targets_of_dropped_keys(self.backend, statement)
+            names = " ".join([statement, *map(self.quote, targets)])
+            rows = self.backend.query_rows(_FIND_BLOCKER, names)
+        if not rows:
+            return None
+        description, table = rows[0]
+        return Blocker(description, table)
+
+    def cancel_autovacuum(self, table: str) -> None:
+        # Autovacuum releases its lock once another session has waited for a second. The
+        # lock that this method waits for blocks no query.
+        lock_sql = f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE"
+        try:
+            with transaction.atomic(self.connection.alias):
+                self.backend.execute("SET LOCAL lock_timeout = '5s'")
+                self.backend.execute(lock_sql)
+        except DatabaseError as error:
+            # The caller waits for the same lock, and reports which session has it. A
+            # table that a foreign key refers to may belong to another role.
+            expected_codes = errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
+            if errors.get_code(error) not in expected_codes:
+                raise
+
+    def get_block_writes_sql(self, table: str) -> list[str]:
+        return [f"LOCK TABLE {self.quote(table)} IN SHARE ROW EXCLUSIVE MODE"]
+
+
+@contextmanager
+def limiting_all_lock_waits(backend: Backend, seconds: float) -> Iterator[None]:
+    """Also limit the waits that block no query, as in DROP INDEX CONCURRENTLY."""
+    if advisory_locks.has_pooler(backend):
+        # A setting of the session could reach another client.
+        yield
+        return
+    limits = {"lock_timeout": _read_lock_timeout(backend)}
+    with _changing_session_limits(backend, limits, _to_milliseconds(seconds)):
+        yield
+
+
+@contextmanager
+def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
+    """Keep the role's statement time limits from cancelling an online build.
+
+    With ``is_atomic``, the block may run in a transaction.
+    """
+    names = ["statement_timeout", "transaction_timeout"]
+    # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+    if not is_atomic:
+        names.append("lock_timeout")
+    limits = dict(backend.query_rows(_FIND_TIME_LIMITS, names))
+    if not limits:
+        yield
+    elif is_atomic:
+        with transaction.atomic(backend.connection.alias):
+            for name in limits:
+                backend.execute(f"SET LOCAL {name} = 0")
+            yield
+    elif advisory_locks.has_pooler(backend):
+        # A setting of the session could reach another client, so the limits stay.
+        yield
+    else:
+        with _changing_session_limits(backend, limits, milliseconds=0):
+            yield
+
+
+@contextmanager
+def _changing_session_limits(
+    backend: Backend, limits: Mapping[str, object], milliseconds: int
+) -> Iterator[None]:
+    """Change time limits in the block. ``limits`` has their current settings."""
+    for name in limits:
+        backend.execute(f"SET SESSION {name} = {milliseconds}")
+    try:
+        yield
+    finally:
+        if backend.connection.is_usable():
+            for name, original in limits.items():
+                backend.execute(f"SET SESSION {name} = {original}")
+
+
+def _read_lock_timeout(backend: Backend) -> int:
+    """Return the session's lock timeout in milliseconds, or 0 for no limit."""
+    setting = backend.query_value("SHOW lock_timeout")
+    return round(_parse_seconds(setting) * 1000)
+
+
+def _to_milliseconds(seconds: float) -> int:
+    return max(1, round(seconds * 1000))  # 0 would disable a timeout.
+
+
+def _parse_seconds(setting: str) -> float:
+    """Return the seconds of a duration as SHOW reports it, such as "5min" or "0"."""
+    unit = setting.lstrip(string.digits)
+    number = setting.removesuffix(unit)
+    return int(number) * _SECONDS_PER_UNIT[unit]

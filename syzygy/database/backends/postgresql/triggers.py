@@ -1,0 +1,145 @@
+"""PostgreSQL's sync triggers.
+
+The trigger "~name" calls the function "name". The function is in the schema of
+``django_migrations``. Statements name that schema, because a tenant's search path also
+has the public schema, with functions of the same names.
+"""
+
+from collections.abc import Iterator
+
+from syzygy.database.backends.base import Backend, Remedy, SyncedSide, Triggers
+from syzygy.database.backends.postgresql import privileges
+from syzygy.database.backends.postgresql.tenant_schemas import find_history_schema
+
+_SCHEMA = (
+    "coalesce("
+    "(SELECT relnamespace FROM pg_class WHERE oid = to_regclass('django_migrations')), "
+    "to_regnamespace(quote_ident(current_schema()))::oid)"
+)
+_FIND_NAMES = (
+    "SELECT ltrim(tgname, '~') FROM pg_trigger WHERE tgrelid = to_regclass(%s)"
+)
+_FIND_ANYWHERE = f"""
+    SELECT 1 FROM pg_proc p
+    JOIN pg_depend ON (refclassid, refobjid) = ('pg_proc'::regclass, p.oid)
+    JOIN pg_trigger tg ON (classid, objid) = ('pg_trigger'::regclass, tg.oid)
+    WHERE proname = %s AND pronamespace = {_SCHEMA}
+"""
+# Alters each trigger function without changing it. Until a function is altered, an open
+# connection expects the old types of the columns that the function uses.
+_REFRESH = (
+    "DO $$ DECLARE name regproc; BEGIN FOR name IN "
+    "SELECT oid FROM pg_proc "
+    f"WHERE proname ~ '^syzygy_' AND pronamespace = {_SCHEMA} "
+    "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
+)
+# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide.
+_SYNC_TRIGGER_CODE = (
+    "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
+    "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
+    "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
+    "THEN {new.assignments}; "
+    "ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
+    "THEN {old.assignments}; "
+    "END IF"
+)
+# The answer is NULL for a table or a schema that doesn't exist.
+_FIND_TRIGGER_PRIVILEGES = """
+    SELECT
+        has_table_privilege(to_regclass(%s), 'TRIGGER'),
+        has_schema_privilege(to_regnamespace(quote_ident(nullif(%s, ''))), 'CREATE'),
+        has_language_privilege('plpgsql', 'USAGE')
+"""
+
+
+class PostgreSQLTriggers(Triggers):
+    """One trigger for each conversion, with a function in PL/pgSQL."""
+
+    sql_assign = "NEW.{} := {}"
+    sql_assignment_separator = "; "
+
+    def find_on(self, table: str) -> list[str]:
+        return self.backend.query_values(_FIND_NAMES, self.quote(table))
+
+    def find_missing_privilege(self, table: str) -> str | None:
+        table = self.quote(table)
+        schema = find_history_schema(self.backend)
+        [answers] = self.backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
+        needed = [
+            f"the privilege TRIGGER on {table}",
+            f"the privilege CREATE on the schema {schema}",
+            "the privilege USAGE on the language plpgsql",
+        ]
+        missing = [
+            privilege
+            for privilege, is_granted in zip(needed, answers, strict=True)
+            if is_granted is False
+        ]
+        return " and ".join(missing) or None
+
+    def advise(self, table: str) -> Iterator[Remedy]:
+        table = self.quote(table)
+        schema = find_history_schema(self.backend)
+        [answers] = self.backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
+        needed = [
+            f"TRIGGER ON {table}",
+            f"CREATE ON SCHEMA {self.quote(schema)}",
+            "USAGE ON LANGUAGE plpgsql",
+        ]
+        for privilege, is_granted in zip(needed, answers, strict=True):
+            if is_granted is False:
+                yield privileges.make_grant(self.backend, privilege)
+
+    def exist(self, name: str) -> bool:
+        return bool(self.backend.query_rows(_FIND_ANYWHERE, name))
+
+    def get_names(self, name: str) -> list[str]:
+        return [name]  # One trigger serves for both INSERT and UPDATE.
+
+    def get_create_sql(
+        self, table: str, name: str, old: SyncedSide, new: SyncedSide
+    ) -> list[str]:
+        table = self.quote(table)
+        code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
+        function = get_function(self.backend, name)
+        create = get_trigger_sql(table, name, function, code)
+        # The function may have outlived its trigger.
+        return [
+            *self.get_drop_sql(name),
+            *create,
+            *privileges.get_function_sql(self.backend, function, table),
+        ]
+
+    def get_drop_sql(self, name: str) -> list[str]:
+        function = get_function(self.backend, name)
+        return [f"DROP FUNCTION IF EXISTS {function} CASCADE"]
+
+    def get_refresh_sql(self) -> list[str]:
+        return [_REFRESH]
+
+
+def get_function(backend: Backend, name: str) -> str:
+    """Return the name of a trigger's function, with its schema."""
+    schema = backend.query_value(f"SELECT {_SCHEMA}::regnamespace::text")
+    return f"{schema}.{name}"
+
+
+def get_trigger_sql(table: str, name: str, function: str, code: str) -> list[str]:
+    """Return the statements that create a trigger on a quoted table, and its function.
+
+    The trigger runs the PL/pgSQL ``code`` before each row is inserted or updated, even
+    by logical replication. Triggers fire in the order of their names, so the tilde puts
+    this trigger after those of the project.
+    """
+    # A string in the code may contain the delimiter.
+    tag = "syzygy"
+    while f"${tag}$" in code:
+        tag += "_"
+    # The function may exist, because it outlives a table that is restored.
+    return [
+        f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS "
+        f"${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
+        f'CREATE TRIGGER "~{name}" BEFORE INSERT OR UPDATE ON {table} '
+        f"FOR EACH ROW EXECUTE FUNCTION {function}()",
+        f'ALTER TABLE {table} ENABLE ALWAYS TRIGGER "~{name}"',
+    ]

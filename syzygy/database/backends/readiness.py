@@ -1,0 +1,100 @@
+"""What a server or a login lacks for a deployment, for ``check --deploy``.
+
+All of this only reads.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from django.db import DatabaseError
+from django.db.models import Model
+
+from syzygy.database.backends.base import Backend, Remedy
+from syzygy.database.backends.errors import get_reason
+
+
+class ReadinessWarning(NamedTuple):
+    """The ID of a system check, its message, and its hint."""
+
+    code: str
+    message: str
+    hint: str
+
+
+def find_shortcomings(
+    backend: Backend, models: Sequence[type[Model]]
+) -> Iterator[ReadinessWarning]:
+    """Yield what would stop or blind a deployment of the project's ``models``."""
+    try:
+        yield from _examine_statistics(backend, models)
+        yield from _examine_triggers(backend, models)
+        yield from _examine_probes(backend)
+    except DatabaseError as error:
+        yield ReadinessWarning(
+            code="syzygy.W013",
+            message=f"The server can't be examined: {get_reason(error)}",
+            hint="Run this check where the database can be reached.",
+        )
+
+
+def _examine_statistics(
+    backend: Backend, models: Sequence[type[Model]]
+) -> Iterator[ReadinessWarning]:
+    remedies = list(backend.statistics.advise_on_missing())
+    if remedies:
+        yield ReadinessWarning(
+            code="syzygy.W009",
+            message=(
+                'This login can\'t read any query statistics, so "migrate" drops a '
+                "column without waiting until no client uses it."
+            ),
+            hint=_format_hint(remedies),
+        )
+    for cause, remedies in backend.statistics.find_gaps(models):
+        yield ReadinessWarning(
+            code="syzygy.W010",
+            message=f'{cause} So "migrate" may drop a column that a client still uses.',
+            hint=_format_hint(remedies),
+        )
+
+
+def _examine_triggers(
+    backend: Backend, models: Sequence[type[Model]]
+) -> Iterator[ReadinessWarning]:
+    remedies: list[Remedy] = []
+    for model in models:
+        remedies += backend.triggers.advise(model._meta.db_table)
+    if not remedies:
+        return
+    loss = '"migrate --pre-deploy" refuses a ConvertFields'
+    if backend.builds_online:
+        loss += ", and a column's type can't be changed online"
+    yield ReadinessWarning(
+        code="syzygy.W011",
+        message=f"This login may not create triggers, so {loss}.",
+        hint=_format_hint(remedies),
+    )
+
+
+def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
+    remedies = backend.advise_on_probes()
+    if not remedies:
+        return
+    yield ReadinessWarning(
+        code="syzygy.W012",
+        message=(
+            "This login may not try statements on a scratch table. So the plan has to "
+            "estimate their locks, and a conversion isn't tried before it begins."
+        ),
+        hint=_format_hint(remedies),
+    )
+
+
+def _format_hint(remedies: Iterable[Remedy]) -> str:
+    """Return each instruction once, and then each statement on a line of its own."""
+    distinct = list(dict.fromkeys(remedies))
+    lines = [remedy.instruction for remedy in distinct if remedy.instruction]
+    statements = [f"{remedy.sql};" for remedy in distinct if remedy.sql]
+    if statements:
+        lines += ["Let an administrator run this in the database:", *statements]
+    return "\n".join(lines)

@@ -1,0 +1,302 @@
+"""Find the read replicas, wait for them, and slow down backfills while they lag.
+
+A replica is an alias whose ``TEST["MIRROR"]`` names the database. Lag is measured in
+the same way on every server: note the position of the primary's log, and ask whether
+the replica has replayed the log up to there. A replica that doesn't answer causes one
+warning, and is skipped.
+"""
+
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from threading import Thread
+from typing import TypeVar
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError
+from django.db import Error, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
+from django.utils.module_loading import import_string
+
+from syzygy import conf
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.base import Backend, LogPosition
+from syzygy.database.backends.errors import Declined, get_reason
+from syzygy.utils.internals import is_test_database
+from syzygy.utils.output import say
+
+T = TypeVar("T")
+
+# Seconds in which a replica has to accept a connection and answer.
+ANSWER_SECONDS = 10
+# Seconds for which a replica is skipped after it has failed to answer.
+RETRY_SECONDS = 60
+# Seconds between two polls of a replica that is behind.
+POLL_SECONDS = 0.25
+# A backfill slows down while a replica is further behind than this many seconds.
+MAX_LAG_SECONDS = 5
+# Seconds for which the backfill then pauses before each batch. A batch takes about 0.1
+# seconds.
+PAUSE_SECONDS = 2
+
+# The settings that select a server and a database. OPTIONS may have a service or a
+# socket.
+_ADDRESS_SETTINGS = ("HOST", "PORT", "NAME", "OPTIONS")
+
+
+class Unavailable(Exception):
+    """A replica is down, or can't answer a query. The warning has been printed."""
+
+
+def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
+    """Return the aliases that mirror a database from another address. Sends no query.
+
+    A test database has no replicas.
+    """
+    if is_test_database(connection) or not get_backend(connection).has_replication:
+        return []
+    aliases = []
+    for alias, settings_dict in connections.settings.items():
+        test_settings = settings_dict.get("TEST", {})
+        if test_settings.get("MIRROR") != connection.alias:
+            continue
+        has_other_address = any(
+            settings_dict[name] != connection.settings_dict[name]
+            for name in _ADDRESS_SETTINGS
+        )
+        if has_other_address:
+            aliases.append(alias)
+    return aliases
+
+
+def format_aliases(aliases: list[str]) -> str:
+    """Return a phrase such as 'the replicas "east", "west"'."""
+    names = ", ".join(f'"{alias}"' for alias in aliases)
+    if len(aliases) == 1:
+        return f"the replica {names}"
+    return f"the replicas {names}"
+
+
+# Querying a replica.
+
+# The time.monotonic() of each alias's last failure.
+_failed_at: dict[str, float] = {}
+
+
+def query(alias: str, read: Callable[[Backend], T]) -> T:
+    """Call ``read`` with a new connection to a replica, and return the result.
+
+    Raises :class:`Unavailable` after a database error, after ``ANSWER_SECONDS`` without
+    an answer, or if the replica has failed within the last ``RETRY_SECONDS``.
+    """
+    if alias in _failed_at and time.monotonic() < _failed_at[alias] + RETRY_SECONDS:
+        raise Unavailable(alias)
+    # The timeouts of the drivers don't cover every way to hang, such as a name server
+    # that doesn't answer, or a pooler that accepts connections for a dead server. So
+    # use a thread, which can be abandoned.
+    answer: Future[T] = Future()
+    thread = Thread(target=_read_into, args=(answer, alias, read), daemon=True)
+    thread.start()
+    try:
+        return answer.result(timeout=ANSWER_SECONDS)
+    except (Error, ImproperlyConfigured, TimeoutError) as error:
+        reason = get_reason(error) or f"no answer within {ANSWER_SECONDS} seconds"
+        _record_failure(alias, f'Continuing without the replica "{alias}": {reason}')
+        raise Unavailable(alias) from error
+
+
+def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> None:
+    try:
+        connection = connections[alias].copy()
+        # A pool would keep reconnecting.
+        connection.settings_dict["OPTIONS"].pop("pool", None)
+        with closing(connection):
+            result = read(get_backend(connection))
+        answer.set_result(result)
+    except Exception as error:  # noqa: BLE001 - the waiting thread raises it
+        answer.set_exception(error)
+    finally:
+        # Receivers of connection_created may have opened this thread's connections.
+        connections.close_all()
+
+
+def _record_failure(alias: str, warning: str) -> None:
+    """Note the time of a failure, and print the warning if it is the alias's first."""
+    if alias not in _failed_at:
+        say(f"WARNING: {warning}")
+    _failed_at[alias] = time.monotonic()
+
+
+def _select(aliases: list[str], condition: Callable[[Backend], bool]) -> list[str]:
+    """Return the replicas that are available, and for which a condition holds."""
+    selected = []
+    for alias in aliases:
+        with suppress(Unavailable):
+            if query(alias, condition):
+                selected.append(alias)
+    return selected
+
+
+@dataclass(frozen=True)
+class _Checkpoint:
+    """A position in the primary's log, and the replicas that have to replay it."""
+
+    replicas: list[str]
+    position: LogPosition = ""
+    taken_at: float = field(default_factory=time.monotonic)
+
+    def is_missing_on(self, replica: Backend) -> bool:
+        return not replica.replication.has_replayed(self.position)
+
+
+def _take_checkpoint(connection: BaseDatabaseWrapper) -> _Checkpoint:
+    primary = get_backend(connection)
+    try:
+        with primary.optional():
+            return _read_checkpoint(primary)
+    except Declined as reason:
+        warning = (
+            "Continuing without the replicas, because the position of the primary's "
+            f"log is unknown: {reason}"
+        )
+        _record_failure(connection.alias, warning)
+        return _Checkpoint(replicas=[])
+
+
+def _read_checkpoint(primary: Backend) -> _Checkpoint:
+    primary_id = primary.replication.read_server_id()
+
+    def is_other_server(replica: Backend) -> bool:
+        return replica.replication.read_server_id() != primary_id
+
+    # Another address may still lead to the primary.
+    aliases = _select(find_replicas(primary.connection), is_other_server)
+    if not aliases:
+        return _Checkpoint(replicas=[])
+    position = primary.replication.read_log_position()
+    return _Checkpoint(replicas=aliases, position=position)
+
+
+# Waiting after "migrate --pre-deploy".
+
+
+def wait_until_replayed(connection: BaseDatabaseWrapper, limit: float) -> None:
+    """Wait until the replicas have replayed all that the primary has committed so far.
+
+    Raises ``CommandError`` if a replica is up, and still behind after ``limit``
+    seconds.
+    """
+    checkpoint = _take_checkpoint(connection)
+    _wait_while(checkpoint.is_missing_on, checkpoint.replicas, limit)
+
+
+def wait_until_migrated(connection: BaseDatabaseWrapper, limit: float) -> None:
+    """Wait until the replicas have the same applied migrations as the primary.
+
+    A replica that has replayed all that the primary has committed so far also counts.
+    Raises ``CommandError`` like :func:`wait_until_replayed`.
+    """
+    checkpoint = _take_checkpoint(connection)
+    applied = _read_applied_migrations(connection)
+
+    def is_behind(replica: Backend) -> bool:
+        if not checkpoint.is_missing_on(replica):
+            return False
+        return _read_applied_migrations(replica.connection) != applied
+
+    _wait_while(is_behind, checkpoint.replicas, limit)
+
+
+def _read_applied_migrations(connection: BaseDatabaseWrapper) -> set[tuple[str, str]]:
+    table = MigrationRecorder.Migration._meta.db_table
+    if table not in connection.introspection.table_names():
+        return set()
+    # The ORM would use the alias's own connection instead of this one.
+    backend = get_backend(connection)
+    rows = backend.query_rows(f"SELECT app, name FROM {table}")
+    return set(rows)
+
+
+def _wait_while(
+    is_behind: Callable[[Backend], bool], aliases: list[str], limit: float
+) -> None:
+    deadline = time.monotonic() + limit
+    lagging = _select(aliases, is_behind)
+    if lagging:
+        say(f'Waiting for up to {limit:g} seconds. To skip the wait, add "--wait 0".')
+    while lagging:
+        if time.monotonic() > deadline:
+            raise CommandError(
+                f"Gave up waiting for {format_aliases(lagging)} after {limit:g} "
+                "seconds. The changes are complete on the primary, but queries of the "
+                "new release may fail on a replica until it has replayed them.\n"
+                "Let replication catch up, and run the command again before the "
+                'rollout. To continue anyway, add "--wait 0".'
+            )
+        time.sleep(POLL_SECONDS)
+        lagging = _select(lagging, is_behind)
+
+
+# Slowing down backfills.
+
+
+class _Throttle:
+    """Pauses a backfill while a replica is more than ``MAX_LAG_SECONDS`` behind."""
+
+    def __init__(self, checkpoint: _Checkpoint) -> None:
+        self.checkpoint = checkpoint
+        self.has_paused = False
+        self.is_announced = False
+
+    def poll(self, connection: BaseDatabaseWrapper) -> float:
+        """Check the replicas if a check is due, and return the seconds to pause."""
+        # One batch follows each pause, so that a replica that is stuck can't stop the
+        # backfill.
+        if self.has_paused:
+            self.has_paused = False
+            return 0
+        checkpoint = self.checkpoint
+        due_at = checkpoint.taken_at + MAX_LAG_SECONDS
+        if time.monotonic() < due_at:
+            return 0
+        lagging = _select(checkpoint.replicas, checkpoint.is_missing_on)
+        if not lagging:
+            self.checkpoint = _take_checkpoint(connection)
+            return 0
+        if not self.is_announced:
+            names = format_aliases(lagging)
+            say(f"Slowing down for {names}: the lag is over {MAX_LAG_SECONDS} s.")
+            self.is_announced = True
+        self.has_paused = True
+        return PAUSE_SECONDS
+
+
+# The throttle of each primary's alias. A throttle keeps no connection, so a forked
+# process can also use it.
+_throttles: dict[str, _Throttle] = {}
+
+
+def poll_pause(connection: BaseDatabaseWrapper) -> float:
+    """Return the seconds that a backfill has to sleep before it asks again.
+
+    0 means that the backfill may run a batch. ``MIGRATION_BACKFILL_PAUSE`` decides if
+    it is set, and otherwise the lag of the replicas. Call this function before each
+    batch, outside of the batch's transaction. Most calls send no query.
+    """
+    if conf.is_set("MIGRATION_BACKFILL_PAUSE"):
+        path = conf.get("MIGRATION_BACKFILL_PAUSE")
+        if not path:
+            return 0
+        get_custom_pause: Callable[[BaseDatabaseWrapper], float] = import_string(path)
+        return get_custom_pause(connection)
+    # In a transaction, a pause would only prolong the locks.
+    if connection.in_atomic_block or not find_replicas(connection):
+        return 0
+    alias = connection.alias
+    if alias not in _throttles:
+        checkpoint = _take_checkpoint(connection)
+        _throttles[alias] = _Throttle(checkpoint)
+    return _throttles[alias].poll(connection)

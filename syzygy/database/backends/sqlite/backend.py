@@ -1,0 +1,188 @@
+"""The backend for SQLite."""
+
+import re
+import sqlite3
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+
+from django.db import OperationalError
+from django.db.models import Field
+
+from syzygy.analysis.sql.locks import Blocks, Lock, Work
+from syzygy.database.backends.base import Backend, Column, Triggers
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.sqlite.editor import SQLiteEditor
+from syzygy.database.backends.sqlite.file_locks import SQLiteMigrationLock
+from syzygy.database.backends.sqlite.objects import read_objects
+from syzygy.database.backends.statements import Access, Statement, TableSize
+from syzygy.utils import internals
+
+DATABASE_LOCK = Lock(Blocks.WRITES, "database lock")
+
+_FIND_COLUMN = (
+    'SELECT NOT "notnull", dflt_value FROM pragma_table_xinfo(%s) WHERE name = %s'
+)
+_FIND_VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
+_FIND_SYNC_TRIGGERS = (
+    "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
+)
+_FIND_BYTES = """
+    SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
+"""
+# A trigger can't change the row that is being written, only write it again. ``old`` and
+# ``new`` are each a SyncedSide.
+_CREATE_INSERT_TRIGGER = (
+    "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {new.is_missing}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT ({new.is_missing}) AND {old.is_missing}; "
+    "END"
+)
+_CREATE_UPDATE_TRIGGER = (
+    "CREATE TRIGGER {name} AFTER UPDATE ON {table} BEGIN "
+    "SELECT RAISE(ABORT, 'A required column cannot be set to NULL.') "
+    "WHERE {old.is_erased} OR {new.is_erased}; "
+    "UPDATE {table} SET {new.assignments} "
+    "WHERE rowid = NEW.rowid AND {old.was_written}; "
+    "UPDATE {table} SET {old.assignments} "
+    "WHERE rowid = NEW.rowid AND NOT {old.was_written} AND {new.was_written}; "
+    "END"
+)
+# An integer or a string.
+_LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
+
+
+class SQLiteTriggers(Triggers):
+    """Two triggers for each conversion, which write the row again."""
+
+    sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    sql_assign = "{} = {}"
+
+    def find_on(self, table: str) -> list[str]:
+        objects = read_objects(self.backend, table)
+        return [name for kind, name, _ in objects if kind == "trigger"]
+
+    def exist(self, name: str) -> bool:
+        return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
+
+
+class SQLiteBackend(Backend):
+    """See :class:`~syzygy.database.backends.base.Backend` for what each method does."""
+
+    editor_class = SQLiteEditor
+    migration_lock_class = SQLiteMigrationLock
+    triggers_class = SQLiteTriggers
+    has_sized_types = False
+    copies_tables = True
+    sql_is_same = "{} IS {}"
+    sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
+    conversion_warning = (
+        "No client can write to the database while SQLite copies {table}."
+    )
+    scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
+
+    def write_transaction(self) -> AbstractContextManager[object]:
+        # A transaction that has read doesn't wait for another writer, but fails.
+        return internals.immediate_transaction(self.connection)
+
+    @contextmanager
+    def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
+        if self.connection.in_atomic_block:
+            yield
+            return
+        # The schema editor needs the foreign key checks disabled before any transaction
+        # begins.
+        with self.connection.constraint_checks_disabled(), self.write_transaction():
+            yield
+
+    def read_column(self, table: str, name: str) -> Column | None:
+        rows = self.query_rows(_FIND_COLUMN, table, name)
+        if not rows:
+            return None
+        is_nullable, default = rows[0]
+        if default == "NULL":
+            default = None
+        return Column(is_nullable=bool(is_nullable), default=default, is_sql=True)
+
+    def read_default(self, table: str, name: str, field: Field) -> Column | None:
+        column = self.read_column(table, name)
+        if column is None or column.default is None:
+            return column
+        if not _LITERAL.fullmatch(column.default):
+            return column
+        # If a literal were set again as an expression, it would get parentheses.
+        value = self.query_value(f"SELECT {column.default}")
+        return replace(column, default=value, is_sql=False)
+
+    def read_size(self, table: str) -> TableSize | None:
+        if table not in self.connection.introspection.table_names():
+            return None
+        quoted_table = self.quote(table)
+        row_count = self.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
+        try:
+            total_bytes = self.query_value(_FIND_BYTES, table)
+        except OperationalError as error:  # SQLite can be compiled without dbstat.
+            if "dbstat" not in str(error):
+                raise
+            total_bytes = None
+        return TableSize(
+            row_count, data_bytes=total_bytes or 0, total_bytes=total_bytes
+        )
+
+    def is_large(self, table: str) -> bool:
+        return False  # SQLite has no online DDL, so the size decides nothing.
+
+    def find_views(self, table: str, column: str | None) -> list[str]:
+        views = []
+        for view in self.query_values(_FIND_VIEWS):
+            read_columns = self._find_read_columns(view, table)
+            if not read_columns:
+                continue
+            if column is None or column in read_columns:
+                views.append(view)
+        return sorted(views)
+
+    def _find_read_columns(self, view: str, table: str) -> set[str]:
+        """Return the columns of a table that a view reads.
+
+        SQLite asks the authorizer about each column while it prepares a query.
+        """
+        columns = set()
+
+        def authorize(action: int, owner: str, column: str, *context: object) -> int:
+            if action == sqlite3.SQLITE_READ and owner == table:
+                columns.add(column)
+            return sqlite3.SQLITE_OK
+
+        session = self.connection.connection
+        session.set_authorizer(authorize)
+        try:
+            session.execute(f"SELECT * FROM {self.quote(view)} LIMIT 0")
+        except sqlite3.OperationalError as error:
+            # A view that is already broken can't be broken by this migration.
+            if not str(error).startswith("no such "):
+                raise
+        finally:
+            session.set_authorizer(None)
+        return columns
+
+    def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
+        table = statement.table
+        if table.startswith("new__"):  # Django's name for the copy of a table.
+            table = table.removeprefix("new__")
+            work = Work.REWRITE
+        elif statement.matches(r"^ALTER TABLE .* DROP COLUMN\b"):
+            work = Work.REWRITE
+        elif statement.matches(r"^(UPDATE|DELETE|CREATE (UNIQUE )?INDEX)\b"):
+            work = Work.SCAN
+        else:
+            work = Work.NONE
+        return [Access(table, DATABASE_LOCK, work)]
+
+    def get_is_stored_sql(
+        self, column: str, value: str, cast: str, *, is_text: bool
+    ) -> str:
+        # A cast doesn't always give what an assignment stores.
+        return f"({column} IS ({value}) OR {column} IS ({cast}))"

@@ -1,0 +1,255 @@
+"""What Syzygy adds to Django's schema editor on SQLite."""
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any, Self
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.models import Field, Model
+
+from syzygy.analysis.sql.text import PLACEHOLDER, parse
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.editor import Editor, EditorSQL, Params
+from syzygy.database.backends.sqlite.objects import read_objects
+from syzygy.utils import internals
+from syzygy.utils.internals import Fragment
+
+_FIND_COLUMNS = "SELECT name, hidden FROM pragma_table_xinfo(%s)"
+_FIND_INDEXED_COLUMNS = "SELECT name FROM pragma_index_info(%s)"
+# How Django ends the name of an index for db_index, unique_together or index_together.
+_GENERATED_NAME = re.compile(r"[0-9a-f]{8}(_uniq|_idx)?$")
+
+
+class _UnknownColumn(Field):
+    """A column that has no field in the model."""
+
+    # The SQL that defines the column, without its name.
+    definition = ""
+
+    def db_type(self, connection: BaseDatabaseWrapper) -> str:
+        return self.definition
+
+
+class SQLiteEditor(Editor):
+    """Keeps the objects that a model doesn't declare when Django copies its table.
+
+    On SQLite, Django alters most columns by creating the table again from the model,
+    and loses everything else in the process. A rollout must not lose its sync triggers
+    that way. A temporary change, for which Django wouldn't have copied the table at
+    all, also keeps the columns and indexes that the model doesn't declare: raw SQL or a
+    newer release has added them. So does a migration that overtakes SQL which drops
+    such a column.
+    """
+
+    def __enter__(self) -> Self:
+        """Begin to edit. Foreign key checks stay enabled if SQL is only collected."""
+        if self.collect_sql:
+            return BaseDatabaseSchemaEditor.__enter__(self)
+        return super().__enter__()
+
+    def __exit__(self, *exception: Any) -> None:
+        """Run or collect the deferred statements."""
+        if self.collect_sql:
+            BaseDatabaseSchemaEditor.__exit__(self, *exception)
+        elif any(exception):
+            # Django would check the foreign keys, and an error of that check would hide
+            # the error of the migration.
+            BaseDatabaseSchemaEditor.__exit__(self, *exception)
+            self.connection.enable_constraint_checking()
+        else:
+            super().__exit__(*exception)
+
+    def execute(self, sql: EditorSQL, params: Params = ()) -> None:
+        """Collect or run a statement."""
+        if self.collect_sql and params == () and str(sql).startswith("INSERT INTO"):
+            # Django doesn't escape a percent sign in the default that it writes into
+            # the copy of a table. The driver accepts that, but collecting would fail.
+            sql, params = str(sql).replace("%%", "%"), None
+        super().execute(sql, params)
+
+    def column_sql(
+        self, model: type[Model], field: Field, include_default: bool = False
+    ) -> Fragment | tuple[None, None]:
+        """Return the definition of a column, and its parameters."""
+        if isinstance(field, _UnknownColumn):
+            return field.definition, []
+        return super().column_sql(model, field, include_default)
+
+    def change_temporary_default(self, old_field: Field, new_field: Field) -> None:
+        """Copy a table with another default, and keep its undeclared objects."""
+        options = self.syzygy_options
+        self.syzygy_options = replace(options, is_temporary=True)
+        try:
+            super().change_temporary_default(old_field, new_field)
+        finally:
+            self.syzygy_options = options
+
+    @property
+    def _backend(self) -> Backend:
+        return Backend(self.connection)
+
+    @property
+    def _keeps_undeclared_objects(self) -> bool:
+        options = self.syzygy_options
+        return options.is_temporary or options.precedes_dropped_column
+
+    def copy_table(
+        self, run: Callable[[], None], model: type[Model], new_field: Field | None
+    ) -> None:
+        """Copy a table, and restore its triggers and the indexes unknown to Django."""
+        table = model._meta.db_table
+        unknown_columns = []
+        if self._keeps_undeclared_objects:
+            unknown_columns = self._find_unknown_columns(model)
+        kept_objects = self._find_objects_to_keep(model, unknown_columns)
+        if self.collect_sql:
+            # The catalog still has the triggers that earlier steps would drop.
+            for name, still_exists in self.syzygy_options.forecast.triggers.items():
+                if not still_exists:
+                    kept_objects.pop(name, None)
+            has_extras = bool(kept_objects or unknown_columns)
+            self._note_uncertain_objects(table, has_extras=has_extras)
+
+        # Another field may have added the new field to the model already. Django would
+        # then try to copy a column that doesn't exist yet.
+        if new_field:
+            internals.remove_model_field(model, new_field.name)
+        with _with_fields(model, unknown_columns), self._ignoring_views():
+            run()
+        self._restore_objects(table, kept_objects)
+
+    def _find_objects_to_keep(
+        self, model: type[Model], unknown_columns: list[_UnknownColumn]
+    ) -> dict[str, str]:
+        """Return the SQL of the triggers and indexes to restore, by their names."""
+        table = model._meta.db_table
+        kept_objects = {}
+        for kind, name, sql in read_objects(self._backend, table):
+            if kind == "index":
+                is_kept = self._keeps_index(model, name, unknown_columns)
+            else:
+                is_kept = kind == "trigger"
+            if is_kept:
+                kept_objects[name] = sql
+        return kept_objects
+
+    def _note_uncertain_objects(self, table: str, *, has_extras: bool) -> None:
+        """Add a caveat if planned statements may change which objects are restored.
+
+        ``has_extras`` tells whether the table now has objects or columns to keep.
+        """
+        forecast = self.syzygy_options.forecast
+        planned = forecast.get_statements(table)
+        adds_trigger = any(other.matches("^CREATE TRIGGER") for other in planned)
+        if adds_trigger or (planned and has_extras):
+            caveat = f"the triggers and indexes of {table} are looked up later"
+            forecast.add_caveat(caveat)
+
+    def _restore_objects(self, table: str, objects: dict[str, str]) -> None:
+        """Create those of the objects that the copy of a table doesn't have."""
+        existing_names = set()
+        # If SQL is only collected, the catalog still shows the original table.
+        if not self.collect_sql:
+            existing_objects = read_objects(self._backend, table)
+            existing_names = {existing.name for existing in existing_objects}
+        for name, sql in objects.items():
+            if name not in existing_names:
+                self.execute(sql, None)
+
+    @contextmanager
+    def _ignoring_views(self) -> Iterator[None]:
+        """Let SQLite rename the copy, although a view uses the dropped original."""
+        self.connection.connection.execute("PRAGMA legacy_alter_table = ON")
+        try:
+            yield
+        finally:
+            self.connection.connection.execute("PRAGMA legacy_alter_table = OFF")
+
+    def _keeps_index(
+        self, model: type[Model], name: str, unknown_columns: list[_UnknownColumn]
+    ) -> bool:
+        """Return whether an index has to be restored after its table is copied."""
+        if not self._keeps_undeclared_objects:
+            return False
+        declarations = [*model._meta.indexes, *model._meta.constraints]
+        if name in {declaration.name for declaration in declarations}:
+            return False  # Django creates the index itself.
+        indexed_columns = self._backend.query_values(_FIND_INDEXED_COLUMNS, name)
+        if any(field.db_column in indexed_columns for field in unknown_columns):
+            return True
+        is_named_by_django = _GENERATED_NAME.search(name)
+        return not is_named_by_django
+
+    def _find_unknown_columns(self, model: type[Model]) -> list[_UnknownColumn]:
+        """Return a field for each column of a table that its model doesn't declare."""
+        table = model._meta.db_table
+        declared_fields = model._meta.local_concrete_fields
+        known_columns = {str(field.column).lower() for field in declared_fields}
+        columns = self._backend.query_rows(_FIND_COLUMNS, table)
+        create_table = self._read_create_table_sql(table)
+        definitions = _split_columns(create_table)
+        fields = []
+        # There may be more definitions than columns: in CREATE TABLE, the table's
+        # constraints follow the columns.
+        for column, definition in zip(columns, definitions, strict=False):
+            name, is_generated = column
+            is_known = name.lower() in known_columns
+            if is_known or self._is_dropped(table, name):
+                continue
+            field = _UnknownColumn(db_column=name)
+            field.definition = definition
+            internals.set_field_options(field, {"generated": bool(is_generated)})
+            fields.append(field)
+        return fields
+
+    def _is_dropped(self, table: str, column: str) -> bool:
+        """Return whether a planned statement drops or renames a column."""
+        forecast = self.syzygy_options.forecast
+        name = self.quote_name(column)
+        definition = re.compile(rf"(\(|, ){re.escape(name)} ")
+        for statement in forecast.get_statements(f"new__{table}"):
+            is_copy = statement.sql.startswith("CREATE TABLE")
+            if is_copy and not definition.search(statement.sql):
+                return True
+        clauses = [f"DROP COLUMN {name}", f"RENAME COLUMN {name}"]
+        return any(forecast.mentions(table, clause) for clause in clauses)
+
+    def _read_create_table_sql(self, table: str) -> str:
+        """Return the statement that creates a table, or "" if there is no table."""
+        for schema_object in read_objects(self._backend, table):
+            if schema_object.kind == "table":
+                return schema_object.sql
+        return ""
+
+
+@contextmanager
+def _with_fields(model: type[Model], fields: list[_UnknownColumn]) -> Iterator[None]:
+    """Add fields to a model until the end of the block."""
+    names = []
+    for number, field in enumerate(fields):
+        name = f"syzygy_unknown_{number}"
+        field.contribute_to_class(model, name)
+        names.append(name)
+    try:
+        yield
+    finally:
+        for name in names:
+            internals.remove_model_field(model, name)
+
+
+def _split_columns(create_table: str) -> Iterator[str]:
+    """Yield each definition in a CREATE TABLE statement, without its first word.
+
+    For a column, the first word is its name.
+    """
+    if not create_table:
+        return
+    [statement] = parse(create_table, "sqlite")
+    _, _, remainder = statement.masked.partition("(")
+    definitions, _, _ = remainder.rpartition(")")
+    for definition in statement.split_list(definitions):
+        without_name = re.sub(rf"^({PLACEHOLDER}|[\w$]+) ?", "", definition.masked)
+        yield statement.unmask(without_name)

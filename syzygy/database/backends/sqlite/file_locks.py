@@ -1,0 +1,139 @@
+"""The lock on a file that serves as the migration lock."""
+
+import os
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryFile
+from threading import Lock
+from typing import TextIO
+
+from django.core.files import locks
+from django.core.management import CommandError
+
+from syzygy.database.backends.base import MigrationLock
+from syzygy.database.backends.errors import CannotLock
+
+# The locks of the databases in memory, by alias.
+_memory_locks: dict[str, Lock] = {}
+
+
+class SQLiteMigrationLock(MigrationLock):
+    """A lock on a file beside the database."""
+
+    is_file = True
+
+    def attempt(self) -> Generator[bool, None, None]:
+        database_file = self._find_file()
+        if not database_file:
+            yield from attempt_in_memory(self.connection.alias)
+            return
+        _require_locks(Path(database_file).parent)
+        path = _get_lock_path(database_file)
+        while True:
+            with try_to_lock(path) as is_locked:
+                if is_locked:
+                    # Another process can lock a new file if this one is removed.
+                    file_id = _read_file_id(path)
+                    while True:
+                        yield _read_file_id(path) == file_id
+            yield False
+
+    def describe_holder(self) -> str | None:
+        database_file = self._find_file()
+        path = _get_lock_path(database_file)
+        if not database_file or not path.exists():
+            return None
+        with _open_lock_file(path, os.O_RDONLY) as file:
+            is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
+        if is_free:
+            return None
+        return f"held by the process that has {path} open"
+
+    def _find_file(self) -> str:
+        """Return the path of the database, or "" if the database is in memory."""
+        databases = self.backend.query_rows("PRAGMA database_list")
+        _, _, path = databases[0]
+        return str(path)
+
+
+def _get_lock_path(database_file: str) -> Path:
+    return Path(f"{database_file}-migrate-lock")
+
+
+def _require_locks(folder: Path) -> None:
+    """Raise ``CannotLock`` unless a new file in a folder can be created and locked.
+
+    On some platforms, Django reports a file that can't be locked like one that another
+    process has locked. But no other process knows this file.
+    """
+    try:
+        with TemporaryFile(dir=folder) as file:
+            is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+    except OSError as error:
+        message = f"It needs to create and lock a file in {folder}: {error.strerror}."
+        raise CannotLock(message) from error
+    if not is_locked:
+        raise CannotLock(f"Files can't be locked in {folder}.")
+
+
+@contextmanager
+def try_to_lock(path: Path) -> Iterator[bool]:
+    """Try to lock a file, and provide whether that succeeded.
+
+    After a success, the file is removed at the end of the block.
+    """
+    try:
+        file = _open_lock_file(path, os.O_RDWR | os.O_CREAT)
+    except OSError as error:  # A process of another user may have left the file.
+        raise CannotLock(f"It needs to write to {path}: {error.strerror}.") from error
+    with file:
+        is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
+        # The previous holder may have removed the file since it was opened.
+        if not is_locked or _is_removed(file):
+            yield False
+            return
+        try:
+            yield True
+        finally:
+            if not _is_removed(file):
+                with suppress(PermissionError):  # Windows keeps a file that is open.
+                    path.unlink()
+
+
+def _open_lock_file(path: Path, flags: int) -> TextIO:
+    """Open a lock file with the ``flags`` of ``os.open()``, without emptying it.
+
+    Raises ``CommandError`` for a symbolic link, a pipe or a folder. Whoever may write
+    beside the database could otherwise make the command create any file.
+    """
+    if path.is_symlink() or (path.exists() and not path.is_file()):
+        raise CommandError(
+            f"The lock file {path} isn't a regular file. Find out who created it, "
+            "remove it, and run the command again."
+        )
+    # A link or a pipe may have been created since. Windows has neither of these flags.
+    flags |= getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
+    return os.fdopen(os.open(path, flags, 0o666))
+
+
+def _read_file_id(path: Path) -> int | None:
+    """Return the inode number of a file, or ``None`` if it doesn't exist."""
+    return path.stat().st_ino if path.exists() else None
+
+
+def _is_removed(file: TextIO) -> bool:
+    status = os.fstat(file.fileno())
+    return status.st_nlink == 0
+
+
+def attempt_in_memory(alias: str) -> Generator[bool, None, None]:
+    """Lock a database in memory, which only the threads of one process can use."""
+    lock = _memory_locks.setdefault(alias, Lock())
+    while not lock.acquire(blocking=False):
+        yield False
+    try:
+        while True:
+            yield True
+    finally:
+        lock.release()

@@ -1,0 +1,406 @@
+"""Django's loader, which allows for migrations that ran out of order, or in part."""
+
+from collections.abc import Container, Iterable, Iterator, Sequence
+from copy import copy
+from functools import cached_property, partial
+from typing import Any, NamedTuple, Self, cast
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.exceptions import InconsistentMigrationHistory
+from django.db.migrations.executor import MigrationExecutor
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.description import Effect, describe_parts
+from syzygy.analysis.graph import MigrationKey, get_ancestry
+from syzygy.analysis.states import State, copy_models
+from syzygy.constants import Stage
+from syzygy.database.journal.records import RolloutMigration, Status
+from syzygy.database.journal.tables import Journal
+from syzygy.stages.ordering import can_swap, may_overtake
+from syzygy.stages.skipping import has_overtaken, restore_skipped
+from syzygy.stages.split import (
+    FirstPart,
+    get_first_part_key,
+    get_whole_key,
+    is_applied,
+    split,
+)
+from syzygy.utils import memo
+from syzygy.utils.output import format_migration
+
+
+class _Files(NamedTuple):
+    """What Django's loader reads from the disk."""
+
+    migrations: dict[MigrationKey, Migration]
+    migrated_apps: set[str]
+    unmigrated_apps: set[str]
+
+
+class Loader(MigrationLoader):
+    """Loads the migrations, some of which may be applied out of order, or in part."""
+
+    # Django's stubs have the wrong type for the records.
+    applied_migrations: dict[MigrationKey, Any]
+
+    @cached_property
+    def journal(self) -> Journal:
+        """The journal of the database. Only a loader with a connection has one."""
+        if self.connection is None:
+            raise ValueError("A loader without a connection has no journal.")
+        return Journal(self.connection)
+
+    def load_disk(self) -> None:
+        """Load the migrations from their files. For many tenants, that is done once."""
+        files = memo.recall("files", self._read_disk)
+        # A copy, because the first parts of this database are added to it.
+        self.disk_migrations = dict(files.migrations)
+        self.migrated_apps = files.migrated_apps
+        self.unmigrated_apps = files.unmigrated_apps
+
+    def _read_disk(self) -> _Files:
+        super().load_disk()
+        return _Files(self.disk_migrations, self.migrated_apps, self.unmigrated_apps)
+
+    def build_graph(self) -> None:
+        """Build the graph, in which a partially applied migration has two nodes."""
+        super().build_graph()
+        if self.connection is not None and self.applied_migrations:
+            self._restore_first_parts()
+        if has_overtaken(self.graph, self.applied_migrations):
+            self.graph = restore_skipped(self.graph, self.applied_migrations)
+
+    def _restore_first_parts(self) -> None:
+        for key, recorded in self.journal.get_first_parts().items():
+            if key not in self.graph.nodes:
+                continue
+            names = self.name_operations(key, recorded.first_part)
+            if list(names.values()) != recorded.operations:
+                if key in self.applied_migrations:
+                    continue
+                raise _make_edited_error(key, recorded)
+            self.graph = split(self.graph, key, recorded.first_part)
+            first_key = get_first_part_key(key)
+            first_part = self.get_node(first_key)
+            self.applied_migrations[first_key] = first_part
+            # "migrate --prune" forgets each applied migration that isn't on disk.
+            self.disk_migrations[first_key] = first_part
+
+    def name_operations(
+        self, key: MigrationKey, positions: Container[int]
+    ) -> dict[int, str]:
+        """Return the class name of each operation at these positions in a file."""
+        operations = self.disk_migrations[key].operations
+        return {
+            position: type(operation).__name__
+            for position, operation in enumerate(operations)
+            if position in positions
+        }
+
+    def get_node(self, key: MigrationKey) -> Migration:
+        """Return a migration as in the graph: maybe split, or with skipped operations.
+
+        Raises ``KeyError`` if the graph doesn't have the migration.
+        """
+        migration: Migration | None = self.graph.nodes[key]
+        # A node is None only while the graph is built.
+        if migration is None:
+            raise KeyError(key)
+        return migration
+
+    def get_nodes(self) -> list[Migration]:
+        """Return all migrations of the graph."""
+        return [self.get_node(key) for key in self.graph.nodes]
+
+    def get_unapplied(self) -> list[Migration]:
+        """Return the migrations of the graph that aren't applied."""
+        applied = self.applied_migrations
+        return [
+            self.get_node(key)
+            for key in self.graph.nodes
+            if not is_applied(key, applied)
+        ]
+
+    def get_known(self) -> set[MigrationKey]:
+        """Return the migrations of this release, including those it has squashed."""
+        known = set(self.disk_migrations)
+        for migration in self.replacements.values():
+            for key in migration.replaces:
+                known.add(key)
+        return known
+
+    def project_state(self, nodes: Any = None, at_end: bool = True) -> ProjectState:
+        """Return the same models as Django's method, in a :class:`State`."""
+        if nodes is None:
+            nodes = self.graph.leaf_nodes()
+        elif isinstance(nodes, tuple) and isinstance(nodes[0], str):
+            nodes = [nodes]
+        if not nodes:
+            # Django leaves out the apps without migrations in this case.
+            return State()
+        keys = get_ancestry(self.graph, nodes)
+        migrations = [self.get_node(key) for key in keys if at_end or key not in nodes]
+        return self.replay(migrations)
+
+    def replay(self, migrations: Sequence[Migration]) -> ProjectState:
+        """Return the state after these migrations, in this order."""
+
+        def compute() -> ProjectState:
+            state = State(real_apps=self.unmigrated_apps)
+            for migration in migrations:
+                migration.mutate_state(state, preserve=False)
+            state.forget_history()
+            return state
+
+        key = "state", memo.identify(migrations)
+        shared_state = memo.recall(key, compute)
+        return copy_models(shared_state)
+
+    def check_consistent_history(self, connection: BaseDatabaseWrapper) -> None:
+        """Raise ``InconsistentMigrationHistory`` as Django does.
+
+        A migration that may overtake a pending one is no inconsistency.
+        """
+        key = "consistency", frozenset(self.applied_migrations or ())
+        check = partial(super().check_consistent_history, connection)
+        try:
+            memo.recall(key, check)
+        except InconsistentMigrationHistory:
+            loader = self
+            if not self.connection:
+                # It takes a connection to tell which squashed migrations are in use.
+                loader = type(self)(connection)
+            if loader.has_forbidden_overtaking():
+                raise
+            loader.refuse_renamed_migration()
+
+    def _find_overtaken(self) -> Iterator[tuple[MigrationKey, list[MigrationKey]]]:
+        """Yield each pending migration that applied ones depend on, with those."""
+        applied = self.applied_migrations
+        for key in sorted(self.graph.nodes.keys() - applied.keys()):
+            descendants = self.graph.backwards_plan(key)
+            overtaking = [each for each in descendants if each in applied]
+            if overtaking:
+                yield key, overtaking
+
+    def has_forbidden_overtaking(self) -> bool:
+        """Return whether a migration is applied before one that it may not overtake."""
+        for key, overtaking in self._find_overtaken():
+            pending = self.get_node(key)
+            for later_key in overtaking:
+                later = self.get_node(later_key)
+                if may_overtake(later, pending, self.graph):
+                    continue
+                if not self._is_clean_up(key, later_key):
+                    return True
+        return False
+
+    def refuse_renamed_migration(self) -> None:
+        """Raise ``InconsistentMigrationHistory`` if a data migration may run twice."""
+        for key, _ in self._find_overtaken():
+            earlier_names = self._find_earlier_names(key)
+            if earlier_names:
+                raise _make_renamed_error(key, earlier_names) from None
+
+    def _find_earlier_names(self, key: MigrationKey) -> set[MigrationKey]:
+        """Return the names under which a pending data migration may have run.
+
+        The evidence is a record of its app that has no file, and that isn't older than
+        the migration's dependencies. Older records usually remain from a squash. A
+        migration that a rollout has postponed under its present name isn't renamed.
+        """
+        app_label, _ = key
+        unknown = self.applied_migrations.keys() - self.get_known()
+        orphans = {(app, name) for app, name in unknown if app == app_label}
+        parts = describe_parts(self.get_node(key))
+        if not orphans or not any(part.may_write_rows for part in parts):
+            return set()
+        records = MigrationRecorder(self.journal.connection).applied_migrations()
+        ancestors = set(self.graph.forwards_plan(key)) - self.replacements.keys()
+        times = {each: record.applied for each, record in records.items()}
+        ancestor_times = [times[each] for each in ancestors if each in times]
+        since = max(ancestor_times, default=min(times.values()))
+        recent = {each for each, time in times.items() if time >= since}
+        # Within a rollout, the migration may have overtaken its dependencies.
+        for rollout in self.journal.get_open_since(since):
+            recent.update(rollout.migrations)
+        if key in recent:
+            return set()
+        return orphans & recent
+
+    def _is_clean_up(self, key: MigrationKey, later_key: MigrationKey) -> bool:
+        """Return whether only a data migration was added before an overtaken migration.
+
+        That is the repair for a postponed constraint that has failed. The journal has
+        to confirm that ``migrate --pre-deploy`` let ``later_key`` overtake.
+        """
+        pre_deployed = set()
+        postponed = set()
+        for rollout in self.journal.get_open():
+            for recorded_key, recorded in rollout.migrations.items():
+                pre_deployed.add(get_first_part_key(recorded_key))
+                if recorded.stage is not Stage.PRE_DEPLOY:
+                    postponed.add(recorded_key)
+                elif recorded_key == key and rollout.status is Status.EXPANDED:
+                    return False  # It has run, and its record is missing.
+                else:
+                    pre_deployed.add(recorded_key)
+        overtaken = postponed.intersection(
+            self.graph.backwards_plan(key), self.graph.forwards_plan(later_key)
+        )
+        if later_key not in pre_deployed or overtaken <= self.applied_migrations.keys():
+            return False
+        parts = describe_parts(self.get_node(key))
+        schema_changes = [part for part in parts if part.effect is not Effect.DATA_ONLY]
+        return can_swap(describe_parts(self.get_node(later_key)), schema_changes)
+
+
+def _make_renamed_error(
+    key: MigrationKey, earlier_names: Iterable[MigrationKey]
+) -> InconsistentMigrationHistory:
+    name = format_migration(key)
+    records = " or ".join(format_migration(each) for each in sorted(earlier_names))
+    return InconsistentMigrationHistory(
+        f"The data migration {name} may already have run as {records}, which is "
+        "recorded as applied, and has no file. Nothing was changed.\n"
+        "If the file was renamed, restore its name.\n"
+        f"If {name} is a new clean-up, move its operations to the beginning of the "
+        "pending migration that needs them, and delete its file. Give that migration "
+        "stage = Stage.POST_DEPLOY and atomic = False."
+    )
+
+
+def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> CommandError:
+    operations = ", ".join(
+        f"{name} (number {position + 1})"
+        for position, name in zip(recorded.first_part, recorded.operations, strict=True)
+    )
+    return CommandError(
+        f"{format_migration(key)} is partially applied, and its file has changed "
+        f"since. These operations have run: {operations}. Nothing was changed. Restore "
+        "the file, and put the changes into a new migration."
+    )
+
+
+class Recorder(MigrationRecorder):
+    """Records migrations in Django's table, and their first parts in the journal."""
+
+    def __init__(self, connection: BaseDatabaseWrapper, loader: Loader) -> None:
+        super().__init__(connection)
+        self.loader = loader
+        self.journal = loader.journal
+
+    def applied_migrations(self) -> dict[MigrationKey, Any]:
+        """Return the keys of the applied migrations and first parts, but no records."""
+        first_parts = self.journal.get_first_parts()
+        applied: dict[MigrationKey, None] = {}
+        if self.has_table():
+            applied = dict.fromkeys(self.migration_qs.values_list("app", "name"))
+        for key in first_parts:
+            applied[get_first_part_key(key)] = None
+        return applied
+
+    def is_recorded(self, migration: Migration) -> bool:
+        """Ask the database whether a migration is applied, or one that it replaces."""
+        key = migration.app_label, migration.name
+        whole_key = get_whole_key(key)
+        if key != whole_key:
+            return whole_key in self.journal.get_first_parts()
+        replaced_names = [name for _, name in migration.replaces]
+        records = self.migration_qs.filter(
+            app=migration.app_label, name__in=[migration.name, *replaced_names]
+        )
+        return records.exists()
+
+    def record_applied(self, app: str, name: str) -> None:
+        """Record that a migration, or its first part, was applied."""
+        key = app, name
+        whole_key = get_whole_key(key)
+        if key == whole_key:
+            super().record_applied(app, name)
+        else:
+            first_part = cast("FirstPart", self.loader.get_node(key))
+            operations = self.loader.name_operations(whole_key, first_part.positions)
+            self.journal.set_first_part(whole_key, operations)
+
+    def record_unapplied(self, app: str, name: str) -> None:
+        """Record that a migration, or its first part, was reverted."""
+        key = app, name
+        whole_key = get_whole_key(key)
+        if key == whole_key:
+            super().record_unapplied(app, name)
+        else:
+            self.journal.set_first_part(whole_key, {})
+
+    def forget_completed_parts(self) -> None:
+        """Forget the first parts of migrations that are now applied completely.
+
+        They are removed from the journal, and from the loader's applied migrations.
+        """
+        applied = self.loader.applied_migrations
+        for key in list(applied):
+            whole_key = get_whole_key(key)
+            if key != whole_key and whole_key in applied:
+                self.record_unapplied(*key)
+                del applied[key]
+
+
+class History(MigrationExecutor):
+    """Django's executor with Syzygy's loader and recorder.
+
+    It is used to plan, and to run one migration at a time.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+        self.loader: Loader = Loader(connection)
+        self.recorder: Recorder = Recorder(connection, self.loader)
+        self.progress_callback = None
+
+    def get_full_migration_plan(self) -> list[tuple[Migration, bool]]:
+        """Return the migration plan that applies everything to an empty database."""
+        leaves = self.loader.graph.leaf_nodes()
+        return self.migration_plan(leaves, clean_start=True)
+
+    def get_all_in_order(self) -> list[Migration]:
+        """Return all migrations, in the order of :meth:`get_full_migration_plan`."""
+        return [migration for migration, _ in self.get_full_migration_plan()]
+
+    def get_state(
+        self, migration_plan: Iterable[tuple[Migration, bool]] = ()
+    ) -> ProjectState:
+        """Return the state after the applied migrations, and after a migration plan.
+
+        As in Django, the migration plan has each migration with whether it is reverted.
+        """
+        pending = self.loader.get_unapplied()
+        is_omitted = dict.fromkeys(pending, True)
+        for migration, is_reverted in migration_plan:
+            is_omitted[migration] = is_reverted
+        if self.loader.graph.nodes and not is_omitted:
+            return self.loader.project_state()
+        migrations = [
+            migration
+            for migration in self.get_all_in_order()
+            if not is_omitted.get(migration)
+        ]
+        return self.loader.replay(migrations)
+
+    def sort(self, migrations: Sequence[Migration]) -> list[Migration]:
+        """Return migrations in the order in which Django applies them."""
+        if not migrations:
+            return []
+        selected = set(migrations)
+        in_order = self.get_all_in_order()
+        return [migration for migration in in_order if migration in selected]
+
+    def for_preview(self) -> Self:
+        """Return a copy in which a preview may mark migrations as applied."""
+        preview = copy(self)
+        preview.loader = copy(self.loader)
+        preview.loader.applied_migrations = dict(self.loader.applied_migrations)
+        return preview

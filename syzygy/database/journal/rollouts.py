@@ -1,0 +1,243 @@
+"""Decides which rollout a ``migrate`` command belongs to, and updates its record."""
+
+from collections.abc import Collection, Container, Iterable, Mapping
+
+from django.db.migrations.recorder import MigrationRecorder
+from django.utils import timezone
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.journal.records import Rollout, RolloutMigration, Status
+from syzygy.database.journal.tables import Journal
+
+
+class RolloutTracker:
+    """Records one ``migrate`` command in the journal.
+
+    ``current`` is the newest rollout that the command has worked on, if there is one.
+    """
+
+    def __init__(self, journal: Journal) -> None:
+        self.journal = journal
+        self.current: Rollout | None = None
+
+    # The pre-deploy stage.
+
+    def begin_pre_deploy(
+        self, stages: Mapping[MigrationKey, Stage], known: Container[MigrationKey]
+    ) -> None:
+        """Record that ``migrate --pre-deploy`` is about to change the database.
+
+        ``stages`` has the pending migrations, and ``known`` all migrations of this
+        release.
+        """
+        has_pending = bool(stages)
+        self._forget_deleted(known, has_pending=has_pending)
+        last = self.journal.get_last()
+        unclaimed = self._find_unclaimed(stages)
+        migrations = {key: RolloutMigration(stages[key]) for key in unclaimed}
+        if last and _is_retry(last, known, has_pending=has_pending):
+            # No release has gone out since the failure, so this is the same rollout.
+            last.migrations.update(migrations)
+            last.began = timezone.now()
+            self.journal.save(last)
+            self.current = last
+        elif migrations:
+            self.current = self.journal.add(Status.EXPANDING, migrations)
+        elif has_pending:
+            self.current = self._find_owner(stages)
+        else:
+            self.record_release_without_migrations(known)
+
+    def record_release_without_migrations(self, known: Container[MigrationKey]) -> None:
+        """Record that ``migrate --pre-deploy`` has found no pending migration."""
+        last = self.journal.get_last()
+        if last is None or not _is_from_release(last, known):
+            return
+        if last.status is Status.UNDOING:
+            # The rollback is called off.
+            self.current = last
+        elif last.status is Status.COMPLETE:
+            # The rollback of this release must not undo the release before it.
+            self.journal.add(Status.COMPLETE, {})
+
+    def _forget_deleted(
+        self, known: Container[MigrationKey], *, has_pending: bool
+    ) -> None:
+        """Remove from a failed rollout the migrations whose files were deleted since.
+
+        Otherwise the rollout would wait for them, and would absorb the next release.
+        """
+        last = self.journal.get_last()
+        if last is None:
+            return
+        if last.status not in {Status.EXPANDING, Status.APPLYING}:
+            return
+        knows_any = any(key in known for key in last.migrations)
+        if not (has_pending or knows_any):
+            # This is an older release, whose pods may also run "migrate".
+            return
+        recorder = MigrationRecorder(self.journal.connection)
+        applied = recorder.applied_migrations()
+        unknown = [key for key in last.migrations if key not in known]
+        deleted = [key for key in unknown if key not in applied]
+        last.migrations = _get_migrations_without(last, deleted)
+        if not last.migrations and last.status is Status.APPLYING:
+            last.status = Status.UNDONE
+        self.journal.save(last)
+
+    def end_pre_deploy(self) -> None:
+        """Record that ``migrate --pre-deploy`` has succeeded."""
+        if self.current is None:
+            return
+        for rollout in self.journal.get_open():
+            if rollout.id == self.current.id:
+                rollout.status = Status.EXPANDED
+                self.journal.save(rollout)
+
+    # The post-deploy stage.
+
+    def begin_post_deploy(
+        self,
+        running: Collection[MigrationKey],
+        known: Container[MigrationKey],
+    ) -> None:
+        """Record that a plain ``migrate`` is about to change the database.
+
+        It applies the migrations in ``running``. ``known`` has all migrations of this
+        release.
+        """
+        self._forget_deleted(known, has_pending=False)
+        migrations = {key: RolloutMigration() for key in self._find_unclaimed(running)}
+        if migrations:
+            self.current = self.journal.add(Status.APPLYING, migrations)
+        else:
+            self.current = self._find_owner(running)
+
+    def end_post_deploy(
+        self,
+        applied: Container[MigrationKey],
+        app_label: str | None,
+    ) -> None:
+        """End the rollouts that a plain ``migrate`` of one app, or all, has completed.
+
+        ``applied`` has the applied migrations that this release knows, so an older
+        release can't complete the rollout of a newer one.
+        """
+        has_later_completed = False
+        for rollout in reversed(self.journal.get_open()):
+            is_applied = all(key in applied for key in rollout.migrations)
+            if app_label is None:
+                migrations = rollout.migrations.values()
+                has_first_parts = any(recorded.first_part for recorded in migrations)
+                # If a later rollout is complete, this one's release was withdrawn.
+                is_withdrawn = has_later_completed and not has_first_parts
+                has_ended = is_applied or is_withdrawn
+            else:
+                has_ended = is_applied and self._is_last_app(rollout, app_label)
+            if not has_ended:
+                continue
+            rollout.status = Status.COMPLETE
+            self.journal.save(rollout)
+            if self.current is None or self.current.id < rollout.id:
+                self.current = rollout
+            has_later_completed = True
+
+    def _is_last_app(self, rollout: Rollout, app_label: str) -> bool:
+        """Return whether migrating an app leaves nothing to do for a rollout.
+
+        The app has to be in the rollout, and the rollout's other apps must have no
+        temporary changes.
+        """
+        apps = {label for label, _ in rollout.migrations}
+        if app_label not in apps:
+            return False
+        for entry in self.journal.get_entries():
+            owner_app, _ = entry.owner
+            if owner_app != app_label and entry.owner in rollout.migrations:
+                return False
+        return True
+
+    # Corrections.
+
+    def set_faked(self, key: MigrationKey, *, is_faked: bool) -> None:
+        """Record whether a migration that is about to be applied is only faked."""
+        for rollout in self.journal.get_open():
+            recorded = rollout.migrations.get(key)
+            if recorded and recorded.is_faked != is_faked:
+                recorded.is_faked = is_faked
+                self.journal.save(rollout)
+
+    def withdraw(self, keys: Container[MigrationKey]) -> None:
+        """Remove migrations from the open rollouts.
+
+        If the migrations are deployed again, that is a new rollout.
+        """
+        for rollout in self.journal.get_open():
+            kept = _get_migrations_without(rollout, keys)
+            if kept == rollout.migrations:
+                continue
+            rollout.migrations = kept
+            if not kept:
+                rollout.status = Status.UNDONE
+            self.journal.save(rollout)
+
+    def set_status(self, rollouts: Iterable[Rollout], status: Status) -> None:
+        """Give these rollouts another status, unless they are undone."""
+        ids = {rollout.id for rollout in rollouts}
+        if not ids:
+            return
+        # The given objects may be out of date, so read the rollouts again.
+        first_id = min(ids)
+        for rollout in self.journal.get_since(first_id):
+            if rollout.id not in ids:
+                continue
+            if rollout.status not in {status, Status.UNDONE}:
+                rollout.status = status
+                self.journal.save(rollout)
+
+    def _find_unclaimed(self, keys: Collection[MigrationKey]) -> list[MigrationKey]:
+        """Return the migrations in ``keys`` that belong to no open rollout."""
+        if not keys:
+            return []
+        claimed = self.journal.get_open_migrations()
+        return [key for key in keys if key not in claimed]
+
+    def _find_owner(self, keys: Collection[MigrationKey]) -> Rollout | None:
+        """Return the newest open rollout that has one of these migrations."""
+        if not keys:
+            return None
+        for rollout in reversed(self.journal.get_open()):
+            if any(key in rollout.migrations for key in keys):
+                return rollout
+        return None
+
+
+def _is_retry(
+    last: Rollout, known: Container[MigrationKey], *, has_pending: bool
+) -> bool:
+    """Return whether ``migrate --pre-deploy`` continues a rollout that has failed."""
+    if last.status is not Status.EXPANDING:
+        return False
+    return has_pending or _is_from_release(last, known)
+
+
+def _is_from_release(rollout: Rollout, known: Container[MigrationKey]) -> bool:
+    """Return whether a rollout has migrations, and this release knows all of them."""
+    if not rollout.migrations:
+        return False
+    return all(key in known for key in rollout.migrations)
+
+
+def _get_migrations_without(
+    rollout: Rollout, removed: Container[MigrationKey]
+) -> dict[MigrationKey, RolloutMigration]:
+    """Return the migrations of a rollout that remain when some are ``removed``.
+
+    A partially applied migration remains, because nothing else records its first part.
+    """
+    return {
+        key: recorded
+        for key, recorded in rollout.migrations.items()
+        if recorded.first_part or key not in removed
+    }

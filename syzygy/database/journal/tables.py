@@ -1,0 +1,614 @@
+"""The tables of the journal, which store the rollouts and the entries.
+
+Its two tables are created on demand, beside ``django_migrations``: in each database,
+and in each tenant's schema. A new database has no rollouts, and gets no tables. The
+journal stores names and parameters. The only SQL in it is what an interrupted operation
+on MySQL has left to run.
+
+Rows are written without signals, because receivers expect installed models.
+"""
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from datetime import datetime
+from functools import cache
+from typing import TypedDict
+
+from django.apps.registry import Apps
+from django.core.management import CommandError
+from django.db import DatabaseError, models
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Model, QuerySet
+from django.utils import timezone
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.backends import errors, get_backend
+from syzygy.database.journal.records import (
+    Entry,
+    EntryKey,
+    EntryKind,
+    EntryStatus,
+    Rollout,
+    RolloutMigration,
+    Status,
+)
+from syzygy.database.journal.validation import (
+    Row,
+    find_invalid_in_entry,
+    find_invalid_in_rollout,
+)
+from syzygy.utils import internals
+from syzygy.utils.output import name_shell, say
+
+ROLLOUTS_TABLE = "syzygy_rollout"
+ENTRIES_TABLE = "syzygy_temporary_change"
+# The format of the rows. Increase it if an earlier release of Syzygy would misread a
+# new row, and keep reading the earlier formats. Never drop or rename a column: earlier
+# releases have to be able to read a row in order to refuse it.
+VERSION = 1
+
+# The kinds of entries that only a release candidate of 2.0 has written.
+_REMOVED_KINDS = ("enqueued backfill", "held drop")
+HAS_REMOVED_KIND = (
+    "The journal has a drop that MIGRATION_DROP_DELAY holds back, or the ranges of an "
+    "enqueued backfill. These entries are no longer supported. Nothing was changed. "
+    "First apply or undo their migrations with the earlier version of Syzygy."
+)
+
+
+class Journal:
+    """Reads and writes the journal of one database. Reading never creates tables.
+
+    Reading raises ``CommandError`` for a malformed row, and for one from a newer
+    version of Syzygy.
+    """
+
+    tables = ROLLOUTS_TABLE, ENTRIES_TABLE
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self.connection = connection
+        self._has_tables = False
+        # What qualifies the names of the tables. exists() finds it.
+        self._prefix = ""
+
+    # The tables.
+
+    def exists(self) -> bool:
+        """Return whether the database has the journal's tables."""
+        if not self._has_tables:
+            self._has_tables = ROLLOUTS_TABLE in self._find_tables()
+        return self._has_tables
+
+    def _find_tables(self) -> list[str]:
+        existing = get_backend(self.connection).find_beside_history(self.tables)
+        self._prefix = existing.prefix
+        if existing.names == [ROLLOUTS_TABLE]:
+            raise CommandError(
+                f"The journal's table {ENTRIES_TABLE} is missing. Nothing was changed. "
+                "Restore it. If you can't, drop the other table, which discards the "
+                f"record of all rollouts:\n{self.format_sql(self.get_drop_sql()[:1])}"
+            )
+        return existing.names
+
+    def qualify(self, table: str) -> str:
+        """Return the SQL name of a table in the journal's schema."""
+        return f"{self._prefix}{table}"
+
+    def format_sql(self, statements: Sequence[str]) -> str:
+        """Return statements as lines that a user can paste into ``dbshell``."""
+        preamble = get_backend(self.connection).get_search_path_sql()
+        return "\n".join(f"{statement};" for statement in [*preamble, *statements])
+
+    def check_format(self) -> None:
+        """Raise ``CommandError`` if this version of Syzygy can't read the journal."""
+        self.get_last()
+        self.get_entries()
+
+    def get_create_sql(self) -> list[str]:
+        """Return the statements that create the missing tables.
+
+        The tables get the owner and the grants of ``django_migrations``, so that
+        backups and other logins keep working.
+        """
+        backend = get_backend(self.connection)
+        statements = []
+        # On MySQL an interruption may leave only one table. The table of the rollouts
+        # is created last, so that it proves that both exist.
+        existing = self._find_tables()
+        models_by_table = {
+            ENTRIES_TABLE: _get_entry_model(self._prefix),
+            ROLLOUTS_TABLE: _get_rollout_model(self._prefix),
+        }
+        for table, model in models_by_table.items():
+            if table not in existing:
+                statements += backend.get_create_table_sql(model)
+                statements += backend.get_grant_sql(self.qualify(table))
+        return statements
+
+    def ensure_tables(self) -> None:
+        """Create the tables if they are missing."""
+        if not self.exists():
+            self.create_tables(self.get_create_sql())
+
+    def create_tables(self, statements: Sequence[str]) -> None:
+        """Run the statements that :meth:`get_create_sql` has returned."""
+        backend = get_backend(self.connection)
+        try:
+            backend.execute_all(statements)
+        except DatabaseError as error:
+            if errors.get_code(error) in errors.ACCESS_DENIED:
+                error.add_note(
+                    "To create the journal, the database user needs the privilege "
+                    "CREATE."
+                )
+            raise
+
+    def get_drop_sql(self) -> list[str]:
+        """Return the statements that drop the tables."""
+        return [f"DROP TABLE {self.qualify(table)}" for table in self.tables]
+
+    def drop_tables_if_empty(self) -> None:
+        """Drop the tables, unless they have a row, or this user may not drop them.
+
+        The entry that names the target of a rollback doesn't count. It would be deleted
+        only after this step, which is the last one of that rollback.
+        """
+        if not self.exists():
+            return
+        if self._read(self._rollouts()) or self.get_entries():
+            return
+        backend = get_backend(self.connection)
+        try:
+            with backend.optional():
+                backend.execute_all(self.get_drop_sql())
+        except errors.Declined as reason:
+            say(f"The empty tables of the journal stay, and do no harm: {reason}")
+            return
+        self._has_tables = False
+
+    def _rollouts(self) -> QuerySet[Model]:
+        return self._select(_get_rollout_model)
+
+    def _entries(self) -> QuerySet[Model]:
+        return self._select(_get_entry_model)
+
+    def _select(self, get_model: Callable[[str], type[Model]]) -> QuerySet[Model]:
+        """Return all rows of a table. Without the table, the result sends no query."""
+        has_tables = self.exists()
+        model = get_model(self._prefix)
+        rows: QuerySet[Model] = QuerySet(model, using=self.connection.alias)
+        return rows if has_tables else rows.none()
+
+    def _read(self, rows: QuerySet[Model]) -> list[Row]:
+        readable: list[Row] = []
+        for row in self._fetch(rows):
+            if problem := describe_unknown_format(row):
+                self._handle_unknown_format(problem)
+            elif problem := self._describe_malformed(row):
+                self._handle_malformed(problem)
+            else:
+                readable.append(row)
+        return readable
+
+    def _describe_malformed(self, row: Row) -> str | None:
+        """Return a message with the fix if a row is malformed, or else ``None``."""
+        if "kind" in row:
+            table = ENTRIES_TABLE
+            column = find_invalid_in_entry(row, self.connection.ops.quote_name)
+        else:
+            table = ROLLOUTS_TABLE
+            column = find_invalid_in_rollout(row)
+        if column is None:
+            return None
+        # The message omits the value, which an attacker may have chosen.
+        delete = f"DELETE FROM {self.qualify(table)} WHERE id = {row['id']}"
+        return (
+            f"The journal is damaged or forged: row {row['id']} of {table} has a value "
+            f'in the column "{column}" that Syzygy never writes. Find out who wrote '
+            "the row. Restore it if it was changed. If it was added, delete it in "
+            f"{name_shell(self.connection.alias)}:\n{self.format_sql([delete])}"
+        )
+
+    def _fetch(self, rows: QuerySet[Model]) -> list[Row]:
+        """Run a query as raw SQL, which ORM caches such as django-cachalot pass on."""
+        if not self.exists():
+            return []
+        compiler = rows.query.get_compiler(connection=self.connection)
+        sql, params = compiler.as_sql()
+        return [vars(row) for row in rows.raw(sql, params)]
+
+    def _handle_unknown_format(self, problem: str) -> None:
+        raise CommandError(problem)
+
+    def _handle_malformed(self, problem: str) -> None:
+        raise CommandError(problem)
+
+    # Rollouts.
+
+    def get_open(self) -> list[Rollout]:
+        """Return the rollouts that are neither complete nor undone, oldest first."""
+        rows = self._read(self._rollouts().filter(ended=None))
+        return [_to_rollout(row) for row in rows]
+
+    def get_open_since(self, time: datetime) -> list[Rollout]:
+        """Return the rollouts that hadn't ended before a time, oldest first."""
+        rows = self._read(self._rollouts().exclude(ended__lt=time))
+        return [_to_rollout(row) for row in rows]
+
+    def get_since(self, start: int | datetime) -> list[Rollout]:
+        """Return the rollouts from an id on, or begun since a time, oldest first."""
+        if isinstance(start, datetime):
+            rollouts = self._rollouts().filter(began__gte=start)
+        else:
+            rollouts = self._rollouts().filter(id__gte=start)
+        return [_to_rollout(row) for row in self._read(rollouts)]
+
+    def get_last(self, before: int | None = None) -> Rollout | None:
+        """Return the newest rollout, or the newest one before an id, if any."""
+        newest_first = self._rollouts().reverse()
+        if before is not None:
+            newest_first = newest_first.filter(id__lt=before)
+        rows = self._read(newest_first[:1])
+        if not rows:
+            return None
+        return _to_rollout(rows[0])
+
+    def get_open_migrations(self) -> set[MigrationKey]:
+        """Return the migrations of all open rollouts."""
+        return {key for rollout in self.get_open() for key in rollout.migrations}
+
+    def get_first_parts(self) -> dict[MigrationKey, RolloutMigration]:
+        """Return the partially applied migrations."""
+        first_parts: dict[MigrationKey, RolloutMigration] = {}
+        for rollout in self.get_open():
+            migrations = rollout.migrations.items()
+            first_parts |= {
+                key: recorded for key, recorded in migrations if recorded.first_part
+            }
+        return first_parts
+
+    def get_postponed_by_deployed(self) -> set[MigrationKey]:
+        """Return the postponed migrations whose pre-deploy stage has succeeded."""
+        postponed = set()
+        for rollout in self.get_open():
+            if rollout.status is not Status.EXPANDED:
+                continue
+            for key, recorded in rollout.migrations.items():
+                if recorded.stage is Stage.POST_DEPLOY:
+                    postponed.add(key)
+        return postponed
+
+    def add(
+        self, status: Status, migrations: Mapping[MigrationKey, RolloutMigration]
+    ) -> Rollout:
+        """Record a rollout that begins now, and return it."""
+        self.ensure_tables()
+        began = timezone.now()
+        row = internals.insert_without_signals(
+            self._rollouts(),
+            status=status.value,
+            began=began,
+            ended=began if status.is_closed else None,
+            migrations=_to_json(migrations),
+        )
+        return _to_rollout(vars(row))
+
+    def save(self, rollout: Rollout) -> None:
+        """Write a changed rollout. Its end is set or cleared to match its status."""
+        if rollout.status.is_closed:
+            rollout.ended = timezone.now()
+        else:
+            rollout.ended = None
+        self._rollouts().filter(id=rollout.id).update(
+            status=rollout.status.value,
+            began=rollout.began,
+            ended=rollout.ended,
+            migrations=_to_json(rollout.migrations),
+            version=VERSION,
+        )
+
+    def set_first_part(self, key: MigrationKey, operations: Mapping[int, str]) -> None:
+        """Record which operations of a migration have run.
+
+        ``operations`` has the name of each one's class, by its position. If it is
+        empty, the migration is no longer partially applied.
+        """
+        positions = list(operations)
+        names = list(operations.values())
+        owners = [rollout for rollout in self.get_open() if key in rollout.migrations]
+        for rollout in owners:
+            rollout.migrations[key].first_part = positions
+            rollout.migrations[key].operations = names
+            self.save(rollout)
+        if positions and not owners:
+            # "migrate APP NAME --pre-deploy" has reverted the other part.
+            recorded = RolloutMigration(first_part=positions, operations=names)
+            self.add(Status.UNDOING, {key: recorded})
+
+    def get_update_sql(self, rollout: Rollout) -> str:
+        """Return the statement that writes the migrations of a rollout."""
+        migrations = json.dumps(_to_json(rollout.migrations))
+        table = self.qualify(ROLLOUTS_TABLE)
+        literal = get_backend(self.connection).interpolate("%s", [migrations])
+        return f"UPDATE {table} SET migrations = {literal} WHERE id = {rollout.id}"
+
+    # Entries.
+
+    def get_entries(self) -> list[Entry]:
+        """Return the entries except for the reversals, the oldest first."""
+        rows = self._read(self._entries())
+        return [
+            _to_entry(row) for row in rows if row["kind"] != EntryKind.REVERSAL.value
+        ]
+
+    def get_reversals(self) -> list[Entry]:
+        """Return an entry for each rollback that a command has yet to finish.
+
+        Its owner is the target. It serves only for advice, and no step depends on it.
+        """
+        rows = self._read(self._entries())
+        return [
+            _to_entry(row) for row in rows if row["kind"] == EntryKind.REVERSAL.value
+        ]
+
+    def find_entry(self, key: EntryKey) -> Entry | None:
+        """Return the entry with this key, if there is one."""
+        for entry in self.get_entries():
+            if entry.key == key:
+                return entry
+        return None
+
+    def add_entry(self, entry: Entry) -> Entry:
+        """Record an entry, and return it with its id."""
+        self.ensure_tables()
+        row = internals.insert_without_signals(
+            self._entries(),
+            kind=entry.key.kind.value,
+            table_name=entry.key.table,
+            column_name=entry.key.column,
+            since=entry.since,
+            **self._get_details(entry),
+        )
+        return replace(entry, id=row.pk)
+
+    def save_entry(self, entry: Entry) -> None:
+        """Write the owner, the definition and the status of a recorded entry."""
+        details = self._get_details(entry)
+        self._entries().filter(id=entry.id).update(**details)
+
+    def put_entry(self, entry: Entry) -> None:
+        """Record an entry, in place of any entry with the same key."""
+        existing = self.find_entry(entry.key)
+        if existing is None:
+            self.add_entry(entry)
+            return
+        replacement = replace(entry, id=existing.id, since=existing.since)
+        self.save_entry(replacement)
+
+    def delete_entry(self, entry: Entry) -> None:
+        """Delete an entry."""
+        self.delete_entries([entry])
+
+    def delete_entries(self, entries: Collection[Entry]) -> None:
+        """Delete entries."""
+        if entries:
+            rows = self._entries().filter(id__in=[entry.id for entry in entries])
+            internals.delete_without_signals(rows)
+
+    def get_delete_sql(self, entries: Collection[Entry]) -> str:
+        """Return the statement that deletes entries."""
+        ids = ", ".join(str(entry.id) for entry in entries)
+        return f"DELETE FROM {self.qualify(ENTRIES_TABLE)} WHERE id IN ({ids})"
+
+    def _get_details(self, entry: Entry) -> dict[str, object]:
+        """Return the columns of an entry that may be updated."""
+        rollout_id = None
+        for rollout in self.get_open():
+            if entry.owner in rollout.migrations:
+                rollout_id = rollout.id
+        app_label, name = entry.owner
+        return {
+            "rollout": rollout_id,
+            "app": app_label,
+            "migration": name,
+            "definition": entry.definition,
+            "status": entry.status.value,
+            "version": VERSION,
+        }
+
+
+class DraftJournal(Journal):
+    """The journal as it is going to be, for a preview.
+
+    Its entries are read once, and from then on are kept in memory.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection)
+        entries = super().get_entries()
+        self._drafts = {entry.id: entry for entry in entries}
+
+    def get_entries(self) -> list[Entry]:
+        """Return the entries, the oldest first."""
+        return list(self._drafts.values())
+
+    def add_entry(self, entry: Entry) -> Entry:
+        """Add an entry, and return it with an unused id."""
+        used_ids = [draft_id for draft_id in self._drafts if draft_id]
+        last_id = max(used_ids, default=0)
+        entry = replace(entry, id=last_id + 1)
+        self.save_entry(entry)
+        return entry
+
+    def save_entry(self, entry: Entry) -> None:
+        """Replace an entry."""
+        self._drafts[entry.id] = entry
+
+    def delete_entries(self, entries: Collection[Entry]) -> None:
+        """Delete entries."""
+        for entry in entries:
+            self._drafts.pop(entry.id, None)
+
+
+class TolerantJournal(Journal):
+    """The journal without the rows that it can't read.
+
+    ``problems`` describes the rows of a newer version of Syzygy, and ``malformed`` the
+    rows that no version writes.
+    """
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        super().__init__(connection)
+        self.problems: set[str] = set()
+        self.malformed: set[str] = set()
+
+    def _handle_unknown_format(self, problem: str) -> None:
+        self.problems.add(problem)
+
+    def _handle_malformed(self, problem: str) -> None:
+        self.malformed.add(problem)
+
+
+@contextmanager
+def naming_privileges() -> Iterator[None]:
+    """If the server denies access to the journal, add the privileges to its error."""
+    try:
+        yield
+    except DatabaseError as error:
+        is_denied = errors.get_code(error) in errors.ACCESS_DENIED
+        if is_denied and any(table in str(error) for table in Journal.tables):
+            error.add_note(
+                "The database user needs the privileges SELECT, INSERT, UPDATE and "
+                f"DELETE on {ROLLOUTS_TABLE} and {ENTRIES_TABLE}."
+            )
+        raise
+
+
+def describe_unknown_format(row: Row) -> str | None:
+    """Return a sentence about a row that this version can't read, or else ``None``."""
+    if row.get("kind") in _REMOVED_KINDS or row["status"] == "holding":
+        return HAS_REMOVED_KIND
+    if isinstance(row["version"], int) and row["version"] > VERSION:
+        unknown = f"the format version {row['version']}"
+    elif "kind" in row and row["kind"] not in {kind.value for kind in EntryKind}:
+        unknown = f"an entry of the kind {json.dumps(str(row['kind']))}"
+    else:
+        return None
+    return (
+        f"The journal has {unknown}, which this version of Syzygy can't read, so run "
+        "the command with the newer version that wrote it."
+    )
+
+
+# No model can be defined before the apps are loaded, so functions define these two.
+
+
+@cache
+def _get_rollout_model(prefix: str) -> type[Model]:
+    class RolloutRow(Model):  # noqa: DJ008 - it is never shown
+        id = models.BigAutoField(primary_key=True)
+        status = models.CharField(max_length=20)
+        began = models.DateTimeField()
+        ended = models.DateTimeField(null=True)
+        migrations = models.JSONField()
+        version = models.IntegerField(default=VERSION)
+
+        class Meta:
+            apps = Apps()
+            app_label = "syzygy"
+            db_table = _get_db_table(prefix, ROLLOUTS_TABLE)
+            ordering = ["id"]
+
+    return RolloutRow
+
+
+@cache
+def _get_entry_model(prefix: str) -> type[Model]:
+    class EntryRow(Model):  # noqa: DJ008 - it is never shown
+        id = models.BigAutoField(primary_key=True)
+        # The open rollout of the migration. Only people read this column.
+        rollout = models.BigIntegerField(null=True)
+        app = models.CharField(max_length=255)
+        migration = models.CharField(max_length=255)
+        kind = models.CharField(max_length=40)
+        table_name = models.TextField()
+        column_name = models.TextField()
+        definition = models.JSONField()
+        status = models.CharField(max_length=20)
+        since = models.DateTimeField()
+        version = models.IntegerField(default=VERSION)
+
+        class Meta:
+            apps = Apps()
+            app_label = "syzygy"
+            db_table = _get_db_table(prefix, ENTRIES_TABLE)
+            ordering = ["id"]
+
+    return EntryRow
+
+
+def _get_db_table(prefix: str, table: str) -> str:
+    # Django leaves a name alone if it begins and ends with a quote.
+    return f'{prefix}"{table}"' if prefix else table
+
+
+class _StoredMigration(TypedDict):
+    """An item of the column ``migrations`` of a rollout."""
+
+    app: str
+    name: str
+    stage: str | None
+    faked: bool
+    first_part: list[int]
+    operations: list[str]
+
+
+def _to_entry(row: Row) -> Entry:
+    kind = EntryKind(row["kind"])
+    return Entry(
+        key=EntryKey(kind, row["table_name"], row["column_name"]),
+        owner=(row["app"], row["migration"]),
+        definition=row["definition"],
+        status=EntryStatus(row["status"]),
+        since=row["since"],
+        id=row["id"],
+    )
+
+
+def _to_json(
+    migrations: Mapping[MigrationKey, RolloutMigration],
+) -> list[_StoredMigration]:
+    return [
+        {
+            "app": app_label,
+            "name": name,
+            "stage": recorded.stage.value if recorded.stage else None,
+            "faked": recorded.is_faked,
+            "first_part": recorded.first_part,
+            "operations": recorded.operations,
+        }
+        for (app_label, name), recorded in migrations.items()
+    ]
+
+
+def _to_rollout(row: Row) -> Rollout:
+    migrations = {}
+    for stored in row["migrations"]:
+        key = stored["app"], stored["name"]
+        stage = stored["stage"]
+        migrations[key] = RolloutMigration(
+            stage=Stage(stage) if stage else None,
+            is_faked=stored["faked"],
+            first_part=list(stored["first_part"]),
+            operations=list(stored["operations"]),
+        )
+    return Rollout(
+        id=row["id"],
+        status=Status(row["status"]),
+        began=row["began"],
+        ended=row["ended"],
+        migrations=migrations,
+    )

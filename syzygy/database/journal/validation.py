@@ -1,0 +1,206 @@
+"""Checks that a row of the journal has the form in which Syzygy writes it.
+
+The login of the web application can usually write to the journal, so a row is input.
+Every row passes these checks before anything else reads it. They guarantee that:
+
+- a name is still one identifier after Django's ``quote_name()``, which escapes nothing;
+- an object that is dropped by its name has a name that only Syzygy gives;
+- each value has the type that its readers expect, so a size can't be SQL;
+- no text can add a line to a message.
+
+A valid row may still be untrue. ``SECURITY.md`` says what such a row can do.
+"""
+
+import re
+from collections.abc import Callable, Mapping
+from datetime import datetime
+from enum import Enum
+from typing import Any, TypeAlias
+
+from syzygy.constants import Stage
+from syzygy.database.backends.base import PREBUILT_PREFIX, SYNC_TRIGGER_PREFIX
+from syzygy.database.journal.records import (
+    DefaultPurpose,
+    Definition,
+    EntryKind,
+    EntryStatus,
+    Status,
+)
+
+# A row of one of the journal's tables, by the names of its columns.
+Row: TypeAlias = Mapping[str, Any]
+
+_PREBUILT_NAME = re.compile(rf"{PREBUILT_PREFIX}[0-9a-f]+")
+_SYNC_TRIGGER_NAME = re.compile(rf"{SYNC_TRIGGER_PREFIX}[0-9a-f]+_[0-9a-f]+")
+# A time in these years can be converted to any time zone.
+_YEARS = range(1970, 3000)
+
+
+def find_invalid_in_rollout(row: Row) -> str | None:
+    """Return the name of an invalid column in the row of a rollout, or ``None``."""
+    return _find_invalid(
+        status=_is_value_of(Status, row["status"]),
+        began=_is_time(row["began"]),
+        ended=row["ended"] is None or _is_time(row["ended"]),
+        migrations=_is_list(row["migrations"], _is_migration),
+        version=_is_count(row["version"]),
+    )
+
+
+def find_invalid_in_entry(row: Row, quote: Callable[[str], str]) -> str | None:
+    """Return the name of an invalid column in the row of an entry, or ``None``.
+
+    ``quote`` is the connection's ``quote_name()``.
+    """
+    if not _is_value_of(EntryKind, row["kind"]):
+        return "kind"
+    kind = EntryKind(row["kind"])
+    return _find_invalid(
+        app=_is_text(row["app"]),
+        migration=_is_text(row["migration"]),
+        table_name=_is_table(kind, row["table_name"], quote),
+        column_name=_is_column(kind, row["column_name"], quote),
+        definition=_is_definition(kind, row["definition"]),
+        status=_is_entry_status(kind, row["status"]),
+        since=_is_time(row["since"]),
+        version=_is_count(row["version"]),
+    )
+
+
+def _find_invalid(**validity_by_column: bool) -> str | None:
+    for column, is_valid in validity_by_column.items():
+        if not is_valid:
+            return column
+    return None
+
+
+# Simple values.
+
+
+def _is_text(value: object) -> bool:
+    return isinstance(value, str) and value.isprintable()
+
+
+def _is_count(value: object) -> bool:
+    return type(value) is int and value >= 0
+
+
+def _is_time(value: object) -> bool:
+    return isinstance(value, datetime) and value.year in _YEARS
+
+
+def _is_value_of(enum: type[Enum], value: object) -> bool:
+    return any(member.value == value for member in enum)
+
+
+def _is_list(value: object, is_item: Callable[[object], bool]) -> bool:
+    return isinstance(value, list) and all(map(is_item, value))
+
+
+# The migrations of a rollout.
+
+
+def _is_migration(stored: object) -> bool:
+    if not isinstance(stored, dict):
+        return False
+    if stored.keys() != {"app", "name", "stage", "faked", "first_part", "operations"}:
+        return False
+    return (
+        _is_text(stored["app"])
+        and _is_text(stored["name"])
+        and (stored["stage"] is None or _is_value_of(Stage, stored["stage"]))
+        and isinstance(stored["faked"], bool)
+        and _is_list(stored["first_part"], _is_count)
+        and _is_list(stored["operations"], _is_text)
+        and len(stored["first_part"]) == len(stored["operations"])
+    )
+
+
+# The names and the status of an entry.
+
+
+def _is_table(kind: EntryKind, name: str, quote: Callable[[str], str]) -> bool:
+    if not _is_text(name):
+        return False
+    if kind in {EntryKind.REVERSAL, EntryKind.UNFINISHED_STATEMENT}:
+        return not name
+    # db_table may have a schema, and the name of the database before that.
+    return _is_identifier(name, quote, max_qualifiers=2)
+
+
+def _is_column(kind: EntryKind, name: str, quote: Callable[[str], str]) -> bool:
+    if not _is_text(name):
+        return False
+    if kind is EntryKind.SYNC_TRIGGER:
+        return bool(_SYNC_TRIGGER_NAME.fullmatch(name))
+    if kind.is_prebuilt and kind is not EntryKind.PREBUILT_COLUMN:
+        return bool(_PREBUILT_NAME.fullmatch(name))
+    if kind is EntryKind.UNFINISHED_STATEMENT:
+        return True
+    if kind is EntryKind.DROPPED_UNIQUE_TOGETHER:
+        return all(_is_identifier(column, quote) for column in name.split(", "))
+    return _is_identifier(name, quote)
+
+
+def _is_identifier(
+    name: str, quote: Callable[[str], str], max_qualifiers: int = 0
+) -> bool:
+    """Return whether a name is nothing but an identifier once it is quoted."""
+    sample = quote("name")
+    opening = re.escape(sample[0])
+    closing = re.escape(sample[-1])
+    identifier = f"{opening}(?:[^{closing}]|{closing}{closing})+{closing}"
+    pattern = rf"(?:{identifier}\.){{0,{max_qualifiers}}}{identifier}"
+    return bool(re.fullmatch(pattern, quote(name)))
+
+
+def _is_entry_status(kind: EntryKind, status: object) -> bool:
+    if status == EntryStatus.BACKFILLED.value:
+        return kind is EntryKind.SYNC_TRIGGER
+    return _is_value_of(EntryStatus, status)
+
+
+# The definition of an entry.
+
+
+def _is_definition(kind: EntryKind, definition: object) -> bool:
+    if not isinstance(definition, dict):
+        return False
+    is_valid = _DEFINITIONS.get(kind)
+    return is_valid is None or is_valid(definition)
+
+
+def _is_temporary_default(definition: Definition) -> bool:
+    has_purpose = _is_value_of(DefaultPurpose, definition.get("purpose"))
+    return has_purpose and isinstance(definition.get("is_null"), bool)
+
+
+def _is_type(definition: object) -> bool:
+    if not isinstance(definition, dict) or not _is_text(definition.get("type")):
+        return False
+    for name in ("max_length", "max_digits", "decimal_places"):
+        size = definition.get(name)
+        if size is not None and not _is_count(size):
+            return False
+    if definition.get("max_digits") and definition.get("decimal_places") is None:
+        return False
+    return "base_field" not in definition or _is_type(definition["base_field"])
+
+
+def _is_sync_trigger(definition: Definition) -> bool:
+    return _is_list(definition.get("unfilled"), _is_text)
+
+
+def _has_final_name(definition: Definition) -> bool:
+    return _is_text(definition.get("name"))
+
+
+# The other kinds have no parameters.
+_DEFINITIONS: dict[EntryKind, Callable[[Definition], bool]] = {
+    EntryKind.TEMPORARY_DEFAULT: _is_temporary_default,
+    EntryKind.WIDENED_COLUMN: _is_type,
+    EntryKind.SYNC_TRIGGER: _is_sync_trigger,
+    EntryKind.PREBUILT_INDEX: _has_final_name,
+    EntryKind.PREBUILT_CONSTRAINT: _has_final_name,
+    EntryKind.SHADOW_COLUMN: _has_final_name,
+}

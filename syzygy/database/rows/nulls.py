@@ -1,0 +1,215 @@
+"""Checks a backfill of NULLs before it runs outside of its migration's transaction.
+
+When a column of a large table becomes required, its NULLs are replaced in batches, and
+each batch commits. If a constraint rejected the result afterwards, nothing could
+restore the NULLs. So the constraints are first evaluated on the rows as the backfill
+would leave them.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any, cast
+
+from django.db import IntegrityError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import (
+    Exists,
+    Expression,
+    Field,
+    ForeignKey,
+    GeneratedField,
+    JSONField,
+    Model,
+    Q,
+)
+from django.db.models.expressions import ExpressionList, RawSQL
+from django.db.models.functions import Coalesce
+
+from syzygy.database.backends import get_backend
+from syzygy.database.rows.backfills import escape_percent
+from syzygy.database.rows.fields import Rows, filter_nulls, get_column
+from syzygy.database.rows.violations import (
+    CannotCheck,
+    Violation,
+    find_duplicates,
+    find_violating_rows,
+    get_condition,
+    get_expressions,
+)
+
+
+def check_backfill(
+    connection: BaseDatabaseWrapper,
+    model: type[Model],
+    values: Mapping[Field, str],
+    *,
+    reads_rows: bool,
+) -> None:
+    """Raise ``IntegrityError`` if replacing NULLs would violate a constraint.
+
+    ``model`` is as the migration leaves it. ``values`` maps fields of the model to the
+    SQL that replaces their NULLs. Without ``reads_rows``, the function only finds out
+    whether the server accepts the queries. It never changes a row.
+
+    Raises :class:`CannotCheck` for a constraint of an unknown class, or on a field
+    whose value after the backfill can't be simulated.
+    """
+    current_rows = model._base_manager.using(connection.alias).order_by()
+    if not reads_rows:
+        current_rows = current_rows.extra(where=["1 = 0"])
+    backfilled_rows = _simulate_backfill(current_rows, values)
+
+    unpredictable_names = _get_unpredictable_names(connection, model, values)
+    # No constraint on these fields can be checked, so the query isn't even run.
+    for violation in _get_violations(current_rows, unpredictable_names):
+        raise CannotCheck(violation.description)
+
+    backfilled_names = _get_names(values)
+    for violation in _get_violations(backfilled_rows, backfilled_names):
+        if violation.rows.exists():
+            raise _make_error(model, values, violation.description)
+
+    for field, sql in values.items():
+        constraint = _find_rejecting_constraint(connection, current_rows, field, sql)
+        if constraint:
+            raise _make_error(model, values, constraint)
+
+
+def _get_names(fields: Collection[Field]) -> set[str]:
+    """Return the names by which a constraint can refer to these fields."""
+    names = set()
+    for field in fields:
+        names.add(field.name)
+        names.add(field.attname)
+    return names
+
+
+def _simulate_backfill(current_rows: Rows, values: Mapping[Field, str]) -> Rows:
+    """Return a query in which the fields have their new values instead of NULL."""
+    rows = current_rows.all()
+    for field, sql in values.items():
+        output_field = field
+        if field.is_relation:
+            output_field = cast("ForeignKey", field).target_field
+        table_alias = rows.query.get_initial_alias()
+        column = field.get_col(table_alias)
+        value = Coalesce(column, _as_expression(sql), output_field=output_field)
+        # Conditions and F() look for an annotation first, so the annotation takes the
+        # place of the field.
+        for name in _get_names([field]):
+            rows.query.add_annotation(value, name, select=False)
+    return rows
+
+
+def _get_unpredictable_names(
+    connection: BaseDatabaseWrapper, model: type[Model], backfilled: Collection[Field]
+) -> set[str]:
+    """Return the names of the fields whose new values the simulation can't provide."""
+    backfilled_names = _get_names(backfilled)
+    unpredictable_names = set()
+    # No annotation takes the place of a generated field.
+    for field in model._meta.local_fields:
+        if _is_generated_from(field, backfilled_names):
+            unpredictable_names.add(field.name)
+    # MySQL's COALESCE turns JSON into text.
+    if get_backend(connection).coalesces_json_to_text:
+        for field in backfilled:
+            if isinstance(field, JSONField):
+                unpredictable_names.add(field.name)
+    return unpredictable_names
+
+
+def _is_generated_from(field: Field, names: set[str]) -> bool:
+    """Return whether a field is generated from one of the fields with these names."""
+    if not field.generated:
+        return False
+    expression: Any = cast("GeneratedField", field).expression
+    return _refers_to(names, ExpressionList(expression))
+
+
+def _refers_to(names: set[str], *expressions: Q | Expression) -> bool:
+    """Return whether any of the expressions uses a field with one of these names."""
+    referenced_names = Q(*expressions).referenced_base_fields
+    return not names.isdisjoint(referenced_names)
+
+
+def _get_violations(rows: Rows, names: set[str]) -> Iterator[Violation]:
+    """Yield a query for the violating rows of each constraint on these fields."""
+    for field_names in _get_unique_sets(rows.model):
+        if names.isdisjoint(field_names):
+            continue
+        description = f"the uniqueness of {', '.join(field_names)}"
+        yield Violation(description, find_duplicates(rows, field_names))
+
+    for constraint in rows.model._meta.constraints:
+        condition = get_condition(constraint)
+        expressions = get_expressions(constraint)
+        if _refers_to(names, condition, ExpressionList(*expressions)):
+            yield Violation(constraint.name, find_violating_rows(rows, constraint))
+
+
+def _get_unique_sets(model: type[Model]) -> list[Sequence[str]]:
+    """Return the field names of each ``unique`` field and each ``unique_together``."""
+    options = model._meta
+    unique_fields = [field for field in options.local_fields if field.unique]
+    single_names = [(field.name,) for field in unique_fields]
+    return [*single_names, *options.unique_together]
+
+
+def _find_rejecting_constraint(
+    connection: BaseDatabaseWrapper, rows: Rows, field: Field, sql: str
+) -> str | None:
+    """Return the foreign key or the check of a field's column that rejects a value.
+
+    ``sql`` is the value. Nothing rejects it if the column has no NULL to replace.
+    """
+    null_rows = filter_nulls(rows, [field.attname])
+    if field.is_relation:
+        foreign_key = cast("ForeignKey", field)
+        if _violates_foreign_key(connection, null_rows, foreign_key, sql):
+            return f"the foreign key {field.name}"
+
+    check = field.db_parameters(connection)["check"]
+    if not check:
+        return None
+    if _fails_check(connection, field, sql, check) and null_rows.exists():
+        return f"the check {check}"
+    return None
+
+
+def _fails_check(
+    connection: BaseDatabaseWrapper, field: Field, sql: str, check: str
+) -> bool:
+    """Return whether the check of a field's column rejects the value ``sql``."""
+    backend = get_backend(connection)
+    column = backend.quote(get_column(field))
+    one_row = f"SELECT {sql} AS {column}"
+    query = f"SELECT 1 FROM ({one_row}) AS filled WHERE NOT ({check})"
+    return bool(backend.query_rows(query))
+
+
+def _violates_foreign_key(
+    connection: BaseDatabaseWrapper, null_rows: Rows, field: ForeignKey, sql: str
+) -> bool:
+    """Return whether a row would refer to a missing parent with the value ``sql``."""
+    if not field.db_constraint:  # type: ignore[attr-defined]
+        return False
+    parents = field.related_model._base_manager.using(connection.alias)
+    target = field.target_field.attname
+    parent = parents.filter(**{target: _as_expression(sql)})
+    orphans = null_rows.filter(~Exists(parent))
+    return orphans.exists()
+
+
+def _as_expression(sql: str) -> RawSQL:
+    return RawSQL(escape_percent(sql), ())
+
+
+def _make_error(
+    model: type[Model], fields: Collection[Field], constraint: str
+) -> IntegrityError:
+    table = model._meta.db_table
+    columns = ", ".join(f"{table}.{field.column}" for field in fields)
+    return IntegrityError(
+        f"Replacing the NULLs in {columns} with the default would violate "
+        f"{constraint}. The NULLs were left as they are."
+    )

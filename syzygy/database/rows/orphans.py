@@ -1,0 +1,35 @@
+"""Finds the rows that refer to a deleted row, while their foreign key is dropped."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Exists, ForeignKey, Model, OuterRef
+
+from syzygy.database.rows.violations import Violation, describe_violation
+
+
+def describe_orphans(
+    model: type[Model], field_name: str, connection: BaseDatabaseWrapper
+) -> Iterator[str]:
+    """Yield a line about the orphaned rows of a relation, with a query that finds them.
+
+    For a many-to-many field, these are the rows of its join table.
+    """
+    # The stubs don't know the kind of relation.
+    field: Any = model._meta.get_field(field_name)
+    fields = [field]
+    if field.many_to_many:
+        fields = field.remote_field.through._meta.local_fields
+    for foreign_key in fields:
+        if isinstance(foreign_key, ForeignKey):
+            yield from describe_violation(_get_orphans(foreign_key), connection)
+
+
+def _get_orphans(field: Any) -> Violation:
+    same_key = {field.target_field.name: OuterRef(field.attname)}
+    targets = field.related_model._base_manager.filter(**same_key)
+    referring = field.model._base_manager.exclude(**{field.attname: None})
+    orphans = referring.filter(~Exists(targets))
+    description = f"Rows whose {field.column} refers to a deleted row"
+    return Violation(description, orphans.values("pk"))

@@ -1,0 +1,46 @@
+"""Divides a ``Backfill`` into ranges of keys for workers."""
+
+import json
+import math
+from itertools import pairwise
+
+from django.core.management import CommandError
+from django.core.serializers.json import DjangoJSONEncoder
+
+from syzygy.database.rows import batches
+from syzygy.database.rows.batches import KeyRange
+from syzygy.database.rows.fields import Rows
+
+# Each range is a task, which loads all migrations. More ranges wouldn't be faster.
+MAX_RANGES = 200
+
+
+def divide(rows: Rows) -> list[KeyRange]:
+    """Return ranges that cover every key, each with about as many of these rows.
+
+    The keys are JSON values. Raises ``CommandError`` if they can't be serialized.
+    """
+    total = rows.count()
+    range_size = math.ceil(total / MAX_RANGES)
+    range_size = max(range_size, batches.SMALLEST_BATCH)
+    range_count = math.ceil(total / range_size)
+    bounds: list[object] = []
+    for _ in range(range_count - 1):
+        remaining_rows = rows
+        if bounds:
+            remaining_rows = rows.filter(pk__gt=bounds[-1])
+        bound = batches.find_nth_key(remaining_rows, range_size)
+        # Clients may have deleted rows since the count.
+        if bound is not None:
+            bounds.append(bound)
+    # A task receives the keys as JSON, such as a UUID as a string.
+    try:
+        serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
+    except TypeError as error:
+        table = batches.get_db_table(rows)
+        raise CommandError(
+            f"A task can't carry the primary keys of {table}: {error}. "
+            'Run "backfill" without --enqueue.'
+        ) from error
+    bounds = json.loads(serialized)
+    return [KeyRange(after, last) for after, last in pairwise([None, *bounds, None])]

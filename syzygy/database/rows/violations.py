@@ -1,0 +1,358 @@
+"""Finds the rows that violate a constraint which a pending migration adds."""
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from django.core.exceptions import (
+    EmptyResultSet,
+    FieldDoesNotExist,
+    FieldError,
+    ValidationError,
+)
+from django.db import DatabaseError, NotSupportedError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import AddConstraint, AlterField, AlterUniqueTogether
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import (
+    BaseConstraint,
+    CheckConstraint,
+    Count,
+    Expression,
+    F,
+    Field,
+    Model,
+    OrderBy,
+    Q,
+    TextField,
+    UniqueConstraint,
+)
+from django.db.models.functions import Cast, Length, Round
+
+from syzygy.analysis.column_types import can_store, get_kind, get_size
+from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.description import flatten
+from syzygy.analysis.states import model_key
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.errors import (
+    STATEMENT_TIMEOUT,
+    Declined,
+    get_code,
+    get_reason,
+)
+from syzygy.database.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
+
+# The statement timeout of a count, in seconds, so that a large table doesn't delay the
+# rollout.
+COUNT_TIMEOUT = 3
+# How the ORM rejects a query for a schema that doesn't exist yet. Another postponed
+# operation may add a field, give it its name, or give it the type that a lookup needs.
+_INVALID_QUERY = (
+    FieldDoesNotExist,
+    FieldError,
+    NotSupportedError,
+    TypeError,
+    ValidationError,
+    ValueError,
+)
+
+
+class CannotCheck(Exception):
+    """No query can tell whether a constraint accepts the rows.
+
+    The argument is the name of the constraint.
+    """
+
+
+@dataclass(frozen=True)
+class Violation:
+    """A query for the rows or groups of duplicates that would fail a migration."""
+
+    description: str
+    rows: Rows
+
+
+def describe_violations(
+    app_label: str,
+    operations: Iterable[Operation],
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> Iterator[str]:
+    """Yield a line for each new constraint that existing rows violate.
+
+    Each line has the number of these rows, and a query that finds them. ``state``
+    describes the current schema of the database.
+    """
+    for operation in flatten(operations):
+        key = model_key(operation, app_label)
+        if key is None or key not in state.models:
+            continue
+        model = state.apps.get_model(*key)
+        if operation.allow_migrate_model(connection.alias, model):
+            yield from _describe_operation(operation, model, connection)
+
+
+def find_queries(
+    app_label: str,
+    operation: Operation,
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> list[str]:
+    """Return the SQL that finds the rows which would make an operation fail.
+
+    ``state`` describes the schema on which the queries are going to run. There are none
+    for a ``RunSQL``, or for a field that this schema lacks. No query is sent.
+    """
+    key = model_key(operation, app_label)
+    if key is None or key not in state.models:
+        return []
+    violations = _get_violations(operation, state.apps.get_model(*key))
+    try:
+        return [get_sql(violation.rows, connection) for violation in violations]
+    except (*_INVALID_QUERY, EmptyResultSet):
+        return []
+
+
+def _describe_operation(
+    operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
+) -> Iterator[str]:
+    try:
+        for violation in _get_violations(operation, model):
+            yield from describe_violation(violation, connection)
+    except _INVALID_QUERY as error:
+        reason = get_reason(error)
+        yield f"Rows that would stop this migration can't be counted yet: {reason}"
+
+
+def describe_violation(
+    violation: Violation, connection: BaseDatabaseWrapper
+) -> Iterator[str]:
+    """Yield a line with the number of rows and their query, unless there are none."""
+    table = violation.rows.model._meta.db_table
+    try:
+        query = get_sql(violation.rows, connection)
+    except EmptyResultSet:  # The condition matches no row.
+        return
+    count = _describe_count(query, connection)
+    if count is not None:
+        yield (
+            f"{violation.description} in {table}: {count}. "
+            f"This query finds them: {query}"
+        )
+
+
+def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
+    """Return a query for the rows that fewer decimal places would round.
+
+    Databases round these values without an error. Returns ``None`` if the change
+    doesn't reduce the decimal places.
+    """
+    if not loses_decimal_places(old_field, new_field):
+        return None
+    new_places = _get_decimal_places(new_field)
+    name = old_field.name
+    rounded_value = Round(name, precision=new_places)
+    is_null = Q((name, None))
+    is_exact = Q((name, rounded_value))
+    rounded_rows = rows.exclude(is_null).exclude(is_exact)
+    return rounded_rows.values("pk")
+
+
+def loses_decimal_places(old_field: Field, new_field: Field) -> bool:
+    """Return whether a change gives a decimal field fewer decimal places."""
+    if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
+        return False
+    return _get_decimal_places(new_field) < _get_decimal_places(old_field)
+
+
+def _get_decimal_places(field: Field) -> int:
+    return get_size(field, "decimal_places")
+
+
+def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violation]:
+    rows = model._base_manager.all()
+    if isinstance(operation, AlterField):
+        old_field = get_field(model, operation.name)
+        yield from _get_field_violations(old_field, operation.field, rows)
+    elif isinstance(operation, AlterUniqueTogether):
+        old_sets = rows.model._meta.unique_together
+        new_sets = set(operation.option_value or ())
+        for names in new_sets.difference(old_sets):
+            description = f"Duplicates of {', '.join(names)}"
+            yield Violation(description, find_duplicates(rows, names))
+    elif isinstance(operation, AddConstraint):
+        constraint = operation.constraint
+        if isinstance(constraint, CheckConstraint):
+            description = f"Rows violating {constraint.name}"
+        elif isinstance(constraint, UniqueConstraint):
+            description = f"Duplicates violating {constraint.name}"
+        else:
+            return
+        yield Violation(description, find_violating_rows(rows, constraint))
+
+
+def _get_field_violations(
+    old_field: Field, new_field: Field, rows: Rows
+) -> Iterator[Violation]:
+    name = old_field.name
+    column = old_field.column
+
+    becomes_required = old_field.null and not new_field.null
+    if becomes_required and not _can_replace_nulls(new_field):
+        null_keys = filter_nulls(rows, [name]).values("pk")
+        yield Violation(f"Rows with NULL for {column}", null_keys)
+
+    if new_field.unique and not old_field.unique:
+        duplicates = find_duplicates(rows, [name])
+        yield Violation(f"Duplicates of {column}", duplicates)
+
+    rounded_keys = find_rounded(old_field, new_field, rows)
+    if rounded_keys is not None:
+        places = _get_decimal_places(new_field)
+        description = f"Values of {column} with more than {places} decimal places"
+        yield Violation(description, rounded_keys)
+
+    is_limited_text = get_kind(new_field) == "text" and new_field.max_length
+    if is_limited_text and not can_store(new_field, old_field):
+        text: Expression | F = F(name)
+        if get_kind(old_field) != "text":
+            text = Cast(name, TextField())
+        measured_rows = rows.alias(syzygy_length=Length(text))
+        long_rows = measured_rows.filter(syzygy_length__gt=new_field.max_length)
+        long_keys = long_rows.values("pk")
+        yield Violation(f"Values too long for {column}", long_keys)
+
+
+def _can_replace_nulls(field: Field) -> bool:
+    if field.has_db_default():
+        return True
+    # Django evaluates a default once for all rows, which would be duplicates.
+    return field.has_default() and not field.unique
+
+
+def find_violating_rows(rows: Rows, constraint: BaseConstraint) -> Rows:
+    """Return a query for the rows or groups of duplicates that violate a constraint.
+
+    Raises :class:`CannotCheck` unless it is a check or a unique constraint.
+    """
+    condition = get_condition(constraint)
+    if isinstance(constraint, CheckConstraint):
+        # A check passes if its condition is NULL, so exclude() would find too much.
+        checked_rows: Rows = rows.alias(syzygy_holds=condition)
+        return checked_rows.filter(syzygy_holds=False).values("pk")
+    if isinstance(constraint, UniqueConstraint):
+        return find_duplicates(
+            rows.filter(condition),
+            get_expressions(constraint),
+            nulls_distinct=constraint.nulls_distinct is not False,
+        )
+    raise CannotCheck(constraint.name)
+
+
+def find_rows_against(constraint: Constraint, rows: Rows) -> Rows:
+    """Return a query for the rows that violate a constraint of an earlier state.
+
+    Raises :class:`CannotCheck`, for example if one of its fields has been removed.
+    """
+    declaration = constraint.declaration
+    names = {field.column: field.name for field in rows.model._meta.concrete_fields}
+    try:
+        for name, column in constraint.columns.items():
+            is_renamed = column in names and name not in {
+                names[column],
+                f"{names[column]}_id",
+            }
+            if is_renamed:
+                rows = rows.alias(**{name: F(names[column])})
+        if isinstance(declaration, BaseConstraint):
+            return find_violating_rows(rows, declaration)
+        return find_duplicates(rows, list(constraint.columns))
+    except _INVALID_QUERY as error:
+        raise CannotCheck(str(constraint)) from error
+
+
+def get_condition(constraint: BaseConstraint) -> Q:
+    """Return the condition of a constraint, which is empty if it has none."""
+    return getattr(constraint, "condition", None) or Q()
+
+
+def get_expressions(constraint: BaseConstraint) -> list[Expression | F]:
+    """Return what a constraint compares between rows, without ordering or operators."""
+    fields = getattr(constraint, "fields", ())
+    expressions = getattr(constraint, "expressions", ())
+    return [_unwrap(expression) for expression in (*fields, *expressions)]
+
+
+def _unwrap(expression: Any) -> Any:
+    """Return the plain expression in a field name or an expression of a constraint."""
+    # An exclusion constraint pairs each expression with an operator.
+    if isinstance(expression, (list, tuple)):
+        expression = expression[0]
+    while _is_index_wrapper(expression):
+        expression = expression.get_source_expressions()[0]
+    if isinstance(expression, str):
+        return F(expression)
+    return expression
+
+
+def _is_index_wrapper(expression: object) -> bool:
+    """Return whether an expression is an ordering or an operator class.
+
+    These wrap another expression, and are valid only in an index.
+    """
+    if isinstance(expression, OrderBy):
+        return True
+    return type(expression).__name__ == "OpClass"
+
+
+def find_duplicates(
+    rows: Rows,
+    expressions: Sequence[Expression | F | str],
+    *,
+    nulls_distinct: bool = True,
+) -> Rows:
+    """Return a query for the groups of rows with equal fields or expressions."""
+    # The prefix keeps the names from colliding with the model's fields.
+    keys = {
+        f"syzygy_key_{number}": _unwrap(expression)
+        for number, expression in enumerate(expressions)
+    }
+    rows = rows.annotate(**keys)
+    if nulls_distinct:
+        rows = exclude_nulls(rows, keys)
+    groups = rows.values(*keys)
+    counted_groups: Rows = groups.annotate(syzygy_count=Count("*"))
+    return counted_groups.filter(syzygy_count__gt=1)
+
+
+def get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
+    """Return the SQL of a query, unordered and with its parameters in place."""
+    unordered_rows = rows.using(connection.alias).order_by()
+    compiler = unordered_rows.query.get_compiler(connection=connection)
+    sql, params = compiler.as_sql()
+    return get_backend(connection).interpolate(sql, params)
+
+
+def _describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
+    """Return the number of rows of a query, or the reason why it is unknown.
+
+    Returns ``None`` if the query finds no rows.
+    """
+    backend = get_backend(connection)
+    started = time.monotonic()
+    try:
+        with backend.optional():
+            count = backend.count_rows(query, COUNT_TIMEOUT)
+    except Declined as reason:
+        return f"not counted ({reason})"
+    except DatabaseError as error:
+        # PostgreSQL has the same code for a statement that a user has cancelled.
+        has_expired = time.monotonic() - started >= COUNT_TIMEOUT
+        if get_code(error) not in STATEMENT_TIMEOUT or not has_expired:
+            raise
+        return "not counted, because the table is large"
+    if count == 0:
+        return None
+    return str(count)

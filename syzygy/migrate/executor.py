@@ -1,0 +1,150 @@
+"""Runs the steps of a planner, each before the next one is planned."""
+
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+from django.core.management.base import OutputWrapper
+from django.db.migrations.state import ProjectState
+
+from syzygy.database.backends.timeouts import get_lock_timeouts
+from syzygy.database.journal.loader import Loader, Recorder
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.preview.dry_run import assess
+from syzygy.migrate.preview.long_locks import LongLockGuard
+from syzygy.migrate.recording import RolloutRecorder
+from syzygy.migrate.reporting import Reporter
+from syzygy.migrate.steps.resume import advice, interrupted
+from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps
+from syzygy.stages.schedule import MigrationPlan
+from syzygy.utils import output
+from syzygy.utils.internals import ExecutorHooks
+
+
+class Executor(ExecutorHooks):
+    """Takes the place of Django's executor in the ``migrate`` command.
+
+    ``progress_callback`` is Django's, and reports the migrations. The other steps are
+    reported to ``stdout``, if there is one. ``--pre-deploy`` has a subclass, which also
+    runs the checks.
+    """
+
+    def __init__(
+        self,
+        planner: Planner,
+        progress_callback: Callable[..., None] | None = None,
+        stdout: OutputWrapper | None = None,
+    ) -> None:
+        self.planner = planner
+        self.database = planner.database
+        self.connection = planner.connection
+        self.loader: Loader = planner.loader
+        self.recorder: Recorder = planner.history.recorder
+        self.journal = self.database.journal
+        self.rollout_recorder = RolloutRecorder(planner)
+        self.reporter = Reporter(planner, progress_callback, stdout, sender=Executor)
+        self.long_locks = LongLockGuard(self.database)
+        # Checks, optional steps and the creation of the journal don't count.
+        self.has_changed_database = False
+        # Whether each step is assessed for its locks and its progress.
+        self._assesses_steps = False
+
+    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
+        """Return the migrations that run.
+
+        Raises ``StageError`` and ``CommandError`` if the command is refused.
+        """
+        if clean_start:
+            return self.planner.history.migration_plan(targets, clean_start)
+        return self.planner.select(targets)
+
+    def get_applied_state(self) -> ProjectState:
+        """Return the state after the applied migrations."""
+        return self.planner.history.get_state()
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        yield from self.planner.find_warnings()
+
+    def migrate(self, *args: Any, **options: Any) -> ProjectState:
+        """Run all steps, and return the state in which they leave the database."""
+        state = options["state"]
+        timeouts = get_lock_timeouts(self.connection)
+        if timeouts and not self.database.is_in_use:
+            # A new tenant's migrations, for example, may lock the shared tables.
+            timeouts.is_database_new = self.database.backend.is_empty()
+        for warning in self.find_warnings():
+            output.say(f"WARNING: {warning}")
+        self._check_long_locks(state)
+        self._run_all(self.planner.steps(state))
+        self._record_replacements()
+        if self.database.is_in_use:
+            self.rollout_recorder.end()
+        unfinished = interrupted.find_pending(
+            self.journal, self.loader.applied_migrations
+        )
+        for point in unfinished:
+            is_withdrawn = self.planner.selection.withdraws(point.entry.owner)
+            output.say(advice.describe_remains(point, is_withdrawn=is_withdrawn))
+        return self.planner.state
+
+    def run_backfill(self, steps: Steps) -> None:
+        """Run steps of ``backfill``, which belong to no rollout."""
+        self._assesses_steps = self.database.backend.backfills_online
+        self._run_all(steps)
+
+    def _check_long_locks(self, state: ProjectState) -> None:
+        """Refuse the command before its first step if it would take a long lock."""
+        self._assesses_steps = self.planner.may_concern_large_table(state)
+        if self._assesses_steps:
+            self.long_locks.check_plan(self.planner)
+
+    def _run_all(self, steps: Steps) -> None:
+        """Run each step before the next one is planned.
+
+        The error of a step is raised in the planner, which may handle it.
+        """
+        with closing(steps):
+            item = next(steps, None)
+            while item is not None:
+                try:
+                    self._run(item)
+                except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001
+                    item = _throw(steps, error)
+                else:
+                    item = next(steps, None)
+
+    def _run(self, item: Step | JournalUpdate | Begin) -> None:
+        if isinstance(item, Begin):
+            self.rollout_recorder.begin()
+        elif isinstance(item, JournalUpdate):
+            item.write()
+        else:
+            self._run_step(item)
+
+    def _run_step(self, step: Step) -> None:
+        planned = None
+        # A table may have grown since the command began.
+        if self._assesses_steps or step.may_concern_large_table:
+            planned = assess(self.database, step)
+            self.long_locks.check_step(planned)
+        self.rollout_recorder.begin_step(step)
+        with self.reporter.reporting(step, planned):
+            step.run()
+        if step.is_pending_work:
+            self.has_changed_database = True
+
+    def _record_replacements(self) -> None:
+        """Record each squashed migration whose replaced migrations are all applied."""
+        if not self.loader.replacements:
+            return
+        if self.planner.schedule.migration_plan or self.database.is_in_use:
+            self.planner.history.check_replacements()
+
+
+def _throw(steps: Steps, error: BaseException) -> Step | JournalUpdate | Begin | None:
+    """Raise an error in the planner. Return its next item, if it handles the error."""
+    try:
+        return steps.throw(error)
+    except StopIteration:
+        return None

@@ -1,0 +1,245 @@
+"""The steps that create one prebuilt object on PostgreSQL, without a long lock.
+
+The steps skip the work that an earlier run has done. :mod:`~syzygy.migrate.online.planner`
+decides which objects a migration needs.
+"""
+
+from dataclasses import replace
+from functools import partial
+
+from django.db import IntegrityError, transaction
+
+from syzygy.analysis.sql.text import unquote
+from syzygy.database.backends import timeouts
+from syzygy.database.backends.postgresql import online, privileges, shadow_columns
+from syzygy.database.backends.postgresql.online import Build, CatalogObject
+from syzygy.database.backends.postgresql.shadow_columns import ShadowColumn
+from syzygy.database.backends.postgresql.timeouts import without_time_limits
+from syzygy.database.backends.statements import Statement
+from syzygy.database.journal.records import Entry, EntryKind, EntryStatus
+from syzygy.migrate.online.prebuilt import PrebuiltObjects
+from syzygy.migrate.steps.step import Step, Steps
+from syzygy.utils.output import format_bytes
+
+
+class Builder:
+    """Creates the prebuilt objects of one migration, and adds them to ``prebuilt``.
+
+    The steps that build indexes and constraints show ``caveats``. The caller may add to
+    that list at any time.
+    """
+
+    def __init__(self, prebuilt: PrebuiltObjects, caveats: list[str]) -> None:
+        self.prebuilt = prebuilt
+        self.caveats = caveats
+        self.database = prebuilt.database
+        self.connection = self.database.connection
+        self.backend = self.database.backend
+        self.forecast = self.database.forecast
+        self.owner = prebuilt.owner
+        self._completed_builds: list[Build] = []
+
+    def _make_step(
+        self, description: str, statements: list[str], quoted_table: str
+    ) -> Step:
+        return self.database.make_sql_step(
+            description, statements, owner=self.owner, table=unquote(quoted_table)
+        )
+
+    # Indexes and constraints.
+
+    def build(self, build: Build, last_backfill: Step | None = None) -> Steps:
+        """Build an index or a constraint, unless an earlier run has built it.
+
+        ``last_backfill`` runs after a constraint is added, and before it is validated.
+        """
+        kind = (
+            EntryKind.PREBUILT_INDEX
+            if build.is_index
+            else EntryKind.PREBUILT_CONSTRAINT
+        )
+        entry = self.prebuilt.make_entry(
+            kind=kind,
+            table=unquote(build.table),
+            name=build.temporary_name,
+            definition={"name": _strip_quotes(build.name)},
+        )
+        self.prebuilt.add(entry.key, can_reject_writes=build.can_reject_writes)
+        yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
+        existing = self._find_objects(build)
+        if not _is_complete(existing):
+            # An interrupted run may have added the constraint without validating it.
+            if build.addition and not existing:
+                yield self._make_constraint_step(build, build.addition)
+            if last_backfill:
+                yield last_backfill
+            for partition in build.partitions:
+                yield self._make_partition_step(build, partition)
+            yield self._make_scan_step(build, existing)
+        self._completed_builds.append(build)
+        yield self.prebuilt.make_update(entry, EntryStatus.DONE)
+
+    def exists(self, build: Build) -> bool:
+        """Return whether an index or a constraint exists under its temporary name."""
+        return bool(self._find_objects(build))
+
+    def find_lost_build(self) -> Build | None:
+        """Return an index or a constraint that was built, but is no longer usable.
+
+        Call this method before the migration's first statement. At that point, only
+        another client can have dropped the object.
+        """
+        for build in self._completed_builds:
+            existing = self._find_objects(build)
+            if _is_complete(existing):
+                continue
+            # A partition that has been dropped needs no index or constraint.
+            if online.exists(self.backend, self.forecast, build.table):
+                return build
+        return None
+
+    def _find_objects(self, build: Build) -> list[CatalogObject]:
+        return online.find_objects(self.backend, build.table, build.temporary_name)
+
+    def _make_constraint_step(self, build: Build, sql: str) -> Step:
+        """Return the step that adds a constraint as NOT VALID."""
+        name = _strip_quotes(build.name)
+        table = _strip_quotes(build.table)
+        description = f"Add the constraint {name} to {table}, for new rows only"
+        step = self._make_step(description, [sql], build.table)
+        return replace(step, caveats=self.caveats)
+
+    def _make_partition_step(self, build: Build, partition: str) -> Step:
+        """Return the step that validates an inherited constraint on one partition."""
+        name = _strip_quotes(build.name)
+        table = _strip_quotes(partition)
+        description = f"Validate the constraint {name} on {table}"
+        sql = online.get_validation_sql(partition, build.temporary_name)
+        step = self._make_step(description, [sql], partition)
+        partition_build = replace(build, validation=sql)
+        run = partial(self._scan, partition_build)
+        return replace(step, run=run)
+
+    def _make_scan_step(self, build: Build, existing: list[CatalogObject]) -> Step:
+        """Return the step that reads the rows, to build an index or to validate.
+
+        ``existing`` has the objects that an earlier run has left.
+        """
+        name = _strip_quotes(build.name)
+        table = _strip_quotes(build.table)
+        if build.is_index:
+            description = f"Build the index {name} on {table} concurrently"
+            statements = [leftover.drop_sql for leftover in existing]
+        else:
+            description = f"Validate the constraint {name} on {table}"
+            statements = []
+        statements.append(build.validation)
+        step = self._make_step(description, statements, build.table)
+        if build.partitions:
+            # The steps for the partitions have read all rows, so this step is fast.
+            validation = replace(step.statements[0], needs_no_scan=True)
+            step = replace(step, statements=[validation])
+        run = partial(self._scan, build)
+        return replace(step, run=run, is_atomic=False, caveats=self.caveats)
+
+    def _scan(self, build: Build) -> None:
+        """Build an index or validate a constraint, and retry after a lock timeout."""
+
+        def attempt() -> None:
+            if build.is_index:
+                # A build that has failed leaves an invalid index.
+                for leftover in self._find_objects(build):
+                    self.backend.execute_ddl(leftover.drop_sql)
+            with without_time_limits(self.backend, is_atomic=not build.is_index):
+                self.backend.execute_ddl(build.validation)
+
+        try:
+            timeouts.retry(self.connection, attempt)
+        except IntegrityError as error:
+            # The server reports the temporary name, which the user doesn't know.
+            name = _strip_quotes(build.name)
+            message = str(error).replace(build.temporary_name, name)
+            raise IntegrityError(message) from error
+
+    # Shadow columns.
+
+    def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
+        """Add a shadow column and its sync trigger, unless an earlier run has."""
+        entry = self.prebuilt.make_entry(
+            kind=EntryKind.SHADOW_COLUMN,
+            table=unquote(shadow.table),
+            name=shadow.name,
+            definition={"name": unquote(shadow.column)},
+        )
+        self.prebuilt.add(entry.key, can_reject_writes=shadow.can_reject_writes)
+        yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
+        if not shadow_columns.is_in_sync(self.backend, shadow):
+            yield self._make_shadow_column_step(shadow)
+        yield self.prebuilt.make_update(entry, EntryStatus.DONE)
+
+    def _make_shadow_column_step(self, shadow: ShadowColumn) -> Step:
+        table = unquote(shadow.table)
+        column = unquote(shadow.column)
+        leftovers = online.find_objects(self.backend, shadow.table, shadow.name)
+        statements = [leftover.drop_sql for leftover in leftovers]
+        statements += shadow.create_sql
+        statements += privileges.get_function_sql(
+            self.backend, shadow.function, shadow.table
+        )
+        size = self.backend.read_size(self.forecast.get_current_name(table))
+        disk_space = format_bytes(size.total_bytes or 0) if size else "as much"
+        description = (
+            f"Add a shadow column for the new type of {table}.{column} "
+            f"(this may need {disk_space} of disk for a while)"
+        )
+        return self._make_step(description, statements, shadow.table)
+
+    # New columns. ``addition`` is Django's statement that adds the column.
+
+    def make_column_entry(self, addition: Statement) -> Entry:
+        """Return the journal entry of a new column that is about to be added."""
+        return self.prebuilt.make_entry(
+            kind=EntryKind.PREBUILT_COLUMN,
+            table=unquote(addition.quoted_table),
+            name=unquote(addition.quoted_column),
+            definition={},
+        )
+
+    def can_reuse_column(self, earlier: Entry, addition: Statement) -> bool:
+        """Return whether the column of an ``earlier`` entry can serve for an addition.
+
+        The same statement of the same migration must have added the column. The column
+        of another migration may have constraints that this migration doesn't know.
+        """
+        if earlier.owner != self.make_column_entry(addition).owner:
+            return False
+        _, table, column = earlier.key
+        mark = online.find_column_mark(self.backend, table, column)
+        return mark == online.get_column_mark(addition)
+
+    def make_column_step(self, addition: Statement, entry: Entry) -> Step:
+        """Return the step that adds a new column, marks it, and writes its entry."""
+        _, table, column = entry.key
+        statements = [addition.sql, online.get_mark_column_sql(addition)]
+
+        def attempt() -> None:
+            # Only the mark and the entry distinguish this column from a column that has
+            # data, so all three are created in one transaction.
+            with transaction.atomic(self.connection.alias):
+                self.backend.execute_all(statements)
+                self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))
+
+        description = f"Add {table}.{column}"
+        step = self._make_step(description, statements, addition.quoted_table)
+        run = partial(timeouts.retry_atomic, self.connection, attempt)
+        return replace(step, run=run)
+
+
+def _is_complete(objects: list[CatalogObject]) -> bool:
+    """Return whether the objects of a temporary name show a finished build."""
+    return bool(objects) and objects[0].is_valid
+
+
+def _strip_quotes(name: str) -> str:
+    """Return a name for a message: without any quotes, even after its schema."""
+    return name.replace('"', "")

@@ -1,0 +1,151 @@
+"""Replaces the NULLs of a large table in batches, before its column becomes NOT NULL.
+
+A ``backfill`` here is Django's single UPDATE that sets the NULLs to the default. The
+names of tables and columns are quoted, as they come from Django's statements.
+"""
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.sql.text import unquote
+from syzygy.database.backends.postgresql import shadow_columns
+from syzygy.database.backends.statements import QuotedColumn, Statement
+from syzygy.database.rows.backfills import backfill_table
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import Step, make_backfill_step
+
+
+class NullBackfills:
+    """Makes the backfill steps of the migration ``owner``, and counts their rows."""
+
+    def __init__(self, database: Database, owner: MigrationKey | None) -> None:
+        self.connection = database.connection
+        self.backend = database.backend
+        self.editor = database.editor_class
+        self.owner = owner
+        self._backfilled_rows: Counter[QuotedColumn] = Counter()
+
+    def find_values(
+        self,
+        table: str,
+        backfills: list[Statement],
+        statements: Sequence[Statement],
+        state: ProjectState,
+    ) -> dict[Field, str] | None:
+        """Return the SQL of the value that replaces the NULLs of each field.
+
+        ``statements`` are those of the migration, and ``state`` is the state after it.
+        Return ``None`` if a backfill depends on another of these statements.
+        """
+        fields = self._get_fields_by_column(table, state)
+        values = {}
+        for backfill in backfills:
+            field = fields.get(backfill.quoted_column)
+            if field is None or field in values:
+                return None
+            if self._needs_earlier_statement(backfill, field, statements):
+                return None
+            values[field] = _get_backfill_value(backfill)
+        return values
+
+    def _get_fields_by_column(
+        self, table: str, state: ProjectState
+    ) -> dict[str, Field]:
+        quote = self.backend.quote
+        fields = {}
+        for model in state.apps.get_models():
+            if quote(model._meta.db_table) == table:
+                for field in model._meta.local_concrete_fields:
+                    column = quote(str(field.column))
+                    fields[column] = field
+        return fields
+
+    def _needs_earlier_statement(
+        self, backfill: Statement, field: Field, statements: Sequence[Statement]
+    ) -> bool:
+        """Return whether a backfill depends on an earlier statement.
+
+        It may need a new column, a new type, or fewer constraints.
+        """
+        table, column = backfill.column_key
+        constraint_drops = {self.editor.sql_delete_check, self.editor.sql_delete_unique}
+        position = statements.index(backfill)
+        for earlier in statements[:position]:
+            if earlier.quoted_table != table:
+                continue
+            if earlier.template in constraint_drops:
+                return True
+            adds_column = earlier.template == self.editor.sql_create_column
+            if adds_column and earlier.quoted_column == column:
+                return True
+            # MySQL and MariaDB redefine a column with MODIFY.
+            if f"MODIFY {column} " in earlier.get_placeholder("changes"):
+                return True
+            changes_type = shadow_columns.find_retyped_column(earlier) == column
+            if changes_type and not self._fits_current_type(backfill, field):
+                return True
+        return False
+
+    def _fits_current_type(self, backfill: Statement, field: Field) -> bool:
+        value = _get_backfill_value(backfill)
+        new_type = str(field.db_type(self.connection))
+        return shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
+
+    def make_step(self, backfill: Statement) -> Step:
+        """Return the step that runs a backfill in batches."""
+        table = unquote(backfill.quoted_table)
+        column = unquote(backfill.quoted_column)
+        value = _get_backfill_value(backfill)
+        run = partial(
+            backfill_table,
+            self.connection,
+            table,
+            values=f"{backfill.quoted_column} = {value}",
+            where=f"{backfill.quoted_column} IS NULL",
+            on_commit=partial(self._add_to_count, backfill),
+        )
+        return make_backfill_step(
+            description=f"Replace the NULLs in {table}.{column}",
+            run=run,
+            owner=self.owner,
+            table=table,
+            sql=backfill.sql,
+        )
+
+    def make_last_step(self, backfill: Statement) -> Step:
+        """Return the step that replaces the few NULLs written since the backfill.
+
+        Clients can write NULLs until the NOT NULL check is added.
+        """
+        step = self.make_step(backfill)
+        name = f"{step.table}.{unquote(backfill.quoted_column)}"
+        description = f"Replace the NULLs written to {name} since the backfill"
+        return replace(step, description=description)
+
+    def _add_to_count(self, backfill: Statement, count: int) -> None:
+        self._backfilled_rows[backfill.column_key] += count
+
+    def add_notes(self, error: BaseException) -> None:
+        """Add a note to an error for each column in which NULLs have been replaced."""
+        for (table, column), count in self._backfilled_rows.items():
+            if count > 0:
+                error.add_note(
+                    f"Before that, NULL was replaced with the default in {count:,} "
+                    f"rows of {table}.{column}. These rows keep the default."
+                )
+
+
+def _get_backfill_value(backfill: Statement) -> str:
+    """Return the value in Django's ``UPDATE table SET column = value WHERE ...``."""
+    column = backfill.quoted_column
+    before_value = f" SET {column} = "
+    after_value = f" WHERE {column} IS NULL"
+    _, _, remainder = backfill.sql.partition(before_value)
+    value, _, _ = remainder.rpartition(after_value)
+    return value

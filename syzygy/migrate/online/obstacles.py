@@ -1,0 +1,96 @@
+"""Why the work of a migration can't be done online, and what changes that."""
+
+from enum import StrEnum
+
+from django.db.migrations import Migration
+
+from syzygy import conf
+from syzygy.analysis.description import Effect, describe, describe_parts, is_schema_only
+from syzygy.database.backends.statements import Obstacle
+from syzygy.stages.recipes import RISK_WITHOUT_LOCK
+from syzygy.stages.split_advice import describe_files, runs_as_written, separate
+
+# The remedy of a lock that no change to the migration avoids.
+ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
+# The remedy of a lock whose migration already has "allow_long_locks = True".
+LOCK_IS_ACCEPTED = (
+    "The migration accepts the lock. Deploy it while few clients use the table."
+)
+
+_SAME_STAGE = "Declare for each schema change the stage in which this migration runs."
+_MOVE_SCHEMA_CHANGE = (
+    f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
+)
+
+
+class Conflict(StrEnum):
+    """How one operation of a migration keeps another from running online.
+
+    A plan finds these causes in the SQL, and ``check_migrations`` in the operations.
+    Their remedy is :func:`suggest_separate_files`.
+    """
+
+    EXTENSION = "its migration also creates an extension"
+    RENAME = "its migration also renames a table or a column"
+    INDEX_RENAME = "its migration also renames an index"
+    EARLIER_CHANGE = "its migration first changes the column in another way"
+    READDED_COLUMN = "its migration drops a column and adds it again"
+    DEPENDENT_BACKFILL = "its backfill depends on another statement of the migration"
+    NEW_TARGET = "its migration also creates the target of its foreign key"
+
+
+# For a cause: the classes of the operations that can't share a file with slow work. For
+# the other causes, that may be any operation.
+_RENAMES = ["AlterModelTable", "RenameField", "RenameIndex", "RenameModel"]
+_KEPT_APART: dict[str, list[str]] = {
+    Conflict.EXTENSION: ["CreateExtension", *_RENAMES],
+    Conflict.RENAME: _RENAMES,
+    Conflict.INDEX_RENAME: ["RenameIndex"],
+    Conflict.NEW_TARGET: [],
+}
+
+
+def find_obstacle(migration: Migration) -> Obstacle | None:
+    """Return why a migration runs with Django's blocking statements, if it does."""
+    if not conf.get("MIGRATION_ONLINE_DDL"):
+        remedy = "Remove MIGRATION_ONLINE_DDL from the settings."
+        return Obstacle("MIGRATION_ONLINE_DDL is off", remedy)
+    if is_schema_only(migration):
+        return None
+    positions = range(len(migration.operations))
+    files = separate(migration, positions)
+    effects = {part.effect for part in describe_parts(migration) if not part.conversion}
+    locks_for_data_migration = migration.atomic and Effect.DATA_ONLY in effects
+    if len(files) > 1 and not locks_for_data_migration:
+        remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
+    elif runs_as_written(migration, positions):
+        remedy = _MOVE_SCHEMA_CHANGE
+    else:
+        remedy = "Remove atomic = False from the migration."
+    if migration.atomic:
+        return Obstacle("its migration also runs Python code or SQL", remedy)
+    return Obstacle("its migration has atomic = False", remedy)
+
+
+def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
+    """Return an obstacle if a migration runs Python code when it is reverted.
+
+    The code may correct the rows for a constraint, which can't be built before that.
+    """
+    descriptions = describe(migration.operations, migration.app_label)
+    if not any(description.runs_project_code for description in descriptions):
+        return None
+    return Obstacle(
+        "reverting its migration also runs Python code", _MOVE_SCHEMA_CHANGE
+    )
+
+
+def suggest_separate_files(migration: Migration, cause: str) -> str:
+    """Return the remedy if one operation keeps another one from running online."""
+    positions = range(len(migration.operations))
+    files = separate(migration, positions, apart=_KEPT_APART.get(cause, ["Operation"]))
+    if len(files) == 1:
+        files = separate(migration, positions, apart=["Operation"])
+    if len(files) == 1:
+        return ACCEPT_LOCK
+    return f"{describe_files(migration, files)}\n{_SAME_STAGE}"

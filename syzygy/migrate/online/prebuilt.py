@@ -1,0 +1,284 @@
+"""The journal entries of prebuilt objects, and the steps that drop these objects.
+
+A prebuilt object is an index, a constraint, a column or a shadow column that is created
+before its migration runs. It has an entry in the journal until the migration takes it
+over, so that the next run can reuse it or drop it after an interruption.
+
+An entry may be forged, so the catalog has to show that Syzygy has made the object: a
+column by its comment, and any other object by its temporary name.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db import Error
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.database.backends import errors, timeouts
+from syzygy.database.backends.postgresql import online
+from syzygy.database.backends.postgresql.timeouts import limiting_all_lock_waits
+from syzygy.database.backends.statements import Statement
+from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
+from syzygy.migrate.online import conflicts
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import JournalUpdate, Steps
+from syzygy.migrate.transitional.translation import locate
+from syzygy.utils.output import format_database_options, say
+
+# For how many seconds the cleanup after a failure retries to get a lock. The failure is
+# reported only afterwards.
+CLEANUP_SECONDS = 20
+
+
+class PrebuiltObjects:
+    """The objects that this run builds or reuses for the migration ``owner``.
+
+    ``partitions`` has the unquoted names of the partitions that get an object.
+    """
+
+    def __init__(self, database: Database, owner: MigrationKey | None) -> None:
+        self.database = database
+        self.journal = database.journal
+        self.owner = owner
+        self.partitions: set[str] = set()
+        self._keys: set[EntryKey] = set()
+        # The objects that can't reject a write.
+        self._harmless_keys: set[EntryKey] = set()
+
+    def make_entry(
+        self, kind: EntryKind, table: str, name: str, definition: dict[str, str]
+    ) -> Entry:
+        """Return the journal entry of an object that is about to be built."""
+        return Entry(
+            key=EntryKey(kind, table, name),
+            owner=self.owner or ("", ""),
+            definition=definition,
+            status=EntryStatus.INTENDED,
+        )
+
+    def add(self, key: EntryKey, *, can_reject_writes: bool) -> None:
+        """Count an object among those of the migration. This writes no entry."""
+        self._keys.add(key)
+        if not can_reject_writes:
+            self._harmless_keys.add(key)
+
+    def make_update(self, entry: Entry, status: EntryStatus) -> JournalUpdate:
+        """Return the ``JournalUpdate`` that writes an entry with the given status."""
+        updated_entry = replace(entry, status=status)
+        write = partial(self.journal.put_entry, updated_entry)
+        return JournalUpdate(write)
+
+    def _read_entries(self) -> list[Entry]:
+        if not self._keys:
+            return []
+        entries = self.journal.get_entries()
+        return [entry for entry in entries if entry.key in self._keys]
+
+    def forget_taken_over(self) -> None:
+        """Delete the entries of the objects that the migration has just taken over."""
+        for entry in self._read_entries():
+            if entry.key.table in self.partitions:
+                # There may be hundreds of partitions, and the table is locked.
+                # drop_unused() deletes their entries after the transaction.
+                continue
+            # When it is taken over, any object but a column loses its temporary name.
+            is_column = entry.key.kind is EntryKind.PREBUILT_COLUMN
+            if is_column or not _get_drop_sql(self.database, entry):
+                self.journal.delete_entry(entry)
+
+    def forget_all(self) -> None:
+        """Delete all entries. In a preview, the migration takes over every object."""
+        for entry in self._read_entries():
+            self.journal.delete_entry(entry)
+
+    def drop_unused(self) -> Steps:
+        """Drop the objects that the migration hasn't taken over."""
+        yield from drop_prebuilt(self.database, self._read_entries())
+
+    def drop_after_failure(self, error: BaseException) -> Steps:
+        """Drop the objects of a failed migration, so that they reject no write.
+
+        After an interruption, the objects that can't reject a write stay, and the next
+        run reuses them. If the cleanup fails, add a note to ``error``.
+        """
+        if not self._keys or self.database.is_preview:
+            return
+        connection = self.database.connection
+        is_open = connection.connection is not None
+        if is_open and not connection.is_usable():
+            connection.close()
+        try:
+            with (
+                timeouts.giving_up_after(connection, CLEANUP_SECONDS),
+                limiting_all_lock_waits(self.database.backend, CLEANUP_SECONDS),
+            ):
+                entries = self._read_entries()
+                if _is_interruption(error):
+                    entries = [entry for entry in entries if not self._may_stay(entry)]
+                yield from drop_prebuilt(self.database, entries)
+        except (CommandError, Error) as failure:
+            error.add_note(
+                "The temporary objects of this migration couldn't be dropped "
+                f"({failure}). They may reject writes until you run the command again."
+            )
+
+    def _may_stay(self, entry: Entry) -> bool:
+        """Return whether an object rejects no write, and the next run can reuse it."""
+        if entry.key not in self._harmless_keys:
+            return False
+        kind, table, name = entry.key
+        if kind is not EntryKind.PREBUILT_INDEX:
+            return True
+        # No query uses the invalid index of a failed build, but writes may update it.
+        backend = self.database.backend
+        indexes = online.find_objects(backend, backend.quote(table), name)
+        return all(index.is_valid for index in indexes)
+
+    def drop_conflicting_leftovers(
+        self,
+        statements: Sequence[Statement],
+        is_obsolete: Callable[[Entry], bool],
+    ) -> Steps:
+        """Drop the objects of other runs that are obsolete or about to be invalid.
+
+        ``statements`` are those of the migration.
+        """
+        entries = _find_prebuilt(self.database)
+        leftovers = [entry for entry in entries if entry.key not in self._keys]
+        invalid = []
+        # The migrations that lose a shadow column.
+        owners_of_shadows = set()
+        for entry in leftovers:
+            if is_obsolete(entry) or self._is_invalidated(entry, statements):
+                invalid.append(entry)
+                if entry.key.kind is EntryKind.SHADOW_COLUMN:
+                    owners_of_shadows.add(entry.owner)
+        # The foreign key of another table may refer to a shadow column.
+        for entry in leftovers:
+            is_constraint = entry.key.kind is EntryKind.PREBUILT_CONSTRAINT
+            if is_constraint and entry.owner in owners_of_shadows:
+                invalid.append(entry)
+        oldest_first = [entry for entry in leftovers if entry in invalid]
+        yield from drop_prebuilt(self.database, oldest_first)
+
+    def _is_invalidated(self, entry: Entry, statements: Sequence[Statement]) -> bool:
+        editor = self.database.editor_class
+        return any(
+            conflicts.invalidates_object(editor, statement, entry)
+            for statement in statements
+        )
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Return whether the next run may well succeed, as after a timeout or Ctrl+C."""
+    if isinstance(error, Error):
+        return errors.is_interruption(error)
+    return isinstance(error, (timeouts.LockNotGranted, KeyboardInterrupt))
+
+
+def forget_taken_over_columns(
+    database: Database, is_taken_over: Callable[[Entry], bool]
+) -> Steps:
+    """Unmark the prebuilt columns for which ``is_taken_over`` is true, and forget them.
+
+    A model can get such a column without its migration running, for example by
+    ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
+    """
+    if not database.is_in_use:
+        return
+    for entry in _find_prebuilt(database):
+        if entry.key.kind is EntryKind.PREBUILT_COLUMN and is_taken_over(entry):
+            yield from _unmark_column(database, entry)
+            yield _make_deletion(database, entry)
+
+
+def _unmark_column(database: Database, entry: Entry) -> Steps:
+    backend = database.backend
+    _, table, column = entry.key
+    if online.find_column_mark(backend, table, column):
+        sql = online.get_unmark_column_sql(backend.quote(table), backend.quote(column))
+        description = f"Keep the prebuilt column {table}.{column}"
+        yield database.make_sql_step(description, [sql], entry.owner, table)
+
+
+def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
+    """Drop the prebuilt objects of journal entries, and delete the entries.
+
+    ``entries`` has the oldest entry first. The newest object is dropped first.
+    """
+    for entry in reversed(entries):
+        statements = _get_drop_sql(database, entry)
+        if statements:
+            kind, table, name = entry.key
+            yield database.make_sql_step(
+                description=f"Drop the {kind.value} {table}.{name}",
+                statements=statements,
+                owner=entry.owner,
+                table=table,
+            )
+        yield _make_deletion(database, entry)
+
+
+def clean_up(
+    database: Database,
+    models: ProjectState,
+    is_abandoned: Callable[[Entry], bool],
+) -> Steps:
+    """Drop the objects of abandoned migrations, and report those of interrupted ones.
+
+    ``models`` is the state of the applied migrations. Its columns are never dropped.
+    """
+
+    def is_declared(entry: Entry) -> bool:
+        return locate(models, entry.key) is not None
+
+    yield from forget_taken_over_columns(database, is_declared)
+    abandoned = []
+    interrupted_tables = set()
+    for entry in _find_prebuilt(database):
+        if not _get_drop_sql(database, entry):
+            yield _make_deletion(database, entry)
+        elif is_abandoned(entry):
+            abandoned.append(entry)
+        else:
+            interrupted_tables.add(entry.key.table)
+    yield from drop_prebuilt(database, abandoned)
+    if interrupted_tables and not database.is_preview:
+        tables = ", ".join(sorted(interrupted_tables))
+        option = format_database_options(database.connection.alias)
+        say(
+            f"An interrupted migration has left temporary objects on {tables}. "
+            "To finish the migration, run it again. To abandon it, run "
+            f'"migrate APP NAME{option}" with the last migration that you keep.'
+        )
+
+
+def _find_prebuilt(database: Database) -> list[Entry]:
+    if not database.backend.builds_online:
+        return []
+    entries = database.journal.get_entries()
+    return [entry for entry in entries if entry.key.kind.is_prebuilt]
+
+
+def _make_deletion(database: Database, entry: Entry) -> JournalUpdate:
+    return JournalUpdate(partial(database.journal.delete_entry, entry))
+
+
+def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
+    """Return the statements that drop a prebuilt object, or none if it is missing."""
+    backend = database.backend
+    kind, table, name = entry.key
+    if not backend.builds_online:
+        return []
+    quoted_table = backend.quote(table)
+    if kind is not EntryKind.PREBUILT_COLUMN:
+        # journal/validation.py has made sure that this is a temporary name.
+        objects = online.find_objects(backend, quoted_table, name)
+        return [prebuilt.drop_sql for prebuilt in objects]
+    if not online.find_column_mark(backend, table, name):
+        return []
+    quoted_column = backend.quote(name)
+    return [online.get_drop_column_sql(quoted_table, quoted_column)]

@@ -1,0 +1,380 @@
+"""Plans the steps that run one migration, or one operation of a temporary change."""
+
+from collections.abc import Generator, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+from django.db.models import Expression
+
+from syzygy.analysis import states
+from syzygy.analysis.description import describe, flatten
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.sql.transactions import find_isolation_level
+from syzygy.analysis.states import model_key
+from syzygy.database.backends.editor import EditorOptions
+from syzygy.database.backends.statements import Obstacle, Statement
+from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.database.rows.defaults import get_purpose
+from syzygy.migrate.online.obstacles import (
+    find_obstacle,
+    find_obstacle_in_reverse,
+    suggest_separate_files,
+)
+from syzygy.migrate.online.planner import OnlinePlanner
+from syzygy.migrate.online.prebuilt import forget_taken_over_columns
+from syzygy.migrate.online.takeover import Takeover
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.collecting import CollectedSQL, Collector
+from syzygy.migrate.steps.concerned_tables import may_concern_large_table
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.drafting import draft_journal
+from syzygy.migrate.steps.gaps import QUEUEING, find_gaps, guarding
+from syzygy.migrate.steps.running import Runner
+from syzygy.migrate.steps.step import (
+    Begin,
+    JournalUpdate,
+    Step,
+    StepKind,
+    Steps,
+    StepsToState,
+)
+from syzygy.migrate.transitional.elements import get_state_field
+from syzygy.migrate.transitional.translation import locate
+from syzygy.operations import find_conversions
+from syzygy.stages.replacements import Replacement
+
+
+@dataclass(frozen=True)
+class _Situation:
+    """What is known before the first step of an alteration."""
+
+    entries: list[Entry]
+    has_large_table: bool
+    # Whether the slow work is done online, and if it can't be, the reason.
+    is_online: bool
+    obstacle: Obstacle | None
+    options: EditorOptions
+    # The constraints that are missing for a time, because MySQL can't exchange them.
+    gaps: list[Replacement]
+
+
+class AlterationPlanner:
+    """Plans one alteration. Call :meth:`steps` once."""
+
+    def __init__(self, database: Database, alteration: Alteration) -> None:
+        self.database = database
+        self.alteration = alteration
+        self.runner = Runner(database, alteration)
+        self.online_planner = OnlinePlanner(database, alteration.owner)
+
+    def steps(self) -> StepsToState:
+        """Yield the steps that do the slow work, and then the migration's own step.
+
+        Return the state of the database afterwards.
+        """
+        entries = self._read_journal()
+        if _has_leftovers(entries):
+            yield from forget_taken_over_columns(self.database, self._is_declared)
+        situation = self._assess(entries)
+        yield from self._resume(situation)
+        collected = self._collect_remaining_sql(situation)
+        try:
+            takeover = yield from self._prebuild(situation, collected)
+            with guarding(self.database, situation.gaps):
+                yield self._make_step(situation, collected, takeover)
+        except (Exception, KeyboardInterrupt) as error:
+            yield from self.online_planner.abort(error)
+            raise
+        yield from self._clean_up()
+        return self.runner.resulting_state
+
+    # The phases, in their order.
+
+    def _read_journal(self) -> list[Entry]:
+        database = self.database
+        if database.is_in_use or database.backend.resumes_operations:
+            return database.journal.get_entries()
+        return []
+
+    def _assess(self, entries: list[Entry]) -> _Situation:
+        """Decide whether the slow work is done online."""
+        alteration = self.alteration
+        database = self.database
+        obstacle = self._find_obstacle()
+        has_large_table = may_concern_large_table(
+            database, [alteration.migration], alteration.state
+        )
+        can_run_online = database.backend.backfills_online and obstacle is None
+        is_online = has_large_table and can_run_online
+        return _Situation(
+            entries=entries,
+            has_large_table=has_large_table,
+            is_online=is_online,
+            obstacle=obstacle,
+            options=self._get_editor_options(is_online=is_online),
+            gaps=find_gaps(database, alteration),
+        )
+
+    def _resume(self, situation: _Situation) -> Steps:
+        """Yield the steps that complete an interrupted operation on MySQL."""
+        collect_sql = partial(self._collect_sql, situation.options)
+        with guarding(self.database, situation.gaps):
+            yield from self.runner.resumption.steps(situation.entries, collect_sql)
+
+    def _collect_remaining_sql(self, situation: _Situation) -> CollectedSQL:
+        """Return Django's SQL, unless nothing is going to read it.
+
+        On small tables, collecting the SQL takes as long as running it.
+        """
+        has_leftovers = _has_leftovers(situation.entries)
+        if self.database.is_preview or situation.has_large_table or has_leftovers:
+            remaining = self.runner.resumption.get_remaining()
+            return self._collect_sql(situation.options, remaining)
+        return CollectedSQL()
+
+    def _prebuild(
+        self, situation: _Situation, collected: CollectedSQL
+    ) -> Generator[Step | JournalUpdate | Begin, None, Takeover]:
+        """Yield the steps of the online work, and return the SQL that remains."""
+        takeover = Takeover(obstacle=situation.obstacle)
+        if situation.is_online:
+            takeover = yield from self.online_planner.steps(
+                collected, self.runner.resulting_state
+            )
+        if _has_leftovers(situation.entries):
+            yield from self.online_planner.prebuilt.drop_conflicting_leftovers(
+                collected.statements, self._is_obsolete
+            )
+        return takeover
+
+    def _clean_up(self) -> Steps:
+        """Yield the steps that follow the migration's own step."""
+        self._remember_defaults()
+        yield from self.online_planner.prebuilt.drop_unused()
+        if self.database.is_in_use and not self.alteration.is_backward:
+            yield from self._analyze_expressions()
+
+    # What the phases use.
+
+    def _get_editor_options(self, *, is_online: bool) -> EditorOptions:
+        alteration = self.alteration
+        database = self.database
+        # The history of a new database may drop columns that its own views use.
+        find_views = database.backend.find_views if database.is_in_use else None
+        return EditorOptions(
+            find_views=find_views,
+            is_temporary=alteration.migration_run is None,
+            only_ends_changes=alteration.only_ends_changes,
+            precedes_dropped_column=alteration.precedes_dropped_column,
+            separates_constraints=is_online and database.backend.builds_online,
+            is_guarded=partial(
+                database.is_guarded, allow_long_locks=self._allow_long_locks
+            ),
+        )
+
+    def _collect_sql(
+        self, options: EditorOptions, migration: Migration
+    ) -> CollectedSQL:
+        state, is_backward = self.alteration.state, self.alteration.is_backward
+        collector = Collector(self.database, options)
+        return collector.collect(migration, state, is_backward=is_backward)
+
+    def _analyze_expressions(self) -> Steps:
+        """Collect statistics for new indexes on expressions.
+
+        Autovacuum wouldn't collect them until enough rows have changed.
+        """
+        database = self.database
+        owner = self.alteration.owner
+        for table in sorted(self._find_tables_with_new_expressions()):
+            statements = database.backend.get_analyze_sql(table)
+            if statements:
+                description = f"Analyze {table}"
+                yield database.make_sql_step(description, statements, owner, table)
+
+    def _find_tables_with_new_expressions(self) -> set[str]:
+        alias = self.database.connection.alias
+        tables = set()
+        migration = self.alteration.migration
+        for operation in flatten(migration.operations):
+            key = model_key(operation, migration.app_label)
+            if not (key and _adds_expression(operation)):
+                continue
+            state = self.runner.resulting_state
+            if key not in state.models:
+                continue
+            model = states.get_model(state, key)
+            if operation.allow_migrate_model(alias, model):
+                tables.add(model._meta.db_table)
+        return tables
+
+    @property
+    def _allow_long_locks(self) -> bool:
+        return self.alteration.owner in self.database.allow_long_locks_in
+
+    def _is_declared(self, entry: Entry) -> bool:
+        """Return whether a model has a prebuilt column even without the migration."""
+        return locate(self.alteration.state, entry.key) is not None
+
+    def _is_obsolete(self, leftover: Entry) -> bool:
+        """Return whether an unused object was built for an older form of the migration.
+
+        If the object belongs to this migration, and no step has used it, the
+        migration's file has been edited since.
+        """
+        alteration = self.alteration
+        key = alteration.migration.app_label, alteration.migration.name
+        if alteration.is_backward or leftover.owner != key:
+            return False
+        if leftover.key.kind is EntryKind.PREBUILT_COLUMN:
+            # A column that the migration gives to a model may already be in use.
+            return locate(self.runner.resulting_state, leftover.key) is None
+        return True
+
+    def _find_obstacle(self) -> Obstacle | None:
+        """Return the reason why no work can be done online, or ``None``."""
+        alteration = self.alteration
+        if self.database.connection.in_atomic_block:
+            remedy = 'Call "migrate" outside of transaction.atomic().'
+            return Obstacle("the command runs inside a transaction", remedy)
+        obstacle = find_obstacle(alteration.migration)
+        if obstacle is None and alteration.is_backward:
+            return find_obstacle_in_reverse(alteration.migration)
+        if obstacle is None:
+            return None
+        # The remedy has to name the operations as the project has written them.
+        return find_obstacle(alteration.written_migration) or obstacle
+
+    def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
+        """Return an obstacle that advises separate files, unless it has a remedy."""
+        if obstacle is None or obstacle.remedy:
+            return obstacle
+        remedy = suggest_separate_files(
+            self.alteration.written_migration, obstacle.cause
+        )
+        return Obstacle(obstacle.cause, remedy)
+
+    def _make_step(
+        self, situation: _Situation, collected: CollectedSQL, takeover: Takeover
+    ) -> Step:
+        alteration = self.alteration
+        backend = self.database.backend
+        is_atomic = self.runner.is_atomic
+        # The prologue runs first in the migration's transaction.
+        prologue = []
+        if is_atomic:
+            prologue += self._get_isolation_sql()
+            prologue += takeover.lock_sql
+            kinds = {entry.key.kind for entry in situation.entries}
+            if EntryKind.SYNC_TRIGGER in kinds:
+                prologue += backend.triggers.get_refresh_sql()
+        statements = [Statement(sql, needs_no_scan=True) for sql in prologue]
+        statements += takeover.replace(collected.statements)
+        options = replace(situation.options, replacements=takeover.get_replacements())
+        taking_over = partial(
+            self.online_planner.taking_over, is_backward=alteration.is_backward
+        )
+        run = partial(
+            self.runner.run,
+            options,
+            prologue,
+            taking_over,
+            takeover.check_locked_tables,
+        )
+        return Step(
+            kind=StepKind.MIGRATION if alteration.migration_run else StepKind.SCHEMA,
+            description=alteration.description,
+            run=run,
+            draft=partial(self._draft, collected.statements),
+            owner=alteration.owner,
+            table=self._find_table(),
+            statements=statements,
+            accesses=collected.accesses,
+            is_atomic=is_atomic,
+            destructive_operations=(
+                alteration.destructive_operations if collected.statements else ()
+            ),
+            runs_python=collected.runs_python,
+            allow_long_locks=self._allow_long_locks,
+            may_concern_large_table=situation.has_large_table,
+            warnings=[QUEUEING] if situation.gaps else [],
+            caveats=[*collected.caveats, *takeover.caveats],
+            obstacle=self._with_remedy(takeover.obstacle),
+            migration_run=alteration.migration_run,
+        )
+
+    def _find_table(self) -> str:
+        """Return the table of the first operation that affects an existing model."""
+        alteration = self.alteration
+        models = alteration.state.models
+        for operation in flatten(alteration.migration.operations):
+            key = model_key(operation, alteration.migration.app_label)
+            if key and key in models:
+                return get_table(key, models)
+        return ""
+
+    def _get_isolation_sql(self) -> list[str]:
+        """Return the SQL for the isolation level that the migration begins by setting.
+
+        PostgreSQL can't change the level after Syzygy's first query, but it accepts a
+        repetition. A conversion keeps its own level. See ``steps/running.py``.
+        """
+        migration = self.alteration.migration
+        descriptions = describe(migration.operations, migration.app_label)
+        if not descriptions:
+            return []
+        if self.alteration.is_backward:
+            sql = descriptions[-1].reverse_sql
+        else:
+            sql = descriptions[0].sql
+        level = find_isolation_level(sql)
+        if not level or find_conversions([migration]):
+            return []
+        return self.database.backend.get_isolation_sql(level)
+
+    def _draft(self, statements: list[Statement]) -> None:
+        """Update a preview's journal as running the migration's step would."""
+        draft_journal(self.database, self.alteration, statements)
+        self.online_planner.prebuilt.forget_all()
+        self.runner.resumption.point.forget()
+
+    def _remember_defaults(self) -> None:
+        """Remember the temporary defaults that are set now.
+
+        A preview can't read them from the catalog later.
+        """
+        alteration = self.alteration
+        defaults = self.database.known_defaults
+        only_table = "" if alteration.migration_run else self._find_table()
+        for key in alteration.before.keys() | alteration.after.keys():
+            if key.kind is not EntryKind.TEMPORARY_DEFAULT:
+                continue
+            column = key.table, key.column
+            if only_table and key.table != only_table and column in defaults:
+                continue  # A rollout can have hundreds of temporary changes.
+            defaults.pop(column, None)
+            state = self.runner.resulting_state
+            if key not in alteration.after:
+                continue
+            location = locate(state, key)
+            if location is None:
+                continue
+            model_field = get_state_field(state, location)
+            default = model_field.db_default
+            if get_purpose(model_field) and isinstance(default, Expression):
+                defaults[column] = default
+
+
+def _has_leftovers(entries: Iterable[Entry]) -> bool:
+    """Return whether an earlier command has left prebuilt objects."""
+    return any(entry.key.kind.is_prebuilt for entry in entries)
+
+
+def _adds_expression(operation: Operation) -> bool:
+    """Return whether an operation adds an index or a constraint on an expression."""
+    index = getattr(operation, "index", None)
+    constraint = getattr(operation, "constraint", None)
+    addition = index or constraint
+    return bool(getattr(addition, "contains_expressions", False))

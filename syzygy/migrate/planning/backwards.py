@@ -1,0 +1,318 @@
+"""The steps that revert migrations while a release uses their tables.
+
+Reverting a migration leaves the same transitional schema as postponing it, so both
+releases work during a rollback. ``undo.py`` selects the migrations of ``--undo``.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import partial
+
+from django.db.migrations import AlterField, Migration, RemoveField
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.column_types import can_store, get_kind
+from syzygy.analysis.description import describe
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.states import advance
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.migrate.planning import replaced_constraints, temporary
+from syzygy.migrate.planning.alteration import AlterationPlanner
+from syzygy.migrate.planning.conversions import Synchronizer
+from syzygy.migrate.planning.migration_steps import make_alteration, make_fake_step
+from syzygy.migrate.planning.replaced_constraints import check_rows
+from syzygy.migrate.planning.selection import Selection
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import JournalUpdate, Steps
+from syzygy.migrate.transitional import strategies
+from syzygy.migrate.transitional.elements import (
+    ElementKey,
+    Elements,
+    field_key,
+    get_state_field,
+    is_indexed_as_text,
+    keep_constraints,
+)
+from syzygy.migrate.transitional.recording import with_origins
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.strategies.adapter import Adapter
+from syzygy.migrate.transitional.strategies.base import StrategyContext
+from syzygy.migrate.transitional.translation import locate
+from syzygy.operations import find_conversions
+from syzygy.stages.replacements import Replacement, put_additions_first
+from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
+from syzygy.utils.provenance import runs_project_code
+
+
+class Reverter:
+    """Plans the migrations of a backward schedule."""
+
+    def __init__(
+        self,
+        database: Database,
+        history: History,
+        selection: Selection,
+        synchronizer: Synchronizer,
+        stage: Stage,
+    ) -> None:
+        self.database = database
+        self.connection = database.connection
+        self.history = history
+        self.loader = history.loader
+        self.selection = selection
+        self.synchronizer = synchronizer
+        self.stage = stage
+        # The migrations that the steps so far have reverted.
+        self._reverted: set[MigrationKey] = set()
+        self._replacements = replaced_constraints.find_reverted(
+            history, selection.schedule
+        )
+
+    def steps(self) -> Steps:
+        """Revert migrations as if all that stay applied had come before them."""
+        states = self._get_states_before()
+        applied = self.loader.applied_migrations
+        recorder = self.history.recorder
+        in_order = reversed(self.selection.schedule.running)
+        for migration in reversed(put_additions_first(in_order, self._replacements)):
+            key = get_graph_key(migration)
+            first_part = get_first_part_key(key)
+            if first_part in applied and not self.database.is_preview:
+                # The first part stays applied.
+                record_first_part = partial(recorder.record_applied, *first_part)
+                yield JournalUpdate(record_first_part)
+            if is_only_recorded(self.selection, migration):
+                yield make_fake_step(self.history, migration, is_backward=True)
+            else:
+                yield from self._restore_before(migration, states)
+                yield from self._restore_replaced(migration, states[migration])
+                yield from self._revert(migration, states[migration])
+                self._reverted.add(get_key(migration))
+            applied.pop(key, None)
+
+    def _get_states_before(self) -> dict[Migration, ProjectState]:
+        """Return the state before each of the migrations that are reverted."""
+        schedule = self.selection.schedule
+        state = self.history.get_state(schedule.migration_plan)
+        states = {}
+        in_order = self.history.sort(schedule.running)
+        for migration in put_additions_first(in_order, self._replacements):
+            states[migration] = state
+            state = advance(state, migration)
+        return states
+
+    def _restore_before(
+        self, migration: Migration, states: Mapping[Migration, ProjectState]
+    ) -> Steps:
+        """End the temporary changes that this command has left, if the rows allow it.
+
+        A plain ``migrate APP NAME`` then reverts ``migration`` on the schema and the
+        rows that Django would have at this point. A column or a constraint that the
+        command is going to drop stays relaxed, unless the migration relies on it. The
+        old release may be running, so its INSERTs can still omit such a column.
+        """
+        selection = self.selection
+        if not self._reverted or self.stage is Stage.PRE_DEPLOY or selection.undo:
+            return
+        # The fields of a conversion stay relaxed until their rows are converted back.
+        if find_conversions(selection.migrations):
+            return
+        schema = self.database.read_schema(advance(states[migration], migration))
+        final_state = states[selection.migrations[0]]
+
+        def is_ending(entry: Entry) -> bool:
+            if entry.owner not in self._reverted:
+                return False
+            if locate(final_state, entry.key):
+                return True
+            key = locate(schema.models, entry.key)
+            if self.database.backend.copies_tables:
+                return True
+            if key and key.is_field and self._lets_inserts_omit(entry, key):
+                # The server may be unable to convert the default with the column.
+                return _changes_type(key, states[migration], schema.models)
+            return _relies_on(migration, key)
+
+        elements = schema.get_restored_elements(is_ending)
+        yield from temporary.backfill_unique_fields(
+            self.database, schema, elements, is_optional=False
+        )
+        # What the rows violate is tried again, and reported, after the last migration.
+        yield from temporary.restore(self.database, schema, elements)
+
+    def _restore_replaced(self, migration: Migration, state: ProjectState) -> Steps:
+        """Restore what another file has removed, before its replacement is reverted."""
+        for replacement in self._replacements:
+            if (
+                replacement.addition.migration != migration
+                or replacement.is_in_one_file
+            ):
+                continue
+            if self._may_restore(replacement):
+                schema = self.database.read_schema(advance(state, migration))
+                yield from replaced_constraints.restore(
+                    self.database, schema, replacement, self.stage
+                )
+
+    def _may_restore(self, replacement: Replacement) -> bool:
+        """Return whether the old constraint may be in effect after this command."""
+        return self.stage is Stage.POST_DEPLOY or replacement.keeps_old
+
+    def _lets_inserts_omit(self, entry: Entry, key: ElementKey) -> bool:
+        """Return whether a temporary change is for a release that lacks a field."""
+        if entry.key.kind is EntryKind.TEMPORARY_DEFAULT:
+            return True
+        migrations = self.selection.migrations
+        return any(key in _find_removed_fields(migration) for migration in migrations)
+
+    def _revert(self, migration: Migration, state: ProjectState) -> Steps:
+        """Revert a migration. ``state`` is the declared state before the migration.
+
+        Its columns stay relaxed. Later steps make them stricter, if the rows allow it.
+        """
+        database = self.database
+        # The schemas with the migration, and without it.
+        current = database.read_schema(advance(state, migration))
+        earlier = current.carry_back(migration, state)
+
+        # Reverting the migration leaves the same schema as postponing it.
+        relaxed_elements = strategies.relax([migration], earlier.state, self.connection)
+        for key in self._find_fixed_types(migration, state, relaxed_elements):
+            del relaxed_elements[key]
+        exchanges = [
+            replacement
+            for replacement in self._replacements
+            if replacement.is_in_one_file
+            and replacement.removal.migration == migration
+            and self._may_restore(replacement)
+        ]
+        kept = yield from check_rows(database, current, exchanges, self.stage)
+        earlier.assume(keep_constraints(relaxed_elements, kept, earlier.state))
+        returning_fields = self._relax_returning_fields(migration, state)
+        earlier.assume(returning_fields)
+
+        adapter = self._make_adapter(state, current, earlier)
+        adapted = adapter.adapt(migration)
+        if find_conversions([adapted]):
+            later_state = advance(earlier.state, adapted)
+            adapted = yield from self.synchronizer.verify(adapted, later_state)
+        before = current.changes
+        after = with_origins(
+            before, earlier.changes, migration, state, is_backward=True
+        )
+        alteration = replace(
+            make_alteration(
+                self.database, self.history, migration, earlier.state, is_backward=True
+            ),
+            migration=adapted,
+            part_counts=adapter.part_counts,
+            before=before,
+            after=after,
+            destructive_operations=adapter.destructive_operations,
+        )
+        yield from AlterationPlanner(database, alteration).steps()
+        reverted = database.read_schema(state)
+        yield JournalUpdate(reverted.settle_journal)
+
+    def _find_fixed_types(
+        self, migration: Migration, state: ProjectState, relaxed_elements: Elements
+    ) -> list[ElementKey]:
+        """Return the widened fields whose type has to be reverted with the migration.
+
+        MySQL can't index a text column, and PostgreSQL can't alter the type of a column
+        once a generated column uses it again.
+        """
+        indexes_text = self.connection.features.supports_index_on_text_field
+        models_with_generated = set()
+        for key in _find_removed_fields(migration):
+            removed = find_field(state, *key.model, key.field_name)
+            if removed and removed.generated:
+                models_with_generated.add(key.model)
+        keys = []
+        for key, relaxed in relaxed_elements.items():
+            if not isinstance(relaxed, Field):
+                continue
+            if can_store(get_state_field(state, key), relaxed):
+                continue
+            blocks_index = not indexes_text and is_indexed_as_text(state, key, relaxed)
+            if blocks_index or key.model in models_with_generated:
+                keys.append(key)
+        return keys
+
+    def _make_adapter(
+        self,
+        declared: ProjectState,
+        current: TransitionalSchema,
+        earlier: TransitionalSchema,
+    ) -> Adapter:
+        migrations = self.loader.get_unapplied() + self.selection.migrations
+        dropped_constraints = [key for key in current.changed_keys if not key.is_field]
+        context = StrategyContext(
+            connection=self.connection,
+            stage=self.stage,
+            declared=declared,
+            actual=earlier.state,
+            conversions=find_conversions(migrations),
+            dropped=dropped_constraints,
+        )
+        return Adapter(context, is_backward=True)
+
+    def _relax_returning_fields(
+        self, migration: Migration, state: ProjectState
+    ) -> Elements:
+        """Return the converted fields that reverting a migration restores, relaxed.
+
+        The migration has removed these fields, and an earlier migration converts them.
+        """
+        removed = _find_removed_fields(migration)
+        position = self.selection.migrations.index(migration)
+        predecessors = self.selection.migrations[:position]
+        converting = [other for other in predecessors if find_conversions([other])]
+        relaxed = strategies.relax(converting, state, self.connection)
+        return {key: field for key, field in relaxed.items() if key in removed}
+
+
+def is_only_recorded(selection: Selection, migration: Migration) -> bool:
+    """Return whether reverting a migration does nothing but delete its record."""
+    is_fake = selection.request.is_fake
+    if selection.undo is None:
+        return is_fake
+    if selection.undo.is_faked(migration):
+        return True
+    is_reversible = all(operation.reversible for operation in migration.operations)
+    return is_fake and not is_reversible
+
+
+def _relies_on(migration: Migration, key: ElementKey | None) -> bool:
+    """Return whether reverting a migration may need an element as declared."""
+    for description in describe(migration.operations, migration.app_label):
+        for part in description.running_parts:
+            operation = part.operation
+            if part.reverse_sql or runs_project_code(operation, is_backward=True):
+                return True
+            if not isinstance(operation, AlterField) or part.model is None:
+                continue
+            if key == field_key(part.model, operation.name):
+                return True
+    return False
+
+
+def _changes_type(key: ElementKey, before: ProjectState, after: ProjectState) -> bool:
+    """Return whether a field has another kind of values in one state than the other."""
+    earlier = find_field(before, *key.model, key.field_name)
+    if earlier is None:
+        return False
+    return get_kind(earlier) != get_kind(get_state_field(after, key))
+
+
+def _find_removed_fields(migration: Migration) -> set[ElementKey]:
+    removed = set()
+    for operation in migration.operations:
+        if isinstance(operation, RemoveField):
+            model = (migration.app_label, operation.model_name_lower)
+            removed.add(field_key(model, operation.name))
+    return removed

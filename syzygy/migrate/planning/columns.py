@@ -1,0 +1,106 @@
+"""The columns and tables that the models of a state have in the database."""
+
+from collections.abc import Iterable
+from typing import NamedTuple, TypeAlias
+
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.description import Description, describe_parts
+from syzygy.analysis.fields import find_field, get_column, get_join_table, get_table
+from syzygy.analysis.states import ModelKey, get_models
+
+
+class ColumnOrTable(NamedTuple):
+    """A column, or a whole table if ``column`` is ""."""
+
+    table: str
+    column: str = ""
+
+    def describe(self) -> str:
+        """Return "table.column", or the name of the table."""
+        if not self.column:
+            return self.table
+        return f"{self.table}.{self.column}"
+
+
+Names: TypeAlias = set[ColumnOrTable]
+
+
+def format_names(names: Iterable[ColumnOrTable]) -> str:
+    """Return tables and columns in alphabetical order, separated by commas."""
+    descriptions = sorted(name.describe() for name in names)
+    return ", ".join(descriptions)
+
+
+def find_columns(
+    state: ProjectState, keys: Iterable[ModelKey]
+) -> dict[ColumnOrTable, Field]:
+    """Return the field of each column of these models and their join tables."""
+    columns = {}
+    for model in get_models(state, keys):
+        options = model._meta
+        if not options.managed:
+            continue
+        for field in options.local_concrete_fields:
+            name = ColumnOrTable(options.db_table, str(field.column))
+            columns[name] = field
+    return columns
+
+
+def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
+    """Return the tables and the columns that the SQL of a migration drops."""
+    return {
+        ColumnOrTable(drop.table, drop.column)
+        for part in _describe_sql(migration, is_backward=is_backward)
+        for drop in part.sql_drops
+    }
+
+
+def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
+    """Return the tables, views and columns that the SQL of a migration adds."""
+    return {
+        ColumnOrTable(addition.name, addition.column)
+        for part in _describe_sql(migration, is_backward=is_backward)
+        for addition in part.sql_additions
+    }
+
+
+def _describe_sql(migration: Migration, *, is_backward: bool) -> list[Description]:
+    parts = describe_parts(migration)
+    if is_backward:
+        return [part.sql_reversal for part in parts]
+    return parts
+
+
+def find_tables_and_columns(state: ProjectState) -> Names:
+    """Return the tables and the columns of the models."""
+    columns = set(find_columns(state, state.models))
+    tables = {ColumnOrTable(column.table) for column in columns}
+    return columns | tables
+
+
+def get_name(
+    state: ProjectState, model: ModelKey, field_name: str
+) -> ColumnOrTable | None:
+    """Return the column of a field, or a column of its join table. Renders no model."""
+    field = find_field(state, *model, field_name)
+    if field is None:
+        return None
+    if field.many_to_many:
+        join_table = get_join_table(field_name, field, model, state.models)
+        return ColumnOrTable(join_table, "id") if join_table else None
+    table = get_table(model, state.models)
+    return ColumnOrTable(table, get_column(field_name, field))
+
+
+def find_declared_columns(state: ProjectState) -> Names:
+    """Return the columns of all models, also of unmanaged ones. Renders no model."""
+    names = set()
+    for model, model_state in state.models.items():
+        for field_name in model_state.fields:
+            name = get_name(state, model, field_name)
+            if name:
+                names.add(name)
+    return names

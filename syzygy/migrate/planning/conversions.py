@@ -1,0 +1,379 @@
+"""The steps of ``ConvertFields`` that lie outside of its migration.
+
+Before the rollout, these steps check that all rows can be converted, create the sync
+triggers, and backfill. Before the conversion ends, a step verifies the rows. That step
+is separate so that it doesn't hold the locks of the migration.
+"""
+
+from collections.abc import Collection, Generator
+from copy import copy
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.description import describe_parts
+from syzygy.analysis.graph import MigrationKey
+from syzygy.database.backends import timeouts
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
+from syzygy.database.journal.tables import Journal
+from syzygy.database.rows.conversion_runner import ConversionRun
+from syzygy.database.rows.conversions import Conversion, Side
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import (
+    JournalUpdate,
+    Step,
+    Steps,
+    make_backfill_step,
+    make_check_step,
+)
+from syzygy.migrate.transitional.elements import ElementKey, field_key
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.strategies.base import PlannedRollout
+from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
+from syzygy.operations import (
+    ConvertFields,
+    RevertConversion,
+    find_conversions,
+)
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_key
+
+
+def has_triggers(database: Database, conversion: Conversion) -> bool:
+    """Return whether the sync triggers of a conversion exist after the steps so far."""
+    trigger_name = conversion.find_trigger_name()
+    is_planned = database.forecast.triggers.get(trigger_name)
+    if is_planned is not None:  # An earlier step creates or drops the triggers.
+        return is_planned
+    if database.is_preview and not database.backend.triggers.are_visible(
+        conversion.table
+    ):
+        return conversion.is_backfilled(database.journal)
+    return conversion.has_triggers()
+
+
+def is_in_sync(database: Database, conversion: Conversion) -> bool:
+    """Return whether the steps so far leave sync triggers and a complete backfill."""
+    if not conversion.is_backfilled(database.journal):
+        return False
+    return has_triggers(database, conversion)
+
+
+def synchronize(  # noqa: PLR0913 - the last one is optional
+    database: Database,
+    conversion: Conversion,
+    side: Side,
+    owner: MigrationKey,
+    *,
+    only_empty: bool,
+    is_new: bool = False,
+) -> Steps:
+    """Yield the steps that create the sync triggers, and backfill one ``side``.
+
+    The journal records the end of the backfill: from then on, a NULL is a value that a
+    release has written. With ``only_empty``, the backfill skips the rows that have a
+    value already. ``is_new`` tells that this command brings in the side, so that the
+    other side is certain to be complete.
+    """
+    if is_in_sync(database, conversion):
+        return
+    journal = database.journal
+    table = conversion.table
+    source_side = conversion.get_other_side(side)
+    entry = conversion.find_entry(journal)
+    # An interrupted run in the other direction may have left the source incomplete.
+    is_source_unfilled = False
+    if entry is None or is_new:
+        entry = _make_entry(conversion, side, owner, is_new=is_new)
+    else:
+        source_columns = conversion.get_columns(source_side)
+        is_source_unfilled = entry.definition["unfilled"] == source_columns
+
+    if not has_triggers(database, conversion):
+        entry = replace(entry, owner=owner)
+        yield _record_status(journal, entry, EntryStatus.INTENDED)
+        yield _make_trigger_step(database, conversion, side, owner)
+    yield _record_status(journal, entry, EntryStatus.DONE)
+
+    if conversion.may_need_backfill(side, journal):
+        yield make_backfill_step(
+            description=f"Backfill {table}.{_format_columns(conversion, side)}",
+            run=partial(conversion.backfill, side, only_empty=only_empty),
+            owner=owner,
+            table=table,
+            sql=conversion.get_backfill_sql(side),
+        )
+    yield make_verification(conversion, dropped=source_side, owner=owner)
+    if not is_source_unfilled:
+        entry = replace(entry, definition={"unfilled": []})
+        yield _record_status(journal, entry, EntryStatus.BACKFILLED)
+
+
+def _make_entry(
+    conversion: Conversion, side: Side, owner: MigrationKey, *, is_new: bool
+) -> Entry:
+    """Return the entry of sync triggers. See ``Conversion.may_need_backfill``."""
+    unfilled = conversion.get_columns(side)
+    if not is_new:
+        unfilled += conversion.get_columns(conversion.get_other_side(side))
+    key = EntryKey(
+        EntryKind.SYNC_TRIGGER, conversion.table, conversion.find_trigger_name()
+    )
+    return Entry(key, owner, {"unfilled": unfilled}, EntryStatus.INTENDED)
+
+
+def _make_trigger_step(
+    database: Database, conversion: Conversion, side: Side, owner: MigrationKey
+) -> Step:
+    table = conversion.table
+    columns = _format_columns(conversion, side)
+    statements = conversion.get_create_triggers_sql()
+    step = database.make_sql_step(
+        f"Create the sync triggers for {table}.{columns}", statements, owner, table
+    )
+    attempt = partial(database.backend.triggers.create, table, statements)
+    run = partial(timeouts.retry_atomic, database.connection, attempt)
+    return replace(step, run=run)
+
+
+def _record_status(
+    journal: Journal, entry: Entry, status: EntryStatus
+) -> JournalUpdate:
+    updated_entry = replace(entry, status=status)
+    return JournalUpdate(partial(journal.put_entry, updated_entry))
+
+
+def make_verification(
+    conversion: Conversion,
+    dropped: Side,
+    owner: MigrationKey,
+    required: Collection[str] = (),
+) -> Step:
+    """Return the step that verifies that dropping one side loses no data.
+
+    The other side has to contain the data of the ``dropped`` side. For ``required``,
+    see ``Conversion.verify``.
+    """
+    table = conversion.table
+    kept = conversion.get_other_side(dropped)
+    kept_columns = _format_columns(conversion, kept)
+    dropped_columns = _format_columns(conversion, dropped)
+    description = (
+        f"Verify that {table}.{kept_columns} contains the data of {dropped_columns}"
+    )
+    run = partial(conversion.verify, dropped, required)
+    return make_check_step(description, run, owner, table)
+
+
+def _format_columns(conversion: Conversion, side: Side) -> str:
+    return ", ".join(conversion.get_columns(side))
+
+
+class Synchronizer:
+    """Plans the conversions of one ``migrate`` command."""
+
+    def __init__(
+        self, database: Database, history: History, schedule: Schedule
+    ) -> None:
+        self.database = database
+        self.connection = database.connection
+        self.history = history
+        self.loader = history.loader
+        self.schedule = schedule
+        # The conversions that get sync triggers.
+        self._selected: list[ConvertFields] = []
+        # The conversions whose rows this command has checked.
+        self._checked: list[ConvertFields] = []
+
+    def select(self, rollout: PlannedRollout) -> None:
+        """Choose the conversions that get sync triggers.
+
+        A conversion needs triggers if the old release has either its old fields or its
+        new fields, but not both.
+        """
+        unapplied = self.loader.get_unapplied()
+        migrations = [*unapplied, *self.schedule.selected]
+        for located in find_conversions(migrations):
+            strategy = ConvertFieldsStrategy(located.operation, located.model)
+            if not strategy.has_old_release_both_sides(rollout):
+                self._selected.append(located.operation)
+
+    def refuse_missing_privileges(self) -> None:
+        """Raise ``CommandError`` unless the selected conversions can get triggers."""
+        # A preview may run with another database role.
+        if not self._selected or self.database.is_preview:
+            return
+        state = self.history.get_state(self.schedule.migration_plan)
+        for migration in [*self.schedule.selected, *self.loader.get_unapplied()]:
+            for app_label, operation in find_conversions([migration]):
+                conversion = operation.bind(self.connection, app_label, state)
+                if conversion is not None and operation in self._selected:
+                    _require_trigger_privilege(conversion, migration)
+
+    def find_keys_to_backfill(self, schema: TransitionalSchema) -> list[ElementKey]:
+        """Return the elements with temporary changes, except for converted fields.
+
+        Only its conversion may backfill such a field. A pending conversion may have no
+        sync triggers yet, and a withdrawn conversion may have left its triggers behind.
+        """
+        converted = set(schema.find_unfilled())
+        for conversion in find_conversions(self.loader.get_unapplied()):
+            operation = conversion.operation
+            for name in [*operation.forwards, *operation.backwards]:
+                converted.add(field_key(conversion.model, name))
+        return [key for key in schema.changed_keys if key not in converted]
+
+    def check_rows(self) -> Steps:
+        """Yield the steps that fail if a row can't be converted. They change nothing.
+
+        If a data migration runs first, it may correct the rows. In that case there are
+        no steps here, and :meth:`begin` checks the rows.
+        """
+        if self._runs_data_migration():
+            return
+        for migration in self.schedule.selected:
+            owner = get_key(migration)
+            for app_label, operation in find_conversions([migration]):
+                state = self.history.get_state(self.schedule.migration_plan)
+                conversion = operation.bind(self.connection, app_label, state)
+                if conversion is not None:
+                    yield from self._check_rows(operation, conversion, owner)
+
+    def _runs_data_migration(self) -> bool:
+        for migration in self.schedule.running:
+            for part in describe_parts(migration):
+                if part.may_write_rows and not part.conversion:
+                    return True
+        return False
+
+    def _check_rows(
+        self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
+    ) -> Steps:
+        """Yield the step that converts the existing rows without writing the result."""
+        database = self.database
+        self._checked.append(operation)
+        # A preview reads no rows, and may run with another database role.
+        if not database.is_preview:
+            conversion.require_visible_rows()
+        table = conversion.table
+        added_side = self._get_added_side(conversion)
+        source_side = conversion.get_other_side(added_side)
+        source_columns = conversion.get_columns(source_side)
+        existing_columns = database.backend.read_table(table).columns
+        missing_columns = set(source_columns).difference(existing_columns)
+        if missing_columns:
+            return
+        if is_in_sync(database, conversion):
+            return
+        columns = ", ".join(source_columns)
+        description = f"Check that {table}.{columns} can be converted"
+        run = partial(conversion.check_rows, added_side)
+        yield make_check_step(description, run, owner, table)
+
+    def begin(self) -> Steps:
+        """Yield the steps that synchronize the selected conversions which are due."""
+        if not self._selected:
+            return
+        for migration in self.loader.get_unapplied():
+            owner = get_key(migration)
+            for app_label, operation in find_conversions([migration]):
+                if operation not in self._selected:
+                    continue
+                if not self._follows_running(migration):
+                    yield from self._synchronize(app_label, operation, owner)
+
+    def _synchronize(
+        self, app_label: str, operation: ConvertFields, owner: MigrationKey
+    ) -> Steps:
+        applied_state = self.history.get_state()
+        conversion = operation.bind(self.connection, app_label, applied_state)
+        if conversion is None:
+            return
+        if operation not in self._checked:
+            yield from self._check_rows(operation, conversion, owner)
+        adds_new_fields = self._adds_new_fields(app_label, operation)
+        # If this command has reverted the conversion, the new fields are complete.
+        running = {get_key(migration) for migration in self.schedule.running}
+        is_reverted = self.schedule.is_backward and owner in running
+        yield from synchronize(
+            self.database,
+            conversion,
+            side=self._get_added_side(conversion),
+            owner=owner,
+            only_empty=not adds_new_fields,
+            is_new=adds_new_fields or is_reverted,
+        )
+
+    def verify(
+        self, adapted: Migration, state: ProjectState
+    ) -> Generator[Step | JournalUpdate, None, Migration]:
+        """Yield the steps that verify the conversions which an adapted migration ends.
+
+        ``state`` is the current state. Return a copy of the migration that doesn't
+        convert the verified rows again.
+        """
+        operations = list(adapted.operations)
+        for position, operation in enumerate(adapted.operations):
+            if not isinstance(operation, ConvertFields):
+                continue
+            ends_when_reverted = isinstance(operation, RevertConversion)
+            if ends_when_reverted == self.schedule.is_backward:
+                run = yield from self._verify(operation, get_key(adapted), state)
+                operations[position] = operation.with_run(run)
+        verified = copy(adapted)
+        verified.operations = operations
+        return verified
+
+    def _verify(
+        self, operation: ConvertFields, owner: MigrationKey, state: ProjectState
+    ) -> Generator[Step | JournalUpdate, None, ConversionRun]:
+        app_label, _ = owner
+        adds_new_fields = self._adds_new_fields(app_label, operation)
+        run = operation.run._replace(adds_new_fields=adds_new_fields)
+        conversion = operation.bind(self.connection, app_label, state)
+        if conversion is None or not is_in_sync(self.database, conversion):
+            return run  # Without sync triggers, the operation verifies its own result.
+        dropped = conversion.get_other_side(self._get_added_side(conversion))
+        yield make_verification(conversion, dropped, owner, run.required)
+        journal = self.database.journal
+        yield JournalUpdate(partial(conversion.record_dropping, dropped, journal))
+        return run._replace(is_verified=True)
+
+    def _get_added_side(self, conversion: Conversion) -> Side:
+        """Return the side of the release that is starting."""
+        if self.schedule.is_backward:
+            return conversion.backwards
+        return conversion.forwards
+
+    def _adds_new_fields(self, app_label: str, operation: ConvertFields) -> bool:
+        """Return whether this command adds the new fields of a conversion."""
+        if self.schedule.is_backward:
+            return False
+        model = app_label, operation.model_name_lower
+        strategy = ConvertFieldsStrategy(operation, model)
+        return strategy.are_new_fields_added_by(self.schedule.running)
+
+    def _follows_running(self, migration: Migration) -> bool:
+        """Return whether a migration follows one that this command has yet to apply."""
+        if self.schedule.is_backward:
+            return False
+        running = {(other.app_label, other.name) for other in self.schedule.running}
+        pending = running - self.loader.applied_migrations.keys()
+        key = migration.app_label, migration.name
+        ancestors = self.loader.graph.forwards_plan(key)
+        return any(ancestor in pending for ancestor in ancestors)
+
+
+def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> None:
+    missing = conversion.backend.triggers.find_missing_privilege(conversion.table)
+    if missing and not conversion.has_triggers():
+        raise CommandError(
+            f"{migration}: To create the sync triggers of {conversion.table}, the "
+            f"database user needs {missing}. Nothing was applied.\n"
+            "Ask an administrator for that, and run the command again. Or stop the "
+            "release that is running, and run the command without --pre-deploy."
+        )

@@ -1,0 +1,247 @@
+"""The steps that apply migrations, each fitted to the transitional schema."""
+
+from collections.abc import Generator
+from dataclasses import replace
+
+from django.db.migrations import AddField, Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.description import Description, describe, describe_parts
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.states import advance, copy_models
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import Entry
+from syzygy.migrate.online import prebuilt
+from syzygy.migrate.planning import temporary
+from syzygy.migrate.planning.alteration import AlterationPlanner
+from syzygy.migrate.planning.conversions import Synchronizer
+from syzygy.migrate.planning.migration_steps import make_alteration, make_fake_step
+from syzygy.migrate.planning.request import Faking
+from syzygy.migrate.planning.selection import Selection
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.concerned_tables import may_concern_large_table
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume.interrupted import find_point
+from syzygy.migrate.steps.resume.progress import ResumeTarget
+from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps, StepsToState
+from syzygy.migrate.transitional.defaults import has_own_values
+from syzygy.migrate.transitional.recording import (
+    select_local,
+    select_staying,
+    with_origins,
+)
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.strategies.adapter import Adapter
+from syzygy.migrate.transitional.strategies.alter_field import find_early_defaults
+from syzygy.migrate.transitional.strategies.base import StrategyContext
+from syzygy.migrate.transitional.strategies.data import (
+    remove_dropped_fields,
+    with_historical_models,
+)
+from syzygy.migrate.transitional.translation import find_temporary_changes
+from syzygy.operations import find_conversions
+from syzygy.stages.replacements import put_additions_first
+from syzygy.stages.split import get_graph_key, get_key
+
+
+class Applier:
+    """Plans the migrations of a forward schedule. Call :meth:`steps` once."""
+
+    def __init__(
+        self,
+        database: Database,
+        history: History,
+        selection: Selection,
+        synchronizer: Synchronizer,
+        stage: Stage,
+    ) -> None:
+        self.database = database
+        self.connection = database.connection
+        self.history = history
+        self.loader = history.loader
+        self.selection = selection
+        self.synchronizer = synchronizer
+        self.stage = stage
+        # The models as the applied migrations declare them. It follows each migration
+        # that is applied to a database in use.
+        self._declared = ProjectState()
+
+    def steps(self, declared: ProjectState, actual: ProjectState) -> StepsToState:
+        """Yield the steps of the running migrations, and return the final state.
+
+        ``declared`` is the state before the migrations as the files have it, and
+        ``actual`` is that state as the database has it.
+        """
+        in_order = self.history.sort(self.selection.schedule.running)
+        if self.selection.request.is_fake:
+            for migration in in_order:
+                yield from self._fake(migration)
+                self._note_applied(migration)
+            return self.history.get_state()
+        self._declared = copy_models(declared)
+        # Temporary changes don't decide which classes a RunPython gets.
+        actual = copy_models(actual)
+        actual.forget_history()
+        replacements = self.selection.schedule.replacements
+        for migration in put_additions_first(in_order, replacements):
+            actual = yield from self._apply(migration, actual)
+        return actual
+
+    def _apply(self, migration: Migration, state: ProjectState) -> StepsToState:
+        """Yield the steps that apply a migration, or the rest of it."""
+        is_soft_applied = False
+        if self.selection.request.faking is Faking.INITIAL:
+            # The tables of an interrupted migration may exist without their keys.
+            subject = ResumeTarget(get_graph_key(migration))
+            if find_point(self.database.journal, subject) is None:
+                is_soft_applied, _ = self.history.detect_soft_applied(state, migration)
+        alteration = make_alteration(
+            self.database, self.history, migration, state, is_backward=False
+        )
+        if self.database.is_in_use:
+            alteration = yield from self._adapt(alteration)
+        if is_soft_applied:
+            yield from self._fake(migration)
+            state = alteration.resulting_state
+        else:
+            state = yield from AlterationPlanner(self.database, alteration).steps()
+        self._note_applied(migration)
+        if self.database.is_in_use:
+            migration.mutate_state(self._declared, preserve=False)
+            yield from self._backfill_unique_fields(migration, state)
+            yield from self.synchronizer.begin()
+        return state
+
+    def _note_applied(self, migration: Migration) -> None:
+        key = get_graph_key(migration)
+        self.loader.applied_migrations[key] = migration
+
+    def _fake(self, migration: Migration) -> Steps:
+        """Record a migration as applied. Its prebuilt columns are then in use."""
+        key = get_key(migration)
+
+        def is_taken_over(entry: Entry) -> bool:
+            return entry.owner == key
+
+        yield from prebuilt.forget_taken_over_columns(self.database, is_taken_over)
+        yield make_fake_step(self.history, migration, is_backward=False)
+
+    def _adapt(
+        self, alteration: Alteration
+    ) -> Generator[Step | JournalUpdate | Begin, None, Alteration]:
+        """Yield the steps that precede an alteration, and return one that fits them."""
+        original = alteration.migration
+        historical = self._give_historical_models(original, alteration.state)
+        pending = self.loader.get_unapplied()
+        context = StrategyContext(
+            connection=self.connection,
+            stage=self.stage,
+            declared=self._declared,
+            actual=alteration.state,
+            conversions=find_conversions(pending),
+        )
+        adapter = Adapter(context, is_backward=False)
+        adapted = adapter.adapt(historical)
+
+        state = alteration.state
+        if self.stage is Stage.PRE_DEPLOY:
+            state = yield from self._set_early_defaults(adapted, state)
+
+        changes = find_temporary_changes(self._declared, state)
+        before = select_staying(changes, original)
+        after = with_origins(
+            before, adapter.changes, original, self._declared, is_backward=False
+        )
+        resulting_state = None
+        if after.keys() - before.keys():
+            # A router may exclude the models of the new changes from this database.
+            resulting_state = advance(state, adapted)
+            after = select_local(self.connection, after, resulting_state)
+        adapted = yield from self.synchronizer.verify(adapted, state)
+        return replace(
+            alteration,
+            migration=adapted,
+            state=state,
+            before=before,
+            after=after,
+            destructive_operations=adapter.destructive_operations,
+            part_counts=adapter.part_counts,
+            known_result=resulting_state,
+        )
+
+    def _give_historical_models(
+        self, migration: Migration, state: ProjectState
+    ) -> Migration:
+        """Return a migration whose functions get the models that Django would pass."""
+        if not any(part.is_python for part in describe_parts(migration)):
+            return migration
+        historical = self._get_historical_state(migration)
+        if self.stage is Stage.PRE_DEPLOY or historical != state:
+            return with_historical_models(migration, historical)
+        return migration
+
+    def _get_historical_state(self, migration: Migration) -> ProjectState:
+        """Return the state before a migration in Django's order, fit for the tables."""
+        graph = self.loader.graph
+        key = get_graph_key(migration)
+        # Both lists include the migration itself, so it ends up reverted.
+        ancestors = map(self.loader.get_node, graph.forwards_plan(key))
+        descendants = map(self.loader.get_node, graph.backwards_plan(key))
+        applying = [(ancestor, False) for ancestor in ancestors]
+        reverting = [(descendant, True) for descendant in descendants]
+        historical = self.history.get_state(applying + reverting)
+        if self.loader.applied_migrations.keys() & graph.backwards_plan(key):
+            current = self.history.get_state([*applying, (migration, True)])
+            remove_dropped_fields(historical, current)
+        return historical
+
+    def _set_early_defaults(
+        self, migration: Migration, state: ProjectState
+    ) -> StepsToState:
+        """If a table is large, give defaults to the columns that become required."""
+        database = self.database
+        if not database.backend.builds_online:
+            return state
+        elements = find_early_defaults(migration, state)
+        if not elements or not may_concern_large_table(database, [migration], state):
+            return state
+        schema = TransitionalSchema(database.journal, self._declared, known_defaults={})
+        schema.state = state
+        owner = get_key(migration)
+        app_operations = list(schema.compare(elements))
+        for app_operation in app_operations:
+            yield from temporary.alter(database, schema, app_operation, owner)
+        return schema.state
+
+    def _backfill_unique_fields(
+        self, migration: Migration, state: ProjectState
+    ) -> Steps:
+        """Backfill the unique fields that a migration has added.
+
+        Later data migrations expect every row to have a value.
+        """
+        for description in describe(migration.operations, migration.app_label):
+            operation = description.operation
+            if not isinstance(operation, AddField):
+                continue
+            field = operation.field
+            if not has_own_values(field) or self._is_converted(description):
+                continue
+            model = (migration.app_label, operation.model_name_lower)
+            # A later operation may have removed the field.
+            if find_field(state, *model, operation.name):
+                yield from temporary.backfill_unique_field(
+                    self.database,
+                    model=state.apps.get_model(*model),
+                    name=operation.name,
+                    field=field,
+                    owner=get_key(migration),
+                )
+
+    def _is_converted(self, addition: Description) -> bool:
+        """Return whether a selected conversion gives a new field its values."""
+        for app_label, operation in find_conversions(self.selection.migrations):
+            if addition.added in Description(operation, app_label).converted_fields:
+                return True
+        return False

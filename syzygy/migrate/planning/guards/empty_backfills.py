@@ -1,0 +1,143 @@
+"""Finds the ``Backfill`` operations that can select no row, whatever the data."""
+
+from collections.abc import Collection, Iterator
+
+from django.db.migrations import AddField
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.utils import resolve_relation
+from django.db.models import NOT_PROVIDED, Field
+
+from syzygy.analysis.description import (
+    Description,
+    FieldOrModel,
+    describe_parts,
+    flatten,
+)
+from syzygy.analysis.fields import (
+    get_options,
+    has_column,
+    has_table,
+    is_automatic_timestamp,
+)
+from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.states import ModelKey, State
+from syzygy.exceptions import StageError
+from syzygy.operations import Backfill
+from syzygy.stages.recipes import EXPLAIN_RECIPES
+
+_ONLY_NULLS = (
+    'Without "where", only NULLs are filled. To initialize the field, add it with '
+    "null=True and no default. To derive it from other fields, pass where=models.Q(), "
+    f'which overwrites all rows. "{EXPLAIN_RECIPES}" has the conditions of both.'
+)
+_TIMESTAMPS = (
+    "Add the field with null=True and without auto_now or auto_now_add, and set that "
+    f'option in a file after the Backfill: see "Initialize" in "{EXPLAIN_RECIPES}". If '
+    "the field is already deployed, pass a where that selects the rows to overwrite. "
+    "If the Backfill is deployed too, it has done nothing: move it to a new file, "
+    "and give it such a where."
+)
+_CLEARED = "If you do mean NULLs that are written later, select them with where."
+
+
+def find_empty_backfills(
+    graph: MigrationGraph, keys: Collection[MigrationKey], *, each_alone: bool = False
+) -> Iterator[StageError]:
+    """Yield an error for each such operation in the migrations with these keys.
+
+    They are deployed together, unless ``each_alone``.
+    """
+    rollout = () if each_alone else keys
+    checked = []
+    for key in keys:
+        operations = flatten(get_migration(graph, key).operations)
+        if any(isinstance(operation, Backfill) for operation in operations):
+            checked.append(key)
+    state = State()
+    for key in get_ancestry(graph, checked):
+        migration = get_migration(graph, key)
+        for operation in migration.operations:
+            for part in flatten([operation]):
+                if isinstance(part, Backfill) and key in checked:
+                    fix = _find_fix(part, migration.app_label, state)
+                    fix = fix or _find_fix_for_default(part, key, graph, rollout)
+                    if fix:
+                        reason = f"{part.describe()} can select no row."
+                        yield StageError(migration, reason, fix)
+            operation.state_forwards(migration.app_label, state)
+
+
+def _find_fix(backfill: Backfill, app_label: str, state: State) -> str | None:
+    model = app_label, backfill.model_name.lower()
+    if not has_table(get_options(model, state.models)):
+        return "Migrations skip proxy and unmanaged models. Name a managed model."
+    field = _find_field(model, backfill.name, state)
+    if field is None:
+        return None  # It may be inherited from an app that isn't loaded.
+    if field.generated or not has_column(field):
+        return f'The field has no column to write. For links, see "{EXPLAIN_RECIPES}".'
+    if backfill.where is None and not field.null:
+        return f"The field is NOT NULL. {_ONLY_NULLS}"
+    return None
+
+
+def _find_fix_for_default(
+    backfill: Backfill,
+    key: MigrationKey,
+    graph: MigrationGraph,
+    rollout: Collection[MigrationKey],
+) -> str | None:
+    """Return a fix if the field is new, and its rows get a value in place of NULL.
+
+    Clients may have written NULL to an older field, even if it has a default.
+    """
+    if backfill.where is not None:
+        return None
+    migration = get_migration(graph, key)
+    recent = {key}
+    for dependency in graph.nodes.keys() & migration.dependencies:
+        # A squashed migration spans many releases, so its fields may be old.
+        if not get_migration(graph, dependency).replaces:
+            recent.add(dependency)
+    # The history of an app that is being installed spans many releases, and no rows.
+    if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
+        recent.update(rollout)
+    parts = []
+    for ancestor in graph.forwards_plan(key):
+        if ancestor in recent:
+            parts += describe_parts(get_migration(graph, ancestor))
+    model = migration.app_label, backfill.model_name.lower()
+    field = _find_added_field(FieldOrModel(model, backfill.name), parts)
+    if field is None:
+        return None
+    if is_automatic_timestamp(field):
+        return f"The rows get the current time. {_TIMESTAMPS} {_CLEARED}"
+    defaults = field.default, field.db_default
+    has_value = any(each is not None and each is not NOT_PROVIDED for each in defaults)
+    if has_value or not field.null:
+        return f"The rows get the default of the new field. {_ONLY_NULLS} {_CLEARED}"
+    return None
+
+
+def _find_added_field(target: FieldOrModel, parts: list[Description]) -> Field | None:
+    """Return a field as one of these operations adds it, under whichever name."""
+    for part in reversed(parts):
+        # A foreign key can also be named by its column.
+        names = {target, target._replace(name=target.name.removesuffix("_id"))}
+        if part.renamed and part.renamed.new in names:
+            target = part.renamed.old
+        elif isinstance(part.operation, AddField) and part.added in names:
+            return part.operation.field
+    return None
+
+
+def _find_field(model: ModelKey, name: str, state: State) -> Field | None:
+    """Return a field of a model or of its parents, also by the name of its column."""
+    if model not in state.models:
+        return None
+    fields = state.models[model].fields
+    field: Field | None = fields.get(name) or fields.get(name.removesuffix("_id"))
+    for base in state.models[model].bases:
+        if field is None and isinstance(base, str):
+            field = _find_field(resolve_relation(base, *model), name, state)
+    return field

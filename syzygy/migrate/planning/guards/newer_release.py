@@ -1,0 +1,164 @@
+"""Notices that the code was rolled back without ``migrate --undo``.
+
+The database then has migrations of a newer release, which may have made a table
+unusable for this release, or may rely on values that this release doesn't maintain.
+"""
+
+from datetime import datetime
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.migrations.state import ProjectState
+from django.db.models import Model
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.records import Rollout, Status
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.output import format_database_options, format_migration
+
+
+def describe_unusable_table(loader: Loader, models: ProjectState) -> str | None:
+    """Return the message about a table to which this release can't write, if any.
+
+    ``models`` is the state of the applied migrations that this release has.
+    """
+    connection = loader.journal.connection
+    newer_migrations = _find_newer_migrations(loader)
+    if not newer_migrations:
+        return None
+    for model in models.apps.get_models():
+        app_label = model._meta.app_label
+        table = model._meta.db_table
+        if app_label not in newer_migrations:
+            continue
+        if not Operation().allow_migrate_model(connection.alias, model):
+            continue
+        problem = _find_column_problem(connection, model)
+        if problem:
+            newer_migration = newer_migrations[app_label]
+            return (
+                f"This release can't write to {table}, because {problem}. The database "
+                f"has applied {newer_migration}, which this release doesn't have.\n"
+                "To roll back, first run this with the newer release: "
+                "migrate --pre-deploy --undo\n"
+                "To revert a rename, then also run: migrate --undo\n"
+                "If other migrations have replaced that migration: "
+                f"migrate {app_label} --prune"
+            )
+    return None
+
+
+def _find_newer_migrations(loader: Loader) -> dict[str, str]:
+    """Return the last applied migration of each app, if its file is missing."""
+    known = loader.graph.nodes.keys() | loader.disk_migrations.keys()
+    if known.issuperset(loader.applied_migrations):
+        return {}
+    records = MigrationRecorder(loader.journal.connection).applied_migrations()
+    in_applied_order = sorted(records.values(), key=lambda record: record.pk)
+    # The last name of each app wins.
+    last_names = {record.app: record.name for record in in_applied_order}
+    return {
+        app_label: f"{app_label}.{name}"
+        for app_label, name in last_names.items()
+        if (app_label, name) not in known
+    }
+
+
+def _find_column_problem(
+    connection: BaseDatabaseWrapper, model: type[Model]
+) -> str | None:
+    """Return why an INSERT with the columns of a model would fail, or ``None``."""
+    backend = get_backend(connection)
+    columns = backend.read_table(model._meta.db_table).columns
+    if not columns:  # The table doesn't exist.
+        return None
+    declared = {str(field.column) for field in model._meta.local_concrete_fields}
+    dropped = declared - columns.keys()
+    if dropped:
+        return f"the column {min(dropped)} was dropped or renamed"
+    required = {
+        name
+        for name, column in columns.items()
+        if not column.null_ok and column.default is None
+    }
+    omitted = required - declared
+    if omitted:
+        return f"the column {min(omitted)} is required"
+    return None
+
+
+def describe_missing_undo(loader: Loader, schedule: Schedule) -> str | None:
+    """Return a warning if a newer rollout has applied a post-deploy migration."""
+    newer = _find_later_records(loader, schedule)
+    if not newer:
+        return None
+    names = []
+    # The first rollout with such a migration, and those that have followed it.
+    rollouts = []
+    for rollout in loader.journal.get_open_since(min(newer.values())):
+        keys = [key for key in rollout.migrations if key in newer]
+        if not keys or rollout.status is Status.UNDONE:
+            continue
+        names += [
+            format_migration(key)
+            for key in keys
+            if rollout.migrations[key].stage is Stage.POST_DEPLOY
+        ]
+        if names:
+            rollouts.append(rollout)
+    if not names:
+        return None
+    undos = "\n".join(_describe_undo(loader, each) for each in reversed(rollouts))
+    return (
+        "A newer rollout has applied post-deploy migrations that this release doesn't "
+        f"have: {', '.join(names)}. Unless they are reverted, the next deployment "
+        "skips them, and may lose what this release writes.\n"
+        "If you are rolling back, undo one release at a time, with its own code, and "
+        "replace it with the previous release between the two commands. The second "
+        f"command drops the release's new columns and tables, with their data:\n{undos}"
+    )
+
+
+def _describe_undo(loader: Loader, rollout: Rollout) -> str:
+    """Return the commands that revert a rollout, and keep this release's migrations."""
+    target = f"--undo {rollout.id}"
+    caution = ""
+    known = loader.get_known()
+    # An id also selects all later rollouts.
+    selected = loader.journal.get_since(rollout.id)
+    if any(known.intersection(each.migrations) for each in selected):
+        target = "APP NAME"
+        caution = (
+            " NAME is the last migration that this release has of the app: --undo "
+            "would revert too much."
+        )
+    target += format_database_options(loader.journal.connection.alias)
+    return f'  "migrate --pre-deploy {target}", and then "migrate {target}".{caution}'
+
+
+def _find_later_records(
+    loader: Loader, schedule: Schedule
+) -> dict[MigrationKey, datetime]:
+    """Return what was applied after all migrations of this release, and when.
+
+    A squashed migration is recorded after those that it replaces, so they don't count.
+    """
+    known = loader.get_known()
+    if known.issuperset(loader.applied_migrations):
+        return {}
+    records = MigrationRecorder(loader.journal.connection).applied_migrations()
+    last_id = max((records[key].pk for key in known.intersection(records)), default=0)
+    earlier_apps = {record.app for record in records.values() if record.pk <= last_id}
+    removed_apps = earlier_apps - loader.migrated_apps
+    # A migration that stays pending may be a post-deploy one under another name.
+    pending = set(loader.get_unapplied()).difference(schedule.running)
+    pending_apps = {migration.app_label for migration in pending}
+    return {
+        key: record.applied
+        for key, record in records.items()
+        if record.pk > last_id and record.app not in removed_apps | pending_apps
+    }

@@ -1,0 +1,377 @@
+"""The reasons for which ``migrate`` refuses to begin.
+
+Each ``refuse_`` function raises ``CommandError``, unless it names another error. The
+planners call them in the order of this module, most of them through a ``check_``
+function.
+
+Two kinds of refusals need more than a planner, and are made further up:
+``deployment/problems.py`` refuses the errors of ``check_migrations``, and
+``preview/long_locks.py`` refuses long locks. ``steps/resume/`` has those about
+interrupted migrations. Wrong options are rejected where they are read: in the command,
+and in ``undo.py``.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from django.core.management import CommandError
+from django.db.migrations import CreateModel, Migration
+from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
+
+from syzygy.analysis.fields import has_table
+from syzygy.analysis.graph import find_exempt_migrations, find_squashes
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History, Loader
+from syzygy.database.journal.records import Status
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.planning.backwards import is_only_recorded
+from syzygy.migrate.planning.guards import restores, taken_over_tables
+from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
+from syzygy.migrate.planning.guards.newer_release import describe_unusable_table
+from syzygy.migrate.planning.guards.rewritten_history import find_foreign_records
+from syzygy.migrate.planning.request import Faking
+from syzygy.migrate.planning.selection import Selection
+from syzygy.migrate.planning.undo import (
+    LAST,
+    Undo,
+    find_missing_files,
+    find_replacement,
+)
+from syzygy.migrate.steps.resume.interrupted import find_point
+from syzygy.migrate.steps.resume.progress import ResumeTarget
+from syzygy.migrate.transitional import strategies
+from syzygy.migrate.transitional.elements import is_indexed_as_text
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.strategies.base import PlannedRollout
+from syzygy.stages.kept_fields import find_kept_fields
+from syzygy.stages.ordering import may_overtake
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_graph_key
+from syzygy.utils.output import format_database_options, format_migration
+
+# The selected migrations, in either stage.
+
+
+def check_selection(loader: Loader, selection: Selection) -> None:
+    """Refuse a command whose targets or rollouts this release can't reach."""
+    refuse_both_directions(selection.schedule)
+    if selection.undo:
+        refuse_undo_without_files(loader, selection.undo)
+        refuse_undo_of_dependency(loader, selection.undo, selection.migrations)
+
+
+def refuse_both_directions(schedule: Schedule) -> None:
+    """Raise ``InvalidMigrationPlan`` for a command that both applies and reverts."""
+    directions = {is_reverted for _, is_reverted in schedule.migration_plan}
+    if len(directions) > 1:
+        raise InvalidMigrationPlan(
+            "One command can't both apply and revert migrations."
+        )
+
+
+def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
+    """Refuse to undo a migration that this release can't revert by itself.
+
+    A missing file is accepted if the rollout is only pre-deployed, or if its undo has
+    begun.
+    """
+    for key in find_missing_files(undo, loader):
+        replacement = find_replacement(loader, key)
+        for squashed_key in find_squashes(loader, key):
+            _refuse_squash_of_earlier(loader, undo, loader.replacements[squashed_key])
+            if squashed_key == replacement:
+                break
+        if replacement is None and not undo.accepts_missing_file(key):
+            name = format_migration(key)
+            raise CommandError(
+                f"This release doesn't have the migration {name}. Nothing was undone. "
+                "Run the command with the release that applied the migration."
+            )
+
+
+def _refuse_squash_of_earlier(loader: Loader, undo: Undo, squashed: Migration) -> None:
+    if undo.migrations.keys() >= set(squashed.replaces):
+        return
+    options = format_database_options(loader.journal.connection.alias)
+    raise CommandError(
+        f"{squashed} is a squashed migration. Reverting it would also revert "
+        "migrations of earlier rollouts. Nothing was undone. Revert each app "
+        f'separately: "migrate APP NAME{options}".'
+    )
+
+
+def refuse_undo_of_dependency(
+    loader: Loader, undo: Undo, reverted: Sequence[Migration]
+) -> None:
+    """Refuse to revert a migration that another one needs, which stays applied."""
+    reverted_keys = {get_graph_key(migration) for migration in reverted}
+    staying = loader.applied_migrations.keys() - reverted_keys
+    for migration in reverted:
+        descendants = loader.graph.backwards_plan(get_graph_key(migration))
+        for key in staying.intersection(descendants):
+            dependent = loader.get_node(key)
+            if not may_overtake(dependent, migration, loader.graph):
+                raise CommandError(
+                    f"{dependent} depends on {migration}, but isn't in "
+                    f"{undo.describe()}. Nothing was undone.\nIf an earlier rollout "
+                    "has it, pass that id to --undo, which then reverts both rollouts. "
+                    "That also drops the columns and tables that the earlier one has "
+                    "added, so return to the release before it."
+                )
+
+
+# The schedule of "migrate --pre-deploy".
+
+
+def refuse_unrecorded_tables(loader: Loader, selection: Selection) -> None:
+    """Refuse ``--fake-initial`` if the stages would take existing tables for new ones.
+
+    No change to a new table, or to a new database, is postponed.
+    """
+    if selection.request.faking is not Faking.INITIAL or selection.schedule.is_backward:
+        return
+    connection = loader.journal.connection
+    existing = connection.introspection.table_names()
+    last_by_app = {migration.app_label: migration for migration in selection.migrations}
+    for migration in selection.migrations:
+        is_last = migration is last_by_app[migration.app_label]
+        if is_last and (loader.applied_migrations or len(selection.migrations) == 1):
+            continue  # No other migration takes its tables for new ones.
+        subject = ResumeTarget(get_graph_key(migration))
+        for table in _find_initial_tables(migration):
+            # On MySQL, the migration may have created the table before it stopped.
+            if table in existing and not find_point(loader.journal, subject):
+                options = format_database_options(connection.alias)
+                raise CommandError(
+                    f"The table {table} exists, but {migration} isn't recorded as "
+                    "applied, so --pre-deploy can't tell what the old release uses. "
+                    "Nothing was changed.\n"
+                    f'For each such app, first run "migrate APP NAME --fake{options}", '
+                    "where NAME is the last migration that its tables match. If no "
+                    "release uses the database, omit --pre-deploy instead."
+                )
+
+
+def _find_initial_tables(migration: Migration) -> Iterator[str]:
+    """Yield the tables that a migration creates, if ``--fake-initial`` may fake it."""
+    app_label = migration.app_label
+    is_first = all(app != app_label for app, _ in migration.dependencies)
+    if not (migration.initial or is_first):
+        return
+    for operation in migration.operations:
+        if isinstance(operation, CreateModel) and has_table(operation.options):
+            default = f"{app_label}_{operation.name_lower}"
+            yield operation.options.get("db_table") or default
+
+
+def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
+    """Raise ``StageError`` with the problems that ``stages/schedule.py`` has found."""
+    problems = selection.schedule.problems
+    if not problems:
+        return
+    refusal, *others = (problem.error for problem in problems)
+    for other in others:
+        refusal.add_note(str(other))
+    note_forgotten_migrate(refusal, journal, selection)
+    raise refusal
+
+
+# A database that releases use, in either stage.
+
+
+def check_database(
+    schema: TransitionalSchema, history: History, selection: Selection, stage: Stage
+) -> None:
+    """Refuse a schedule that can't run on the database as it is."""
+    loader = history.loader
+    refuse_squash_of_unfinished(schema.journal, loader)
+    refuse_mismatched_journal(loader, schema)
+    if selection.undo:
+        refuse_undo_of_other_history(loader, selection.undo)
+    refuse_irreversible(selection)
+    refuse_conversion_of_kept_field(loader, selection)
+    refuse_empty_backfill(loader, selection, stage)
+    refuse_losing_temporary_changes(schema, history, selection.schedule)
+    refuse_index_on_text(history, selection.schedule)
+
+
+def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
+    """Refuse a squash of a migration that is partially applied."""
+    squashed = loader.get_known() - loader.graph.nodes.keys()
+    if not squashed:
+        return
+    partially_applied = squashed.intersection(journal.get_first_parts())
+    if partially_applied:
+        name = format_migration(min(partially_applied))
+        raise CommandError(
+            f"{name} is partially applied, and this release has squashed it. "
+            'Nothing was applied. Run "migrate" with a release from before the '
+            "squash first."
+        )
+
+
+def refuse_mismatched_journal(loader: Loader, schema: TransitionalSchema) -> None:
+    """Refuse a database whose tables contradict the journal, as after a restore."""
+    message = restores.describe_mismatch(loader, schema)
+    if message:
+        raise CommandError(message)
+
+
+def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
+    """Refuse ``--undo`` if it may revert something else than is meant."""
+    if not undo.migrations:
+        return
+    foreign = find_foreign_records(loader, since=undo.rollouts[0])
+    options = format_database_options(loader.journal.connection.alias)
+    advice = f'Nothing was undone. Revert each app with "migrate APP NAME{options}".'
+    recorded_again = [key for key in foreign if key in undo.migrations]
+    if recorded_again:
+        raise CommandError(
+            f"{format_migration(recorded_again[0])} was recorded again after "
+            f"{undo.describe()}, so its file may have other operations now. {advice}"
+        )
+    if foreign and undo.argument == LAST:
+        raise CommandError(
+            f"{format_migration(foreign[0])} was applied after {undo.describe()} "
+            "began, and the journal doesn't have it. The journal may be from an older "
+            f"backup. {advice}"
+        )
+
+
+def refuse_irreversible(selection: Selection) -> None:
+    """Raise ``IrreversibleError`` before a rollback that would stop halfway."""
+    schedule = selection.schedule
+    is_reverting = schedule.is_backward and schedule.migration_plan
+    if not is_reverting:
+        return
+    lines = []
+    for migration in schedule.selected:
+        if is_only_recorded(selection, migration):
+            continue
+        for operation in migration.operations:
+            if not operation.reversible:
+                description = operation.describe()
+                lines.append(f"{migration}: {description} is irreversible.")
+    if not lines:
+        return
+    lines.append(
+        "Nothing was undone. To keep the effect of such an operation, give it "
+        "reverse_code=RunPython.noop or reverse_sql=RunSQL.noop."
+    )
+    if selection.undo:
+        lines.append(
+            "If you can't edit it, add --fake. That keeps the whole file, with its "
+            "schema changes, on which the old release and the next deployment may fail."
+        )
+    raise IrreversibleError("\n".join(lines))
+
+
+def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> None:
+    """Refuse a ``ConvertFields`` that would overwrite a field which stays."""
+    for migration in selection.migrations:
+        for error in find_kept_fields(loader.graph, migration):
+            raise CommandError(f"{migration}: {error}\nNothing was changed.")
+
+
+def refuse_empty_backfill(loader: Loader, selection: Selection, stage: Stage) -> None:
+    """Refuse to apply a ``Backfill`` that can select no row.
+
+    The migrations of ``--pre-deploy`` are one rollout. A plain ``migrate`` may catch up
+    on many releases, so it judges the files as the system check does: each alone, and
+    without the baseline and the squashed migrations.
+    """
+    if selection.schedule.is_backward:
+        return
+    keys = [get_graph_key(migration) for migration in selection.migrations]
+    each_alone = stage is Stage.POST_DEPLOY
+    if each_alone and keys:
+        exempt = find_exempt_migrations(loader)
+        keys = [key for key in keys if key not in exempt]
+    for error in find_empty_backfills(loader.graph, keys, each_alone=each_alone):
+        raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
+
+
+def refuse_losing_temporary_changes(
+    schema: TransitionalSchema, history: History, schedule: Schedule
+) -> None:
+    """Refuse to remove the model of a table that stays, and is still relaxed."""
+    for migration, table in taken_over_tables.find_relaxed(schema, schedule, history):
+        options = format_database_options(schema.connection.alias)
+        command = f"migrate {migration.app_label} {migration.name}{options}"
+        raise CommandError(
+            f"Reverting {migration} removes the model of {table} before the "
+            "constraints and defaults of that table are restored. Nothing was undone. "
+            f'Run "{command}" first, and then this command again.'
+        )
+
+
+def refuse_index_on_text(history: History, schedule: Schedule) -> None:
+    """Refuse to postpone a change to a ``TextField`` whose column keeps an index."""
+    connection = history.connection
+    if schedule.is_backward or not schedule.postponed:
+        return
+    if get_backend(connection).can_index_text:
+        return
+    models = history.get_state(schedule.migration_plan)
+    elements = strategies.relax(schedule.postponed, models, connection)
+    for key, element in elements.items():
+        if is_indexed_as_text(models, key, element):
+            raise CommandError(
+                f"A postponed migration makes {key.app_label}.{key.model_name}."
+                f"{key.name} a TextField, which the new release needs. But the column "
+                "has an index until then, and MySQL can't index a text column. Nothing "
+                "was applied.\n"
+                "Remove the index in a migration of its own before that one, with "
+                "stage = Stage.PRE_DEPLOY. The old release then runs without the index."
+            )
+
+
+# A database that releases use, in "migrate --pre-deploy".
+
+
+def refuse_unusable_table(
+    loader: Loader, schedule: Schedule, schema: TransitionalSchema
+) -> None:
+    """Refuse to deploy a release that can't write to a table of a newer release.
+
+    A plain ``migrate`` isn't refused, because the pods of an old release may run it.
+    """
+    if schedule.is_backward:
+        return
+    message = describe_unusable_table(loader, schema.models)
+    if message:
+        raise CommandError(message)
+
+
+def refuse_incompatible_operations(
+    rollout: PlannedRollout, selection: Selection
+) -> None:
+    """Refuse the operations for which no temporary change supports both releases.
+
+    The ``validate()`` methods in ``transitional/strategies/`` have the reasons.
+    """
+    try:
+        strategies.validate(rollout)
+    except CommandError as refusal:
+        note_forgotten_migrate(refusal, rollout.schema.journal, selection)
+        raise
+
+
+# What earlier rollouts have to do with a refusal of "migrate --pre-deploy".
+
+
+def note_forgotten_migrate(
+    refusal: Exception, journal: Journal, selection: Selection
+) -> None:
+    """Add to a refusal each earlier rollout that waits for its ``migrate``."""
+    if selection.schedule.is_backward:
+        return
+    option = format_database_options(journal.connection.alias)
+    for rollout in journal.get_open():
+        is_this_release = selection.keys.issubset(rollout.migrations)
+        if rollout.status is Status.EXPANDED and not is_this_release:
+            refusal.add_note(
+                f"Rollout {rollout.id} isn't complete, which may be the cause. If "
+                f'its release is live, run "migrate{option}" with the code of that '
+                "release, and then this command again."
+            )

@@ -1,0 +1,219 @@
+"""Notices that the tables lack what the journal has on record.
+
+That happens if the tables are restored from a backup without the journal, or are
+changed by hand. The catalog is asked about each temporary change, and about the columns
+and tables that a partially applied migration has added. The error has the SQL that
+makes the journal match the catalog.
+
+``django_migrations`` isn't compared with the catalog. As in Django, they may differ,
+for example after a switch to another branch.
+"""
+
+from collections.abc import Container, Iterable, Iterator
+from copy import deepcopy
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from django.db.migrations import CreateModel
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.description import describe
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.sql.text import unquote
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.planning.columns import (
+    ColumnOrTable,
+    Names,
+    find_declared_columns,
+    format_names,
+    get_name,
+)
+from syzygy.migrate.steps.resume import interrupted
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.stages.split import get_key
+from syzygy.utils.output import format_migration, name_shell
+
+_NOT_RESTORED = "After the SQL below, no command restores these constraints if missing:"
+_SAFEST_FIX = (
+    "Nothing was changed. If you have restored a backup, restore the apps' tables, "
+    "django_migrations and the journal from the same one. If you have changed a table "
+    "by hand, revert that change."
+)
+
+
+def _find_added(
+    app_label: str, operations: Iterable[Operation], state: ProjectState
+) -> Names:
+    """Return the columns of ``state`` that operations add: one for each new table."""
+    names = set()
+    for description in describe(operations, app_label):
+        # A subclass may skip its work, for example on some databases.
+        if description.added is None or description.is_custom:
+            continue
+        model, field_name = description.added
+        if not field_name and model in state.models:
+            field_name = next(iter(state.models[model].fields), "")
+        name = get_name(state, model, field_name)
+        # Not every backend can look up a table in another schema.
+        if name and "." not in name.table:
+            names.add(name)
+    return names
+
+
+class _DamagedPart(NamedTuple):
+    """The first part of a migration, of which the catalog lacks a column or a table."""
+
+    key: MigrationKey
+    existing: Names
+    missing: Names
+
+    def describe(self) -> str:
+        return (
+            f"{format_migration(self.key)} is partially applied, but "
+            f"{format_names(self.missing)} is missing"
+        )
+
+
+class _Catalog:
+    """Looks up the columns of this release's models in the database."""
+
+    def __init__(self, loader: Loader) -> None:
+        self.loader = loader
+        self.connection = loader.journal.connection
+
+    @cached_property
+    def models(self) -> ProjectState:
+        return self.loader.project_state()
+
+    def has(self, name: ColumnOrTable) -> bool:
+        backend = get_backend(self.connection)
+        # db_table and db_column may be in quotes.
+        table = unquote(backend.quote(name.table))
+        column = unquote(backend.quote(name.column))
+        return backend.read_column(table, column) is not None
+
+    def select_migrated(self, names: Names) -> Names:
+        """Return the columns that Django creates in this database.
+
+        This renders the models, so it is only for columns that look wrong.
+        """
+        return {name for name in names if name in self._migrated}
+
+    @cached_property
+    def _migrated(self) -> Names:
+        names = set()
+        for model in self.models.apps.get_models(include_auto_created=True):
+            # A join table is created with the model that has the field. The stubs don't
+            # know that auto_created is that model.
+            creator: Any = model._meta.auto_created or model
+            if not Operation().allow_migrate_model(self.connection.alias, creator):
+                continue
+            for field in model._meta.local_concrete_fields:
+                if field.db_type(self.connection):
+                    names.add(ColumnOrTable(model._meta.db_table, str(field.column)))
+        return names
+
+
+def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_DamagedPart]:
+    """Yield the first parts that the catalog contradicts.
+
+    ``models`` is the state of the applied migrations and first parts.
+    """
+    catalog = _Catalog(loader)
+    # On MySQL, an interrupted rollback may have dropped some of the columns.
+    points = interrupted.find_pending(loader.journal, loader.applied_migrations)
+    half_reverted = {point.entry.owner for point in points if point.subject.is_backward}
+    for key, recorded in loader.journal.get_first_parts().items():
+        if key not in loader.graph.nodes or key in loader.applied_migrations:
+            continue
+        if recorded.is_faked or key in half_reverted:
+            continue
+        migration = loader.disk_migrations[key]
+        finished = [migration.operations[position] for position in recorded.first_part]
+        names = _find_added(migration.app_label, finished, catalog.models)
+        # Leave out the columns that a pending migration renames.
+        names &= find_declared_columns(models)
+        existing = {name for name in names if catalog.has(name)}
+        missing = catalog.select_migrated(names - existing)
+        if missing:
+            creations = [each for each in finished if isinstance(each, CreateModel)]
+            first_columns = _find_added(migration.app_label, creations, catalog.models)
+            yield _DamagedPart(
+                key,
+                existing=_name_tables(existing, first_columns),
+                missing=_name_tables(missing, first_columns),
+            )
+
+
+def _name_tables(names: Names, first_columns: Names) -> Names:
+    """Return columns, with each new table in place of its columns."""
+    tables = {column.table for column in first_columns}
+    return {
+        ColumnOrTable(name.table) if name.table in tables else name for name in names
+    }
+
+
+def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list[str]:
+    """Return the statements that remove first parts from the journal."""
+    statements = []
+    for rollout in journal.get_open():
+        corrected = deepcopy(rollout)
+        for key, migration in corrected.migrations.items():
+            if key in keys:
+                migration.first_part = []
+                migration.operations = []
+        if corrected != rollout:
+            statements.append(journal.get_update_sql(corrected))
+    return statements
+
+
+def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
+    """Return a message with the fix if the catalog contradicts the journal."""
+    journal = loader.journal
+    if not journal.exists():
+        return None
+    pending = {get_key(migration) for migration in loader.get_unapplied()}
+    stale = schema.find_discrepancies(pending)
+    parts = list(_find_damaged_parts(loader, schema.models))
+    if not stale and not parts:
+        return None
+    problems = [part.describe() for part in parts]
+    for entry, reason in stale:
+        owner = format_migration(entry.owner)
+        problems.append(f"{entry.describe()}, for {owner}, but {reason}")
+    for part in parts:
+        if part.existing:
+            return _format_message(problems, _advise_on_partial(part))
+    statements = _get_forgetting_sql(journal, {part.key for part in parts})
+    if stale:
+        statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
+    shell = name_shell(journal.connection.alias)
+    advice = (
+        "If the tables are right, and django_migrations agrees with them, correct the "
+        f"journal in {shell}, and run the command again:\n"
+        f"{journal.format_sql(statements)}"
+    )
+    lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
+    if lost:
+        advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
+    return _format_message(problems, advice)
+
+
+def _format_message(problems: Iterable[str], advice: str) -> str:
+    lines = ["The database differs from the journal:"]
+    lines += [f"  {problem}" for problem in problems]
+    lines += [_SAFEST_FIX, advice]
+    return "\n".join(lines)
+
+
+def _advise_on_partial(part: _DamagedPart) -> str:
+    """Advise on a first part that can count neither as applied nor as pending."""
+    return (
+        f"Otherwise, the database has only some columns of "
+        f"{format_migration(part.key)}. Either create {format_names(part.missing)} by "
+        f"hand, or drop {format_names(part.existing)} with the data. Then run the "
+        "command again."
+    )

@@ -1,0 +1,262 @@
+"""Notices that the journal is about another history than the migration files.
+
+That happens if migrations are rewritten, faked, or recorded without the journal.
+"""
+
+from collections.abc import Collection, Iterator
+from datetime import datetime
+
+from django.db.migrations import AddField
+
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey, find_squashes
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History, Loader
+from syzygy.database.journal.records import Entry, EntryKind, Rollout, Status
+from syzygy.database.journal.tables import ROLLOUTS_TABLE
+from syzygy.migrate.planning.columns import (
+    ColumnOrTable,
+    Names,
+    find_declared_columns,
+    find_tables_and_columns,
+    format_names,
+    get_name,
+)
+from syzygy.migrate.transitional.translation import locate
+from syzygy.utils.output import format_migration, name_shell
+
+# Entries that no migration will end.
+
+
+def find_stranded(history: History) -> list[Entry]:
+    """Return the entries about columns and tables that no migration is going to drop.
+
+    No model of this release has them, and the migration that was to drop them is faked
+    or deleted.
+    """
+    loader = history.loader
+    entries = loader.journal.get_entries()
+    candidates = [entry for entry in entries if _may_be_stranded(loader, entry)]
+    if not candidates:
+        return []
+    models = loader.project_state()
+    return [
+        entry
+        for entry in candidates
+        if locate(models, entry.key) is None and not _will_end(history, entry)
+    ]
+
+
+def _may_be_stranded(loader: Loader, entry: Entry) -> bool:
+    kind = entry.key.kind
+    is_relaxed = kind.is_transitional and kind is not EntryKind.SYNC_TRIGGER
+    return is_relaxed and _has_lost_owner(loader, entry)
+
+
+def _has_lost_owner(loader: Loader, entry: Entry) -> bool:
+    """Return whether the migration of an entry isn't going to run."""
+    is_applied = entry.owner in loader.applied_migrations
+    if entry.owner in loader.get_known():
+        return is_applied
+    # A migration that has run, and is unknown here, belongs to a newer release.
+    if is_applied:
+        return False
+    if entry.owner not in loader.journal.get_first_parts():
+        return True
+    # A first part also belongs to a newer release, unless the app's whole history was
+    # recorded after that part.
+    app_label, _ = entry.owner
+    times = _get_record_times(loader)
+    app_times = [time for (label, _), time in times.items() if label == app_label]
+    return all(time > entry.since for time in app_times)
+
+
+def _get_record_times(loader: Loader) -> dict[MigrationKey, datetime]:
+    """Return when each applied migration was recorded in ``django_migrations``."""
+    # First parts and squashed migrations have no record of their own.
+    return {
+        key: record.applied
+        for key, record in loader.applied_migrations.items()
+        if hasattr(record, "applied") and key not in loader.replacements
+    }
+
+
+def _will_end(history: History, entry: Entry) -> bool:
+    """Return whether ``migrate`` deletes an entry, although no model has its column."""
+    loader = history.loader
+    pending = set(loader.get_unapplied())
+    migrations = history.get_all_in_order()
+    applied = [migration for migration in migrations if migration not in pending]
+    if locate(loader.replay(applied), entry.key):
+        return True  # A pending migration removes or renames the field.
+    is_own = entry.owner in loader.get_known()
+    return is_own and not _exists(loader, _get_subject(entry))
+
+
+def _get_subject(entry: Entry) -> ColumnOrTable:
+    return ColumnOrTable(entry.key.table, entry.key.column)
+
+
+def _exists(loader: Loader, name: ColumnOrTable) -> bool:
+    backend = get_backend(loader.journal.connection)
+    if name.column:
+        return backend.read_column(name.table, name.column) is not None
+    return backend.has_table(name.table)
+
+
+def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
+    """Return a warning about the result of :func:`find_stranded`, with the fix."""
+    journal = loader.journal
+    backend = get_backend(journal.connection)
+    quote = backend.quote
+    unused = _find_unused(loader, stranded)
+    # A sync trigger would fail each write once its column is dropped.
+    triggers = _find_triggers(loader, stranded)
+    statements = []
+    for trigger in triggers:
+        statements += backend.triggers.get_drop_sql(trigger.key.column)
+    # The name of a join table begins with that of its model's table, and comes first.
+    for table, column in sorted(unused, reverse=True):
+        if column:
+            statements.append(f"ALTER TABLE {quote(table)} DROP COLUMN {quote(column)}")
+        else:
+            statements.append(f"DROP TABLE {quote(table)}")
+    statements.append(journal.get_delete_sql([*stranded, *triggers]))
+    owners = {entry.owner for entry in stranded}
+    statements += _get_closing_sql(loader, owners)
+
+    names = format_names(unused or {_get_subject(entry) for entry in stranded})
+    migrations = ", ".join(format_migration(owner) for owner in sorted(owners))
+    fix = "run this"
+    if unused:
+        fix = f"and you no longer need the data, drop {names}"
+    caution = ""
+    # Only the columns of a conversion have NULL as their temporary default.
+    if unused and any(entry.definition.get("is_null") for entry in stranded):
+        caution = "Its conversion hasn't ended, so the other fields may be incomplete. "
+    return (
+        f"{names} stays as it is: no migration of this release changes it, although "
+        f"the journal has it on record for {migrations}. {caution}If this is an old "
+        f"release, do nothing. If the migrations were rewritten or faked, {fix} "
+        f"in {name_shell(journal.connection.alias)}:\n{journal.format_sql(statements)}"
+    )
+
+
+def _find_triggers(loader: Loader, stranded: Collection[Entry]) -> list[Entry]:
+    tables = {entry.key.table for entry in stranded}
+    return [
+        entry
+        for entry in loader.journal.get_entries()
+        if entry.key.kind is EntryKind.SYNC_TRIGGER
+        and entry.key.table in tables
+        and _has_lost_owner(loader, entry)
+    ]
+
+
+def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
+    """Return the existing columns and tables of these entries that no model has."""
+    quote = get_backend(loader.journal.connection).quote
+
+    def normalize(name: ColumnOrTable) -> ColumnOrTable:
+        # A forged entry may spell a model's column with quotes, or in capitals.
+        return ColumnOrTable(quote(name.table).lower(), quote(name.column).lower())
+
+    models = loader.project_state()
+    # The first set has unmanaged models, and the second all columns of join tables.
+    names = find_declared_columns(models) | find_tables_and_columns(models)
+    declared = {normalize(name) for name in names}
+    tables = {name.table for name in declared}
+    unused = set()
+    for entry in stranded:
+        name = _get_subject(entry)
+        if normalize(name).table not in tables:
+            name = ColumnOrTable(name.table)
+        if normalize(name) not in declared and _exists(loader, name):
+            unused.add(name)
+    return unused
+
+
+def _get_closing_sql(loader: Loader, owners: Collection[MigrationKey]) -> Iterator[str]:
+    """Yield the statements that close rollouts which wait only for deleted files."""
+    known = loader.get_known()
+    table = loader.journal.qualify(ROLLOUTS_TABLE)
+    for rollout in loader.journal.get_open():
+        pending = rollout.migrations.keys() - loader.applied_migrations.keys()
+        if pending.intersection(owners) and pending.isdisjoint(known):
+            values = f"status = '{Status.COMPLETE.value}', ended = began"
+            yield f"UPDATE {table} SET {values} WHERE id = {rollout.id}"
+
+
+# Records in django_migrations that no rollout has written.
+
+
+def find_foreign_records(loader: Loader, since: Rollout) -> list[MigrationKey]:
+    """Return the migrations that were recorded after a rollout began, but by none."""
+    times = {
+        key: time
+        for key, time in _get_record_times(loader).items()
+        if time >= since.began and not _has_recorded(loader, since, key, time)
+    }
+    if not times:
+        return []
+    rollouts = loader.journal.get_open_since(since.began)
+    return [
+        key
+        for key, time in times.items()
+        if not any(_has_recorded(loader, rollout, key, time) for rollout in rollouts)
+    ]
+
+
+def _has_recorded(
+    loader: Loader, rollout: Rollout, key: MigrationKey, time: datetime
+) -> bool:
+    if key in rollout.migrations:
+        return rollout.ended is None or time <= rollout.ended
+    # Applying a squashed migration records the migrations that it replaces.
+    return any(
+        _has_recorded(loader, rollout, squashed_key, time)
+        for squashed_key in find_squashes(loader, key)
+    )
+
+
+def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
+    """Yield a warning for each new column whose temporary change the journal has lost.
+
+    Only the migrations that are newer than the journal are examined.
+    """
+    last = loader.journal.get_last()
+    if last is None:
+        return
+    for key in find_foreign_records(loader, since=last):
+        if key not in loader.graph.nodes:
+            continue
+        for operation in loader.get_node(key).operations:
+            if isinstance(operation, AddField):
+                yield from _describe_relaxed_column(loader, key, operation)
+
+
+def _describe_relaxed_column(
+    loader: Loader, key: MigrationKey, operation: AddField
+) -> Iterator[str]:
+    app_label, _ = key
+    model = app_label, operation.model_name_lower
+    models = loader.project_state()
+    field = find_field(models, *model, operation.name)
+    name = get_name(models, model, operation.name)
+    if field is None or name is None or field.many_to_many or field.generated:
+        return
+    column = get_backend(loader.journal.connection).read_column(*name)
+    subjects = {_get_subject(entry) for entry in loader.journal.get_entries()}
+    if column is None or name in subjects:
+        return
+    if column.default is not None and not field.has_db_default():
+        symptom, fix = "has a default", "drop the default"
+    elif column.is_nullable and not field.null:
+        symptom, fix = "allows NULL", "replace the NULLs and set NOT NULL"
+    else:
+        return
+    yield (
+        f"{name.describe()} {symptom}, unlike its field. The journal doesn't have "
+        f"{format_migration(key)}, and may be from an older backup. Restore the "
+        f"current journal, or {fix} by hand when only the new release is running."
+    )

@@ -1,0 +1,125 @@
+"""Finds the rollbacks in which the temporary changes of a table would be lost.
+
+A migration *takes over* a table if it creates a model for the table in the state only.
+That is how a join table gets a ``through`` model, and how a model moves to another app.
+Reverting the migration removes the model, and leaves the table. But a command ends its
+temporary changes only after its last migration, and it needs the model to do so.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from django.db.migrations import CreateModel, Migration, SeparateDatabaseAndState
+from django.db.migrations.state import ProjectState
+from django.db.migrations.utils import resolve_relation
+
+from syzygy.analysis.fields import find_field, get_table
+from syzygy.analysis.states import ModelKey
+from syzygy.database.journal.loader import History
+from syzygy.migrate.planning.columns import ColumnOrTable, find_tables_and_columns
+from syzygy.migrate.transitional import strategies
+from syzygy.migrate.transitional.elements import ElementKey
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.translation import locate
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import FirstPart
+
+
+def find_relaxed(
+    schema: TransitionalSchema, schedule: Schedule, history: History
+) -> Iterator[tuple[Migration, str]]:
+    """Yield each migration whose reversal would lose a table's temporary changes.
+
+    Each item is the migration, and the name of the table that it has taken over.
+    """
+    if not schedule.is_backward:
+        return
+    migration_plan = schedule.migration_plan
+    running = schedule.running
+    for position, migration in enumerate(running):
+        if isinstance(migration, FirstPart):
+            # As a target, the migration would apply its other part.
+            continue
+        for model in _find_state_only_models(migration):
+            state = history.get_state(migration_plan[:position])
+            if model not in state.models:
+                continue
+            table = get_table(model, state.models)
+            reverted_state = history.get_state(migration_plan[: position + 1])
+            if _has_model_for(table, reverted_state):
+                continue
+            final_state = history.get_state(migration_plan)
+            if not _is_table_kept(model, state, final_state):
+                continue
+            reverted_first = running[:position]
+            if _is_relaxed(model, state, schema, reverted_first):
+                yield migration, table
+
+
+def _find_state_only_models(migration: Migration) -> Iterator[ModelKey]:
+    for operation in migration.operations:
+        if not isinstance(operation, SeparateDatabaseAndState):
+            continue
+        for state_operation in operation.state_operations:
+            if isinstance(state_operation, CreateModel):
+                yield migration.app_label, state_operation.name_lower
+
+
+def _has_model_for(table: str, state: ProjectState) -> bool:
+    """Return whether a state has a managed model for a table."""
+    for model, model_state in state.models.items():
+        is_managed = model_state.options.get("managed", True)
+        if is_managed and get_table(model, state.models) == table:
+            return True
+    return False
+
+
+def _is_table_kept(
+    model: ModelKey, state: ProjectState, final_state: ProjectState
+) -> bool:
+    """Return whether the table of a model in ``state`` still exists in the end."""
+    table = get_table(model, state.models)
+    if ColumnOrTable(table) in find_tables_and_columns(final_state):
+        return True
+    # A join table may have been renamed when it got its model. The table exists for as
+    # long as its many-to-many field does.
+    relation = _find_relation_through(model, state)
+    if relation is None:
+        return False
+    field = find_field(final_state, *relation.model, relation.field_name)
+    return field is not None
+
+
+def _find_relation_through(model: ModelKey, state: ProjectState) -> ElementKey | None:
+    """Return the many-to-many field that has ``model`` as its ``through`` model."""
+    for (app_label, model_name), model_state in state.models.items():
+        for name, field in model_state.fields.items():
+            through = getattr(field.remote_field, "through", None)
+            if not through:
+                continue
+            if resolve_relation(through, app_label, model_name) == model:
+                return ElementKey(app_label, model_name, name)
+    return None
+
+
+def _is_relaxed(
+    model: ModelKey,
+    state: ProjectState,
+    schema: TransitionalSchema,
+    reverted: Sequence[Migration],
+) -> bool:
+    """Return whether a model has temporary changes once these migrations are reverted.
+
+    ``state`` is the state without the migrations, and ``schema`` is the current one.
+    """
+    for _, entry in schema.entries:
+        key = locate(state, entry.key)
+        if key is not None and key.model == model:
+            return True
+    # A reverted migration leaves the same temporary changes as a postponed one needs.
+    in_applying_order = reverted[::-1]
+    elements = strategies.relax(in_applying_order, state, schema.connection)
+    model_elements = {
+        key: element for key, element in elements.items() if key.model == model
+    }
+    strict_schema = TransitionalSchema(schema.journal, state, known_defaults={})
+    return any(strict_schema.compare(model_elements))

@@ -1,0 +1,76 @@
+"""What ``migrate`` warns of before its first step. None of it stops the command."""
+
+from collections.abc import Iterator
+
+from syzygy import conf
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import EntryKind
+from syzygy.database.rows.orphans import describe_orphans
+from syzygy.migrate.planning.backwards import is_only_recorded
+from syzygy.migrate.planning.guards import rewritten_history
+from syzygy.migrate.planning.selection import Selection, divide_by_stage
+from syzygy.migrate.steps.database import Database, DatabaseUse
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.stages.reverse_copies import find_reversed_code, find_written_tables
+from syzygy.utils.grouping import Occurrence, describe_places
+
+_SKIP_REVERSE = (
+    "To skip a reverse, first set reverse_code=migrations.RunPython.noop or "
+    "reverse_sql=migrations.RunSQL.noop in its operation (in a custom one, empty "
+    "database_backwards()). Nothing is copied back then."
+)
+_FINISH_FIRST = (
+    "If the old release needs its result, stop the new release, and finish the undo "
+    "before you start the old release."
+)
+
+
+def find_warnings(
+    database: Database, history: History, selection: Selection
+) -> Iterator[str]:
+    """Yield what the user has to know before the first step."""
+    if selection.schedule.is_backward and database.use is DatabaseUse.LIVE:
+        yield from describe_places(_find_overwrites(history, selection))
+    if not database.journal.exists():
+        return
+    stranded = rewritten_history.find_stranded(history)
+    if stranded:
+        yield rewritten_history.advise_on_stranded(history.loader, stranded)
+    yield from rewritten_history.describe_unrecorded_changes(history.loader)
+    if selection.request.abandons_later_migrations:
+        schema = database.read_schema(history.get_state())
+        yield from _describe_orphaned_rows(schema, selection)
+
+
+def _find_overwrites(history: History, selection: Selection) -> Iterator[Occurrence]:
+    """Yield each reverse, of either stage, that may write to the old release's rows."""
+    if not any(find_reversed_code(migration) for migration in selection.migrations):
+        return
+    schedule = selection.schedule
+    models = history.get_state().models
+    for judged in schedule.judged or divide_by_stage(history, selection).judged:
+        tables = ", ".join(sorted(set(find_written_tables(judged, models))))
+        if not tables or is_only_recorded(selection, judged.migration):
+            continue
+        is_later = judged.migration in schedule.postponed
+        when = "after the rollback" if is_later else "in this command"
+        is_editable = not conf.is_third_party(judged.migration.app_label)
+        yield Occurrence(
+            f"{judged.migration}: Its reverse runs {when}, and may overwrite or delete "
+            f"what the old release has written by then to {tables}.",
+            reason=_FINISH_FIRST if is_later else "",
+            advice=_SKIP_REVERSE if is_editable else "",
+        )
+
+
+def _describe_orphaned_rows(
+    schema: TransitionalSchema, selection: Selection
+) -> Iterator[str]:
+    """Yield a warning for each dropped foreign key that fails the old release."""
+    for key, entry in schema.entries:
+        is_foreign_key = entry.key.kind is EntryKind.DROPPED_FOREIGN_KEY
+        if not is_foreign_key or not selection.withdraws(entry.owner):
+            continue
+        model = schema.models.apps.get_model(*key.model)
+        for line in describe_orphans(model, key.field_name, schema.connection):
+            yield f"The old release may fail to read these rows. {line}"

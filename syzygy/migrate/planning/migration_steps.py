@@ -1,0 +1,80 @@
+"""Lets Django's executor run or fake one migration of the project, and record it."""
+
+from collections.abc import Callable
+from functools import partial
+
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.lock import claim
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume.interrupted import find_point
+from syzygy.migrate.steps.resume.progress import ResumeTarget
+from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
+from syzygy.stages.ordering import overtakes_dropped_column
+from syzygy.stages.split import get_graph_key, get_key
+
+
+def make_alteration(
+    database: Database,
+    history: History,
+    migration: Migration,
+    state: ProjectState,
+    *,
+    is_backward: bool,
+) -> Alteration:
+    """Return the alteration that applies or reverts a migration as it is written.
+
+    ``state`` is that of the database without the migration.
+    """
+    loader = history.loader
+    key = get_key(migration)
+    descriptions = [operation.describe() for operation in migration.operations]
+    summary = "; ".join(descriptions)
+    run_and_record: Callable[..., ProjectState]
+    if is_backward:
+        description = f"Revert: {summary}"
+        run_and_record = history.unapply_migration
+    else:
+        description = summary or "No operations"
+        run_and_record = history.apply_migration
+    precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
+        loader.graph, get_graph_key(migration), loader.applied_migrations
+    )
+    return Alteration(
+        description=description,
+        migration=migration,
+        state=state,
+        owner=key,
+        precedes_dropped_column=precedes_dropped_column,
+        migration_run=MigrationRun(migration, is_backward),
+        claim=partial(claim, history.recorder, migration, is_applied=is_backward),
+        run_and_record=run_and_record,
+    )
+
+
+def make_fake_step(
+    history: History, migration: Migration, *, is_backward: bool
+) -> Step:
+    """Return the step that only records a migration as applied, or as reverted."""
+    migration_run = MigrationRun(migration, is_backward, is_fake=True)
+
+    def run() -> None:
+        if is_backward:
+            history.unapply_migration(ProjectState(), migration, fake=True)
+        else:
+            claim(history.recorder, migration, is_applied=False)
+            history.apply_migration(ProjectState(), migration, fake=True)
+        if point := find_point(history.loader.journal, ResumeTarget.of(migration_run)):
+            point.forget()
+
+    outcome = "reverted" if is_backward else "applied"
+    return Step(
+        kind=StepKind.MIGRATION,
+        description=f"Record it as {outcome}, without running it",
+        run=run,
+        owner=get_key(migration),
+        migration_run=migration_run,
+    )

@@ -1,0 +1,218 @@
+"""The order of the steps of ``migrate``, which both stages have in common."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
+from typing import Any, Self
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.state import ProjectState
+
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import History, Loader
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.planning import journal_steps, replaced_constraints
+from syzygy.migrate.planning.backwards import Reverter
+from syzygy.migrate.planning.conversions import Synchronizer
+from syzygy.migrate.planning.forwards import Applier
+from syzygy.migrate.planning.guards import refusals
+from syzygy.migrate.planning.guards.warnings import find_warnings
+from syzygy.migrate.planning.request import Goal, Request
+from syzygy.migrate.planning.selection import Selection, select
+from syzygy.migrate.planning.undo import select_rollouts
+from syzygy.migrate.steps import concerned_tables
+from syzygy.migrate.steps.database import Database, DatabaseUse
+from syzygy.migrate.steps.resume import interrupted
+from syzygy.migrate.steps.step import Begin, JournalUpdate, Steps, StepsToState
+from syzygy.migrate.transitional.schema import AppOperation, TransitionalSchema
+from syzygy.stages.schedule import MigrationPlan, Schedule
+
+
+class Planner(ABC):
+    """Plans one ``migrate`` command. Each stage has a subclass.
+
+    Call :meth:`select` to make the schedule, and then :meth:`steps` to follow it.
+    """
+
+    stage: Stage
+    # Plans the conversions. steps() creates it.
+    synchronizer: Synchronizer
+
+    def __init__(self, connection: BaseDatabaseWrapper, request: Request) -> None:
+        self.connection = connection
+        self.request = request
+        self.history = History(connection)
+        self.loader.journal.check_format()
+        self.database = _describe_database(self.loader, request)
+        undo = None
+        if request.goal is Goal.UNDO:
+            undo = select_rollouts(self.journal, request.argument)
+        # It has no migrations until select() is called.
+        self.selection = Selection(request, undo)
+
+        # steps() sets these.
+        # The models as their tables are after the last step.
+        self.state = ProjectState()
+        # The restrictions that can't be restored, because existing rows violate them.
+        self.violated: Sequence[AppOperation] = ()
+
+    @property
+    def loader(self) -> Loader:
+        """The migrations, and which of them are applied after the steps so far."""
+        return self.history.loader
+
+    @property
+    def journal(self) -> Journal:
+        """The journal of the database. In a preview, it is a draft."""
+        return self.database.journal
+
+    @property
+    def schedule(self) -> Schedule:
+        """Which of the selected migrations run, and which are postponed."""
+        return self.selection.schedule
+
+    def for_preview(self) -> Self:
+        """Return a copy whose steps can be listed without running them."""
+        preview = copy(self)
+        preview.history = self.history.for_preview()
+        preview.database = self.database.for_preview()
+        return preview
+
+    def continue_preview(self, preview: "Planner") -> None:
+        """Become a preview that starts as if the steps of another one had run."""
+        self.history = preview.history
+        self.database = preview.database
+
+    def select(self, targets: Iterable[Any]) -> MigrationPlan:
+        """Make the schedule for Django's targets, and return the migrations that run.
+
+        Raises ``CommandError``, ``InvalidMigrationPlan`` and ``StageError``.
+        """
+        undo = self.selection.undo
+        self.selection = select(self.history, self.request, undo, targets)
+        refusals.check_selection(self.loader, self.selection)
+        return self.schedule.migration_plan
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        yield from find_warnings(self.database, self.history, self.selection)
+        if self.database.is_in_use:
+            yield from replaced_constraints.describe_gaps(
+                self.history, self.selection, self.stage
+            )
+
+    def may_concern_large_table(self, state: ProjectState) -> bool:
+        """Return whether a step of either stage may lock or read a large table.
+
+        ``state`` has the models of the applied migrations.
+        """
+        database = self.database
+        migrations = list(self.schedule.selected)
+        if concerned_tables.has_change_of_large_table(database, state):
+            return True
+        if self.schedule.is_backward:
+            # A rollback also makes the temporary changes of the pending migrations.
+            migrations += self.loader.get_unapplied()
+            state = self.history.get_state([(each, True) for each in migrations])
+        return concerned_tables.may_concern_large_table(database, migrations, state)
+
+    def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
+        """Yield the steps of the command.
+
+        ``state`` has the models of the applied migrations. Without ``validates``, the
+        schedule isn't compared with the tables, and most refusals are left out.
+
+        Raises ``CommandError`` and ``IrreversibleError`` if the command is refused.
+        """
+        database = self.database
+        had_journal = database.journal.exists()
+        self.synchronizer = Synchronizer(database, self.history, self.schedule)
+        only_records = self.selection.only_records
+        if validates:
+            interrupted.refuse_unknown_option(database, self.loader)
+        yield from interrupted.settle(
+            database,
+            self.loader,
+            self.schedule,
+            withdraws=self.request.abandons_later_migrations,
+            only_records=only_records,
+        )
+        if database.is_in_use and not only_records:
+            yield from self._roll_out(state, validates=validates)
+        else:
+            yield from self._begin()
+            self.state = yield from self._run_migrations(declared=state, actual=state)
+        if not had_journal or not database.is_in_use:
+            # The journal may exist only for this run.
+            yield from journal_steps.drop_unused_journal(database, self.schedule)
+
+    def _roll_out(self, state: ProjectState, *, validates: bool) -> Steps:
+        """Yield the steps for a database that releases are using."""
+        schema = self.database.read_schema(state)
+        if validates:
+            self._validate(schema)
+        yield from self._check_steps(schema)
+        yield from self._begin()
+        yield JournalUpdate(schema.settle_journal)
+        yield from self._precede_migrations(schema)
+        if self.schedule.migration_plan:
+            yield from self._run_migrations(declared=state, actual=schema.state)
+            state = self.history.get_state()
+        schema = self.database.read_schema(state)
+        yield from self._follow_migrations(schema)
+        self.state = schema.state
+
+    def _validate(self, schema: TransitionalSchema) -> None:
+        """Raise an error if the schedule can't run on this database."""
+        refusals.check_database(schema, self.history, self.selection, self.stage)
+
+    def _begin(self) -> Steps:
+        yield from journal_steps.create_tables(
+            self.database, self.history.recorder, self.schedule, self.stage
+        )
+        yield Begin()
+
+    def _run_migrations(
+        self, declared: ProjectState, actual: ProjectState
+    ) -> StepsToState:
+        """Yield the steps of the running migrations, and return the final state."""
+        arguments = self.database, self.history, self.selection, self.synchronizer
+        if self.schedule.is_backward:
+            yield from Reverter(*arguments, self.stage).steps()
+            return self.history.get_state()
+        return (yield from Applier(*arguments, self.stage).steps(declared, actual))
+
+    # What the stages do differently.
+
+    @abstractmethod
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps that only read, and that come before the first change."""
+
+    @abstractmethod
+    def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps that come before the migrations."""
+
+    @abstractmethod
+    def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps that come after the migrations."""
+
+
+def _describe_database(loader: Loader, request: Request) -> Database:
+    if not loader.applied_migrations:
+        use = DatabaseUse.NEW
+    elif request.is_test:
+        use = DatabaseUse.TEST
+    else:
+        use = DatabaseUse.LIVE
+    allow_long_locks_in = {
+        key
+        for key, migration in loader.disk_migrations.items()
+        if getattr(migration, "allow_long_locks", False)
+    }
+    return Database(
+        loader.journal,
+        use=use,
+        allow_long_locks=request.allow_long_locks,
+        allow_long_locks_in=allow_long_locks_in,
+        resume_at=request.resume_at,
+    )

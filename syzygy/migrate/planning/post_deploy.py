@@ -1,0 +1,117 @@
+"""The steps of a plain ``migrate``, which end the transitional schema."""
+
+from functools import partial
+
+from syzygy.constants import Stage
+from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.migrate.online import prebuilt
+from syzygy.migrate.planning import replaced_constraints, temporary, waiting
+from syzygy.migrate.planning.backwards import is_only_recorded
+from syzygy.migrate.planning.ownership import Ownership, find_ownership
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.steps.step import JournalUpdate, Steps
+from syzygy.migrate.transitional.elements import Elements
+from syzygy.migrate.transitional.schema import TransitionalSchema
+
+
+class PostDeployPlanner(Planner):
+    """Plans the post-deploy stage, and makes all columns as strict as declared."""
+
+    stage = Stage.POST_DEPLOY
+
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
+        yield from self.synchronizer.check_rows()
+        request = self.request
+        if request.wait:
+            removals = self.find_removals(schema).without(request.waited_for)
+            yield from waiting.wait_until_unused(self.database, removals, request.wait)
+
+    def find_removals(self, schema: TransitionalSchema) -> waiting.Removals:
+        """Return the columns that the command drops, and those that lose a default."""
+        elements = self._find_strict_elements(schema)
+        migration_plan = self.schedule.migration_plan
+        restorations = schema.compare(elements)
+        changes_schema = migration_plan or any(restorations)
+        if not changes_schema:
+            return waiting.Removals(dropped=set(), defaults=set())
+        final_state = self.history.get_state(migration_plan)
+        removals = waiting.find_removals(schema, elements, final_state)
+        executed = [
+            migration
+            for migration in self.schedule.running
+            if not is_only_recorded(self.selection, migration)
+        ]
+        by_sql = waiting.find_removals_by_sql(
+            executed, final_state, is_backward=self.schedule.is_backward
+        )
+        return removals._replace(dropped=removals.dropped | by_sql)
+
+    def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
+        if self.schedule.is_backward or not self.schedule.migration_plan:
+            return
+        keys = self.synchronizer.find_keys_to_backfill(schema)
+        # No release inserts rows without the new fields any more.
+        yield from temporary.backfill_unique_fields(
+            self.database, schema, keys, is_optional=False
+        )
+
+    def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps that end the temporary changes, as far as the rows allow."""
+        database = self.database
+        owned = self._find_ownership()
+        yield from self._drop_withdrawn_triggers(owned)
+        elements = self._find_strict_elements(schema)
+        yield from temporary.backfill_unique_fields(
+            database, schema, elements, is_optional=False
+        )
+        self.violated = yield from temporary.restore(database, schema, elements)
+        forget_ended = partial(schema.forget_ended, is_own=owned.owns)
+        yield JournalUpdate(forget_ended)
+        yield from self._drop_abandoned_prebuilt(schema, owned)
+        if self.violated and self.request.abandons_later_migrations:
+            reverted = replaced_constraints.find_reverted(self.history, self.schedule)
+            yield from replaced_constraints.require_restored(database, schema, reverted)
+
+    def _drop_abandoned_prebuilt(
+        self, schema: TransitionalSchema, owned: Ownership
+    ) -> Steps:
+        """Yield the steps that drop the prebuilt objects that no migration will use."""
+
+        def is_abandoned(entry: Entry) -> bool:
+            if not self.request.abandons_later_migrations:
+                return False
+            has_owner = all(entry.owner)  # Without an owner, the key has empty names.
+            return owned.owns(entry) or not has_owner
+
+        yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
+
+    def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
+        """Drop the sync triggers of abandoned conversions.
+
+        The old fields of these conversions have all the data.
+        """
+        database = self.database
+        backend = database.backend
+        for entry in self.journal.get_entries():
+            kind, table, trigger_name = entry.key
+            if kind is not EntryKind.SYNC_TRIGGER or not owned.owns(entry):
+                continue
+            # In a preview, an earlier step may have dropped the triggers.
+            may_exist = database.forecast.triggers.get(trigger_name, True)
+            if may_exist and backend.triggers.exist(trigger_name):
+                yield database.make_sql_step(
+                    description=f"Drop the sync triggers of {table}",
+                    statements=backend.triggers.get_drop_sql(trigger_name),
+                    owner=entry.owner,
+                    table=table,
+                )
+
+    def _find_ownership(self) -> Ownership:
+        return find_ownership(self.journal, self.loader, self.selection)
+
+    def _find_strict_elements(self, schema: TransitionalSchema) -> Elements:
+        """Return the columns and constraints to restore, as they should be."""
+        if not schema.entries:
+            return {}
+        owned = self._find_ownership()
+        return schema.get_restored_elements(owned.owns)

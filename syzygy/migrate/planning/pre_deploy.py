@@ -1,0 +1,148 @@
+"""The steps of ``migrate --pre-deploy``, which make the transitional schema."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy.constants import Stage
+from syzygy.database.backends import replicas
+from syzygy.migrate.planning import replaced_constraints, temporary
+from syzygy.migrate.planning.guards import refusals
+from syzygy.migrate.planning.guards.newer_release import describe_missing_undo
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.selection import divide_by_stage
+from syzygy.migrate.steps.resume import interrupted
+from syzygy.migrate.steps.step import Step, StepKind, Steps
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.strategies.base import PlannedRollout
+from syzygy.operations import find_conversions
+from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.schedule import MigrationPlan
+from syzygy.stages.split import is_applied
+
+
+class PreDeployPlanner(Planner):
+    """Plans the changes after which both releases can use the database."""
+
+    stage = Stage.PRE_DEPLOY
+
+    def select(self, targets: Iterable[Any]) -> MigrationPlan:
+        """Make the schedule for Django's targets, and return the migrations that run.
+
+        Raises ``CommandError``, ``InvalidMigrationPlan`` and ``StageError``.
+        """
+        super().select(targets)
+        refusals.refuse_unrecorded_tables(self.loader, self.selection)
+        if self.selection.migrations and self.database.is_in_use:
+            self._make_schedule()
+        return self.schedule.migration_plan
+
+    def _make_schedule(self) -> None:
+        """Postpone the migrations that aren't compatible with the old release."""
+        schedule = divide_by_stage(self.history, self.selection)
+        if self.selection.applies_migrations:
+            problems = [*schedule.problems, *find_destructive_sql(schedule)]
+            schedule = schedule._replace(problems=problems)
+        self.selection = replace(self.selection, schedule=schedule)
+        # The steps and the records follow the graph that has the first parts.
+        self.loader.graph = schedule.graph
+        refusals.refuse_ambiguous_schedule(self.journal, self.selection)
+        # Both parts of a split migration count as applied, if the migration is.
+        applied = self.loader.applied_migrations
+        for key in schedule.verdicts:
+            if is_applied(key, applied):
+                applied[key] = schedule.graph.nodes[key]
+
+    def find_warnings(self) -> Iterator[str]:
+        """Yield what the user has to know before the first step."""
+        yield from super().find_warnings()
+        if not (self.schedule.is_backward or self.selection.undo):
+            warning = describe_missing_undo(self.loader, self.schedule)
+            if warning:
+                yield warning
+
+    def steps(self, state: ProjectState, *, validates: bool = True) -> Steps:
+        """Yield the steps of the command. The last one waits for the replicas."""
+        yield from super().steps(state, validates=validates)
+        yield from self._wait_for_replicas()
+
+    def _wait_for_replicas(self) -> Steps:
+        aliases = replicas.find_replicas(self.connection)
+        timeout = self.request.wait
+        # No replica can replay the changes of a transaction that is still open.
+        if self.connection.in_atomic_block or not aliases or not timeout:
+            return
+        if self.schedule.selected or self.loader.get_unapplied():
+            wait = replicas.wait_until_replayed
+        else:
+            # Lag alone mustn't hold up a deployment without migrations. But an earlier
+            # run may have applied migrations that a replica hasn't replayed.
+            wait = replicas.wait_until_migrated
+        names = replicas.format_aliases(aliases)
+        yield Step(
+            kind=StepKind.CHECK,
+            description=f"Wait for {names} to catch up",
+            run=partial(wait, self.connection, timeout),
+        )
+
+    def _validate(self, schema: TransitionalSchema) -> None:
+        super()._validate(schema)
+        refusals.refuse_unusable_table(self.loader, self.schedule, schema)
+        if self.schedule.selected:
+            rollout = self._get_rollout(schema)
+            refusals.refuse_incompatible_operations(rollout, self.selection)
+
+    def _get_rollout(self, schema: TransitionalSchema) -> PlannedRollout:
+        schedule = self.schedule
+        return PlannedRollout(
+            schema=schema,
+            migrations=schedule.selected,
+            state=self.history.get_state(schedule.migration_plan),
+            is_backward=schedule.is_backward,
+        )
+
+    def _check_steps(self, schema: TransitionalSchema) -> Steps:
+        # The state of the rollout takes a replay of all migrations.
+        if find_conversions([*self.schedule.selected, *self.loader.get_unapplied()]):
+            rollout = self._get_rollout(schema)
+            self.synchronizer.select(rollout)
+            self.synchronizer.refuse_missing_privileges()
+        yield from self.synchronizer.check_rows()
+
+    def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
+        schedule = self.schedule
+        if schedule.migration_plan and not schedule.is_backward:
+            # The data migrations that run now may omit the columns that are about to be
+            # dropped.
+            yield from self._relax(schema)
+
+    def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
+        yield from self._relax(schema)
+
+    def _relax(self, schema: TransitionalSchema) -> Steps:
+        """Yield the steps after which both releases can write to all columns."""
+        postponed = self._get_postponed()
+        kept = replaced_constraints.find_kept(self.history, self.schedule)
+        known = self.loader.disk_migrations.values()
+        yield from temporary.relax(self.database, schema, postponed, kept, known)
+        keys = self.synchronizer.find_keys_to_backfill(schema)
+        # The old release keeps inserting rows without these fields, so "--check" can't
+        # wait for the last such row.
+        yield from temporary.backfill_unique_fields(
+            self.database, schema, keys, is_optional=True
+        )
+        yield from self.synchronizer.begin()
+
+    def _get_postponed(self) -> list[Migration]:
+        """Return the migrations that only one release has, earliest first."""
+        postponed = self.schedule.postponed
+        if not self.schedule.is_backward:
+            # A temporary change would revert what an interrupted migration has done.
+            return interrupted.omit_finished(self.journal, postponed)
+        # A backward schedule has the latest migration first.
+        unapplied = self.loader.get_unapplied()
+        return [*reversed(postponed), *unapplied]

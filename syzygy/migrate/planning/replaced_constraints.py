@@ -1,0 +1,228 @@
+"""Keeps one of two constraints in effect while the other one replaces it.
+
+Any other constraint is dropped as soon as its removal is postponed, and is restored
+last in a rollback. ``stages/replacements.py`` finds the replacements.
+"""
+
+from collections.abc import Generator, Iterable, Iterator
+from itertools import product
+
+from django.core.management import CommandError
+from django.db import IntegrityError
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.constraints import Constraint, read_constraint
+from syzygy.analysis.description import describe_parts
+from syzygy.analysis.states import get_model
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.database.rows.violations import CannotCheck, find_rows_against, get_sql
+from syzygy.migrate.planning import temporary
+from syzygy.migrate.planning.selection import Selection
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import Step, Steps, make_check_step
+from syzygy.migrate.transitional.elements import locate_constraints
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.migrate.transitional.translation import locate
+from syzygy.stages.replacements import (
+    CONSTRAINT_GAP,
+    ConstraintChange,
+    Replacement,
+    find_replacements,
+    get_declarations,
+)
+from syzygy.stages.reverse_copies import find_reversed_code
+from syzygy.stages.schedule import Schedule
+from syzygy.stages.split import get_key
+from syzygy.stages.unsupported import is_unsupported
+from syzygy.utils.output import say
+
+_DROPPED = {
+    EntryKind.DROPPED_CONSTRAINT,
+    EntryKind.DROPPED_UNIQUE,
+    EntryKind.DROPPED_UNIQUE_TOGETHER,
+}
+
+
+def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
+    """Return the constraints that ``migrate --pre-deploy`` mustn't drop by now."""
+    pending = history.loader.get_unapplied()
+    replacements = schedule.replacements
+    if schedule.is_backward:
+        replacements = find_reverted(history, schedule)
+    kept = []
+    for replacement in replacements:
+        removing, adding = replacement.migrations
+        if adding in pending:
+            is_added_soon = adding in schedule.running and not schedule.is_backward
+            if is_added_soon or replacement.keeps_old:
+                kept.append(replacement.old)
+        elif schedule.is_backward and removing not in pending:
+            # It may have taken the name of the constraint that the migration removes.
+            kept.append(replacement.new)
+    return kept
+
+
+def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
+    """Return the replacements in what a rollback reverts, or leaves unapplied."""
+    migrations = history.sort([*schedule.selected, *history.loader.get_unapplied()])
+    reverting = [(migration, True) for migration in migrations]
+    return find_replacements(migrations, lambda: history.get_state(reverting))
+
+
+def describe_gaps(
+    history: History, selection: Selection, stage: Stage
+) -> Iterator[str]:
+    """Yield a warning for each gap that a rollback leaves, whatever the rows are."""
+    schedule = selection.schedule
+    if not schedule.is_backward:
+        return
+    reverted_last = (
+        schedule.postponed if stage is Stage.PRE_DEPLOY else schedule.running
+    )
+
+    def get_stage(change: ConstraintChange) -> Stage:
+        if change.migration in reverted_last:
+            return Stage.PRE_DEPLOY
+        return Stage.POST_DEPLOY
+
+    for replacement in find_reverted(history, schedule):
+        removal, addition = replacement.removal, replacement.addition
+        has_gap = replacement.has_gap(get_stage(removal), get_stage(addition))
+        if has_gap and addition.migration in schedule.selected:
+            yield _describe(replacement)
+    if stage is Stage.PRE_DEPLOY:
+        yield from _describe_converted(history, schedule)
+
+
+def _describe_converted(history: History, schedule: Schedule) -> Iterator[str]:
+    """Warn of each constraint that is dropped before its field is converted back."""
+    parts = [part for each in schedule.running for part in describe_parts(each)]
+    converted = {field for part in parts for field in part.converted_fields}
+    for part, field in product(parts, sorted(converted)):
+        if part.model != field.model:
+            continue
+        for declaration in get_declarations(part):
+            constraint = read_constraint(declaration, field.model, history.get_state())
+            if field.name in constraint.columns:
+                yield (
+                    f"{constraint.table} loses {constraint} before {field} is "
+                    "converted back, and may accept rows that both releases forbid. "
+                    f"[{CONSTRAINT_GAP}]"
+                )
+
+
+def restore(
+    database: Database,
+    schema: TransitionalSchema,
+    replacement: Replacement,
+    stage: Stage,
+) -> Steps:
+    """Restore an old constraint that is temporarily dropped, if the rows allow it."""
+    keys = locate_constraints([replacement.old], schema.changed_keys, schema.models)
+
+    def is_ending(entry: Entry) -> bool:
+        return entry.key.kind in _DROPPED and locate(schema.models, entry.key) in keys
+
+    elements = schema.get_restored_elements(is_ending)
+    rejected = yield from temporary.restore(database, schema, elements)
+    if rejected:
+        yield from check_rows(database, schema, [replacement], stage)
+
+
+def check_rows(
+    database: Database,
+    schema: TransitionalSchema,
+    exchanges: Iterable[Replacement],
+    stage: Stage,
+) -> Generator[Step, None, list[Constraint]]:
+    """Return the old constraints that reverting a migration can create at once.
+
+    The others are restored last, so that the rollback doesn't fail on them. But the
+    second command raises ``CommandError`` for duplicates, to keep the replacement.
+    """
+    satisfied = []
+    for replacement in exchanges:
+        old = replacement.old
+        try:
+            yield from _check_constraint(database, schema, replacement)
+        except IntegrityError as error:
+            if stage is Stage.PRE_DEPLOY or old.is_check:
+                _warn(database, replacement, str(error))
+                continue
+            migration = replacement.addition.migration
+            # Reverse code may correct the rows, in the transaction of the exchange.
+            is_atomic = migration.atomic and database.backend.can_enclose_migrations()
+            has_code = replacement.is_in_one_file and find_reversed_code(migration)
+            if not (is_atomic and has_code):
+                raise CommandError(
+                    f"{migration} stays applied, so that {old.table} keeps a "
+                    f"constraint. {error}\nCorrect the rows, and run the command again."
+                ) from error
+            say(f"Reverting {migration} fails unless it corrects the rows. {error}")
+        except CannotCheck:
+            if not replacement.new.implies(old):
+                _warn(database, replacement, f"Rows may violate {old}.")
+                continue
+        satisfied.append(old)
+    return satisfied
+
+
+def require_restored(
+    database: Database, schema: TransitionalSchema, reverted: Iterable[Replacement]
+) -> Steps:
+    """Raise ``CommandError`` if duplicates leave a table with neither constraint.
+
+    That happens if the first command of a rollback had to revert the replacement.
+    """
+    for replacement in reverted:
+        old = replacement.old
+        is_dropped = locate_constraints([old], schema.changed_keys, schema.models)
+        if old.is_check or not is_dropped:
+            continue
+        try:
+            yield from _check_constraint(database, schema, replacement)
+        except CannotCheck:
+            continue  # The summary lists the constraint as not restored.
+        except IntegrityError as error:
+            raise CommandError(
+                f"The migrations are reverted, but {old.table} has neither constraint. "
+                f"{error}\nCorrect the rows, and run the command again."
+            ) from error
+
+
+def _check_constraint(
+    database: Database, schema: TransitionalSchema, replacement: Replacement
+) -> Iterator[Step]:
+    """Yield a step that raises ``IntegrityError`` if the old constraint would."""
+    old = replacement.old
+    if is_unsupported(old.declaration, database.connection):
+        return
+    if replacement.new.model not in schema.state.models:
+        raise CannotCheck(str(old))
+    model = get_model(schema.state, replacement.new.model)
+    alias = database.connection.alias
+    if not Operation().allow_migrate_model(alias, model):
+        return
+    violating_rows = find_rows_against(old, model._base_manager.using(alias))
+
+    def run() -> None:
+        if violating_rows.exists():
+            query = get_sql(violating_rows, database.connection)
+            raise IntegrityError(f"Rows violate {old}. This query finds them: {query}")
+
+    database.forecast.add_caveat(temporary.NOT_RESTORED)
+    description = f"Check that the rows of {old.table} satisfy {old}"
+    owner = get_key(replacement.removal.migration)
+    yield make_check_step(description, run, owner, old.table)
+
+
+def _describe(replacement: Replacement) -> str:
+    gap = replacement.describe_gap()
+    return f"{replacement.addition.migration}: {gap} [{CONSTRAINT_GAP}]"
+
+
+def _warn(database: Database, replacement: Replacement, cause: str) -> None:
+    if not database.is_preview:
+        say(f"WARNING: {_describe(replacement)} {cause}")

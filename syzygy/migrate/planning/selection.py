@@ -1,0 +1,182 @@
+"""Selects the migrations that a command applies, reverts or leaves pending."""
+
+from collections.abc import Container, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import History, Loader
+from syzygy.migrate.planning.request import Goal, Request
+from syzygy.migrate.planning.undo import Undo, plan_undo
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.rules.verdicts import SafeIn
+from syzygy.stages.schedule import Schedule, make_schedule
+from syzygy.stages.split import get_key
+from syzygy.stages.squashed import find_early_squashes
+from syzygy.stages.unsupported import judge_for_server
+from syzygy.utils import memo
+
+
+def _make_empty_schedule() -> Schedule:
+    return Schedule(MigrationGraph(), [], postponed=[], verdicts={}, is_backward=False)
+
+
+@dataclass(frozen=True)
+class Selection:
+    """The migrations that a command is about, and which of them it runs."""
+
+    request: Request
+    # The rollouts that --undo reverts, whatever the targets are.
+    undo: Undo | None = None
+    # Django's targets. The name of the migration is None for "zero".
+    targets: list[Any] = field(default_factory=list)
+    # The selected migrations as their files have them, in the order of applying them.
+    migrations: list[Migration] = field(default_factory=list)
+    schedule: Schedule = field(default_factory=_make_empty_schedule)
+
+    @property
+    def keys(self) -> set[MigrationKey]:
+        """The keys of the selected migrations."""
+        return {get_key(migration) for migration in self.migrations}
+
+    @property
+    def applies_migrations(self) -> bool:
+        """Whether the command neither reverts nor fakes its migrations."""
+        return not (self.schedule.is_backward or self.request.is_fake)
+
+    @property
+    def only_records(self) -> bool:
+        """Whether the command runs no migration, and only updates their records."""
+        # With --undo, --fake skips only the irreversible migrations.
+        return self.request.is_fake and not self.undo
+
+    @property
+    def moves_forward(self) -> bool:
+        """Whether the command applies a migration."""
+        return bool(self.schedule.migration_plan) and not self.schedule.is_backward
+
+    @property
+    def abandoned_apps(self) -> set[str]:
+        """The apps whose later migrations ``migrate APP NAME`` reverts or gives up.
+
+        There are none if the command has migrations to apply.
+        """
+        if self.request.goal is not Goal.MIGRATION:
+            return set()
+        selected = self.schedule.selected
+        if selected and not self.schedule.is_backward:
+            return set()
+        return {self.request.argument, *(migration.app_label for migration in selected)}
+
+    def withdraws(self, key: MigrationKey) -> bool:
+        """Return whether the command reverts a migration, or abandons a pending one."""
+        if self.undo:
+            return key in self.undo.migrations
+        app_label, _ = key
+        return app_label in self.abandoned_apps
+
+
+def select(
+    history: History, request: Request, undo: Undo | None, targets: Iterable[Any]
+) -> Selection:
+    """Return the migrations for Django's targets, all of which are to run.
+
+    Unlike Django's migration plan, the result has the pending migrations that applied
+    targets have overtaken.
+    """
+    targets = list(targets)
+    if undo:
+        migration_plan = plan_undo(undo, history)
+    else:
+        overtaken = _find_overtaken(history.loader, targets)
+        migration_plan = history.migration_plan(overtaken + targets)
+    is_backward = any(is_reverted for _, is_reverted in migration_plan)
+    migrations = [migration for migration, _ in migration_plan]
+    if is_backward:
+        migrations.reverse()
+    schedule = Schedule(
+        history.loader.graph,
+        migration_plan,
+        postponed=[],
+        verdicts={},
+        is_backward=is_backward,
+    )
+    return Selection(request, undo, targets, migrations, schedule)
+
+
+def _find_overtaken(loader: Loader, targets: list[Any]) -> list[MigrationKey]:
+    """Return the pending ancestors of applied targets. Django doesn't plan them."""
+    graph = loader.graph
+    applied = loader.applied_migrations
+    pending = graph.nodes.keys() - applied.keys()
+    if not pending:
+        return []
+    overtaken = []
+    for leaf in graph.leaf_nodes():
+        if leaf not in targets or leaf not in applied:
+            continue
+        for key in graph.forwards_plan(leaf):
+            if key in pending:
+                overtaken.append(key)
+                # List each key once. Django would migrate back to a repeated one.
+                pending.remove(key)
+    return overtaken
+
+
+def divide_by_stage(history: History, selection: Selection) -> Schedule:
+    """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``."""
+    loader = history.loader
+    migrations = selection.migrations
+
+    def get_state() -> ProjectState:
+        return history.get_state((migration, True) for migration in migrations)
+
+    def judge() -> list[JudgedMigration]:
+        return judge_for_server(migrations, get_state(), history.connection)
+
+    cache_key = (
+        "verdicts",
+        memo.identify(migrations),
+        memo.identify(loader.get_unapplied()),
+        memo.identify(loader.get_nodes()),
+    )
+    judged = memo.recall(cache_key, judge)
+    is_backward = selection.schedule.is_backward
+    if not is_backward:
+        postponed = loader.journal.get_postponed_by_deployed()
+        judged = [_keep_postponed(item, postponed) for item in judged]
+    schedule = make_schedule(
+        loader.graph, judged, is_backward=is_backward, applied=loader.applied_migrations
+    )
+    if not selection.applies_migrations:
+        return schedule
+    squashes = find_early_squashes(schedule, loader.disk_migrations, get_state)
+    return schedule._replace(problems=[*schedule.problems, *squashes])
+
+
+def _keep_postponed(
+    judged: JudgedMigration, postponed: Container[MigrationKey]
+) -> JudgedMigration:
+    """Return a migration that prefers to stay postponed, if an earlier command did so.
+
+    The rules take all applied migrations for those of the old release. So after the
+    pre-deploy stage, they may see no more reason to postpone a constraint.
+    """
+    verdict = judged.verdict
+    is_exchange = any(each.is_in_one_file for each in judged.replacements)
+    is_expandable = all(each.is_expandable for each in judged.operations)
+    if is_exchange and is_expandable and verdict.safe and not verdict.is_declared:
+        verdict = verdict._replace(safe_in=SafeIn.EITHER_STAGE)
+    # A migration has no stage at all if its only operation is skipped.
+    may_advance = not verdict.required and verdict.stage is not Stage.POST_DEPLOY
+    if not may_advance or judged.key not in postponed:
+        return judged
+    reason = 'An earlier "migrate --pre-deploy" has postponed it.'
+    return judged._replace(
+        verdict=verdict._replace(stage=Stage.POST_DEPLOY, reason=reason)
+    )

@@ -1,0 +1,410 @@
+"""The steps that create and remove temporary changes of columns and constraints."""
+
+from collections.abc import Collection, Generator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from django.db import DatabaseError, DataError
+from django.db.migrations import AlterField, Migration
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import Field, Model
+from django.utils.text import capfirst
+
+from syzygy.analysis.constraints import Constraint
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.states import advance
+from syzygy.database.backends.errors import is_caused_by_rows
+from syzygy.database.journal.records import EntryKind
+from syzygy.database.rows import backfills
+from syzygy.database.rows.defaults import get_purpose
+from syzygy.database.rows.fields import get_field
+from syzygy.database.rows.violations import find_rounded, loses_decimal_places
+from syzygy.migrate.planning.alteration import AlterationPlanner
+from syzygy.migrate.planning.default_drops import drop_defaults
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import (
+    Begin,
+    JournalUpdate,
+    Step,
+    Steps,
+    make_backfill_step,
+    make_check_step,
+)
+from syzygy.migrate.transitional import strategies
+from syzygy.migrate.transitional.defaults import has_own_values
+from syzygy.migrate.transitional.elements import (
+    Element,
+    ElementKey,
+    Elements,
+    get_state_field,
+    is_indexed_as_text,
+    keep_constraints,
+    keep_temporary_changes,
+)
+from syzygy.migrate.transitional.schema import AppOperation, TransitionalSchema
+from syzygy.migrate.transitional.translation import (
+    TemporaryChanges,
+    find_temporary_changes,
+)
+from syzygy.stages.split import get_key
+from syzygy.utils.output import format_migration
+
+# Yields steps, and returns the operations that have failed because existing rows
+# violate them.
+_StepsToRejected: TypeAlias = Generator[
+    Step | JournalUpdate | Begin, None, list[AppOperation]
+]
+# A caveat of the plan.
+NOT_RESTORED = "constraints that existing rows violate are not restored"
+
+
+class _Wording(NamedTuple):
+    """The descriptions of the steps that create and remove a temporary change."""
+
+    creation: str
+    removal: str
+
+
+_WORDINGS = {
+    EntryKind.TEMPORARY_DEFAULT: _Wording(
+        creation="give {} a temporary default",
+        removal="drop the temporary default of {}",
+    ),
+    EntryKind.DROPPED_NOT_NULL: _Wording(
+        creation="allow NULL in {}", removal="restore NOT NULL on {}"
+    ),
+    EntryKind.DROPPED_UNIQUE: _Wording(
+        creation="allow duplicates in {}", removal="restore UNIQUE on {}"
+    ),
+    EntryKind.DROPPED_FOREIGN_KEY: _Wording(
+        creation="drop the foreign key of {}", removal="restore the foreign key of {}"
+    ),
+    EntryKind.DROPPED_CONSTRAINT: _Wording(
+        creation="drop the constraint {}", removal="restore the constraint {}"
+    ),
+    EntryKind.DROPPED_UNIQUE_TOGETHER: _Wording(
+        creation="allow duplicates in {}", removal="restore UNIQUE on {}"
+    ),
+    EntryKind.WIDENED_COLUMN: _Wording(
+        creation="widen {}", removal="restore the type of {}"
+    ),
+}
+
+
+class _TemporaryMigration(Migration):
+    """Runs one operation that is in no file. Errors call it by the ``owner``'s name."""
+
+    def __init__(self, app_operation: AppOperation, owner: MigrationKey | None) -> None:
+        super().__init__("temporary change", app_operation.app_label)
+        self.operations = [app_operation.operation]
+        self.owner = owner
+
+    def __str__(self) -> str:
+        if self.owner is None:
+            return f"A temporary change in {self.app_label}"
+        return f"{format_migration(self.owner)} (temporary change)"
+
+
+def alter(
+    database: Database,
+    schema: TransitionalSchema,
+    app_operation: AppOperation,
+    owner: MigrationKey | None,
+    *,
+    only_ends_changes: bool = False,
+) -> Steps:
+    """Yield the steps that run an operation and record it, and update ``schema``.
+
+    ``owner`` is the migration that the operation is for. It owns any new temporary
+    change, unless ``only_ends_changes`` is true. The step's description names the
+    temporary changes that the operation creates and removes.
+    """
+    operation = app_operation.operation
+    migration = _TemporaryMigration(app_operation, owner)
+    before = schema.changes
+    new_state = advance(schema.state, migration)
+    after = find_temporary_changes(schema.models, new_state)
+    description = _describe(before, after) or operation.describe()
+    alteration = Alteration(
+        description=description,
+        migration=migration,
+        state=schema.state,
+        owner=owner,
+        before=before,
+        after=after,
+        only_ends_changes=only_ends_changes,
+        known_result=new_state,
+    )
+    yield from AlterationPlanner(database, alteration).steps()
+    schema.state = new_state
+
+
+def _describe(before: TemporaryChanges, after: TemporaryChanges) -> str:
+    """Describe the temporary changes that a step creates and removes, if any."""
+    clauses = []
+    for key in {**before, **after}:
+        if before.get(key) == after.get(key):
+            continue
+        wording = _WORDINGS[key.kind]
+        name = f"{key.table}.{key.column}"
+        template = wording.creation if key in after else wording.removal
+        clauses.append(template.format(name))
+    return capfirst("; ".join(clauses))
+
+
+def relax(
+    database: Database,
+    schema: TransitionalSchema,
+    postponed: Sequence[Migration],
+    kept: Collection[Constraint],
+    known: Collection[Migration],
+) -> Steps:
+    """Yield the steps that make the temporary changes for postponed migrations.
+
+    The ``kept`` constraints aren't dropped. Existing temporary changes stay. ``schema``
+    is updated after each change.
+    """
+    models = schema.models
+    needed_elements = strategies.relax(postponed, models, database.connection, known)
+    target_elements = _with_existing_changes(
+        schema, keep_constraints(needed_elements, kept, models)
+    )
+    can_index_text = database.backend.can_index_text
+    owners: dict[ElementKey, MigrationKey] = {}
+    for key, element in target_elements.items():
+        if not can_index_text and is_indexed_as_text(models, key, element):
+            # Either a migration of this command is about to drop the index, or this is
+            # a rollback. See refuse_index_on_text() for the other cases.
+            continue
+        for app_operation in schema.compare({key: element}):
+            if not owners:
+                owners = _find_owners(database, postponed, models, needed_elements)
+            yield from alter(database, schema, app_operation, owners[key])
+
+
+def _find_owners(
+    database: Database,
+    postponed: Sequence[Migration],
+    models: ProjectState,
+    needed: Elements,
+) -> dict[ElementKey, MigrationKey]:
+    """Return the first postponed migration that needs each element fully relaxed.
+
+    ``needed`` has the elements as all postponed migrations together need them.
+    """
+    final_schema = TransitionalSchema(database.journal, models, known_defaults={})
+    final_schema.assume(needed)
+    last_by_app = {migration.app_label: migration for migration in postponed}
+    owners = {key: get_key(last_by_app[key.app_label]) for key in needed}
+    undecided = set(needed)
+    for count, migration in enumerate(postponed, start=1):
+        app_label = migration.app_label
+        if not undecided or migration is last_by_app[app_label]:
+            continue
+        so_far = [each for each in postponed[:count] if each.app_label == app_label]
+        elements = strategies.relax(so_far, models, database.connection)
+        for key in undecided.intersection(elements):
+            if not any(final_schema.compare({key: elements[key]})):
+                owners[key] = get_key(migration)
+                undecided.remove(key)
+    return owners
+
+
+def _with_existing_changes(
+    schema: TransitionalSchema, needed_elements: Elements
+) -> Elements:
+    """Return the needed elements, with the temporary changes that they have."""
+    elements: Elements = {}
+    for key, needed in needed_elements.items():
+        if isinstance(needed, Field):
+            declared = get_state_field(schema.models, key)
+            actual = get_state_field(schema.state, key)
+            elements[key] = _combine_changes(declared, actual, needed)
+        elif needed is None:  # The element is a constraint that has to be dropped.
+            elements[key] = None
+    return elements
+
+
+def _combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
+    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
+    field = keep_temporary_changes(declared, actual, needed)
+    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    needs_own_default = field.has_db_default() and get_purpose(field)
+    if has_temporary_default and not needs_own_default:
+        return with_options(field, db_default=actual.db_default)
+    return field
+
+
+def restore(
+    database: Database, schema: TransitionalSchema, elements: Elements
+) -> _StepsToRejected:
+    """Yield the steps that make these elements strict again, and update ``schema``.
+
+    Return the operations that have failed because existing rows violate them.
+    """
+    owners = _get_owners(schema)
+    if database.backend.drops_defaults_together:
+        yield from drop_defaults(database, schema, elements, owners)
+    all_rejected = []
+    for key, element in elements.items():
+        restorer = _Restorer(database, schema, key, owner=owners.get(key))
+        rejected = yield from restorer.try_to_restore(element)
+        all_rejected += rejected
+        if rejected and isinstance(element, Field) and not element.many_to_many:
+            yield from restorer.restore_partially(element)
+    return all_rejected
+
+
+def _get_owners(schema: TransitionalSchema) -> dict[ElementKey, MigrationKey]:
+    """Return the migration that owns the last temporary change of each element."""
+    return {key: entry.owner for key, entry in schema.entries}
+
+
+@dataclass(frozen=True)
+class _Restorer:
+    """Ends the temporary changes of the field or the constraint ``key``.
+
+    ``owner`` is the migration that the changes were made for. Each step that alters the
+    table also updates ``schema``.
+    """
+
+    database: Database
+    schema: TransitionalSchema
+    key: ElementKey
+    owner: MigrationKey | None
+
+    def try_to_restore(self, element: Element | None) -> _StepsToRejected:
+        """Make the database match an element. Return the rejected operations."""
+        database = self.database
+        features = database.connection.features
+        rejected = []
+        for app_operation in self.schema.compare({self.key: element}):
+            if not self.schema.has_only_temporary_default(self.key):
+                database.forecast.add_caveat(NOT_RESTORED)
+            try:
+                yield from self._check_rounding(app_operation)
+                yield from alter(
+                    database=database,
+                    schema=self.schema,
+                    app_operation=app_operation,
+                    owner=self.owner,
+                    only_ends_changes=True,
+                )
+            except DatabaseError as error:
+                if not is_caused_by_rows(error):
+                    raise
+                rejected.append(app_operation)
+                if not features.can_rollback_ddl:
+                    # The statements before the failed one are still in effect.
+                    yield from self._reload_schema()
+        return rejected
+
+    def restore_partially(self, field: Field) -> Steps:
+        """Restore a field except for NOT NULL, or failing that, only its default."""
+        current = self._get_current_field()
+        # If NOT NULL isn't missing, that would repeat the statement that has failed.
+        if current.null != field.null:
+            except_not_null = with_options(field, null=current.null)
+            rejected = yield from self.try_to_restore(except_not_null)
+            if not rejected:
+                return
+        current = self._get_current_field()
+        only_default = with_options(current, db_default=field.db_default)
+        yield from self.try_to_restore(only_default)
+
+    def _get_current_field(self) -> Field:
+        return get_state_field(self.schema.state, self.key)
+
+    def _reload_schema(self) -> Steps:
+        """Update the journal and ``schema`` from the catalog, after a failed step."""
+        self.database.known_defaults.clear()
+        current = self.database.read_schema(self.schema.models)
+        yield JournalUpdate(current.settle_journal)
+        self.schema.state = current.state
+
+    def _check_rounding(self, app_operation: AppOperation) -> Iterator[Step]:
+        """Yield a step that fails if the server would silently round any value."""
+        app_label, operation = app_operation
+        if not isinstance(operation, AlterField):
+            return
+        if not loses_decimal_places(self._get_current_field(), operation.field):
+            return
+        apps = self.schema.state.apps
+        model = apps.get_model(app_label, operation.model_name)
+        field = model._meta.get_field(operation.name)
+        alias = self.database.connection.alias
+        all_rows = model._base_manager.using(alias)
+        rounded_rows = find_rounded(field, operation.field, all_rows)
+        if rounded_rows is None:
+            return
+
+        def run() -> None:
+            if rounded_rows.exists():
+                raise DataError(f"{field.column} has values with more decimal places.")
+
+        table = model._meta.db_table
+        description = f"Check that no value of {table}.{field.column} is rounded"
+        yield make_check_step(description, run, self.owner, table)
+
+
+def backfill_unique_fields(
+    database: Database,
+    schema: TransitionalSchema,
+    keys: Iterable[ElementKey],
+    *,
+    is_optional: bool,
+) -> Steps:
+    """Yield the backfills for those fields that need a distinct value in each row.
+
+    With ``is_optional``, the steps don't count for ``migrate --check``.
+    """
+    owners = _get_owners(schema)
+    for key in keys:
+        if not key.is_field:
+            continue
+        name = key.field_name
+        field = find_field(schema.models, *key.model, name)
+        if not field or not has_own_values(field):
+            continue
+        model = schema.state.apps.get_model(*key.model)
+        steps = backfill_unique_field(
+            database, model, name, field, owner=owners.get(key)
+        )
+        for step in steps:
+            yield replace(step, is_optional=is_optional)
+
+
+def backfill_unique_field(
+    database: Database,
+    model: type[Model],
+    name: str,
+    field: Field,
+    owner: MigrationKey | None,
+) -> Iterator[Step]:
+    """Yield the step that replaces each NULL in the model's field ``name``.
+
+    Each row gets a new value from the default of ``field``.
+    """
+    connection = database.connection
+    if not Operation().allow_migrate_model(connection.alias, model):
+        return
+    table = model._meta.db_table
+    model_field = get_field(model, name)
+    column = str(model_field.column)
+    quoted_table = database.backend.quote(table)
+    quoted_column = database.backend.quote(column)
+    yield make_backfill_step(
+        description=f"Give each row a distinct value in {table}.{column}",
+        run=partial(backfills.backfill_defaults, connection, model, name, field),
+        owner=owner,
+        table=table,
+        sql=(
+            f"UPDATE {quoted_table} SET {quoted_column} = %s "
+            f"WHERE {quoted_column} IS NULL"
+        ),
+    )

@@ -1,0 +1,412 @@
+"""The step that waits until no client relies on the columns and defaults to drop.
+
+The servers count the queries of all their clients: PostgreSQL in pg_stat_statements,
+MySQL and MariaDB in the Performance Schema. A query is in use if its count grows
+between two readings. Each replica has statistics of its own.
+"""
+
+import re
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
+
+from django.core.management import CommandError
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.fields import get_join_table, get_table
+from syzygy.analysis.states import ModelKey
+from syzygy.database.backends import replicas
+from syzygy.database.backends.base import Backend
+from syzygy.database.backends.errors import Declined
+from syzygy.database.backends.query_statistics import BlindSpot, parse_query
+from syzygy.migrate.planning.columns import (
+    ColumnOrTable,
+    Names,
+    find_columns,
+    find_declared_columns,
+    find_sql_additions,
+    find_sql_drops,
+    format_names,
+)
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.step import Step, StepKind, Steps
+from syzygy.migrate.transitional.elements import Elements
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.utils.output import say
+
+# Seconds without a query that needs a column, after which the column counts as unused.
+QUIET_SECONDS = 5
+# Seconds between two readings of the statistics.
+POLL_SECONDS = 0.5
+# How many characters of a query a message quotes.
+EXCERPT_LENGTH = 200
+
+
+class Removals(NamedTuple):
+    """What a command removes from the schema, and clients may still rely on.
+
+    ``dropped`` has the tables and columns that the command drops. ``defaults`` has the
+    columns that lose their defaults.
+    """
+
+    dropped: Names
+    defaults: Names
+
+    def without(self, other: "Removals") -> "Removals":
+        """Return the removals that ``other`` doesn't have."""
+        return Removals(self.dropped - other.dropped, self.defaults - other.defaults)
+
+
+def find_removals(
+    schema: TransitionalSchema, elements: Elements, after: ProjectState
+) -> Removals:
+    """Return what is removed when the models become as in the state ``after``.
+
+    ``elements`` has the columns that become as strict as they are declared. A column
+    that no longer allows NULL also loses its default.
+    """
+    strict_schema = copy(schema)
+    strict_schema.assume(elements)
+    restored = {key.model for key in elements}
+    required_before = _find_required_columns(schema.state, restored)
+    required_after = _find_required_columns(strict_schema.state, restored)
+
+    changed = _find_changed_models(schema.state, after)
+    columns_before = find_columns(schema.state, changed).keys()
+    # A table may outlast its model, if a model of another app has taken it over.
+    owners = _find_owners(after, {name.table for name in columns_before})
+    columns_after = find_columns(after, changed | owners).keys()
+    tables_after = {name.table for name in columns_after}
+    dropped_columns = columns_before - columns_after
+    dropped = set()
+    for name in dropped_columns:
+        if name.table in tables_after:
+            dropped.add(name)
+        else:
+            dropped.add(ColumnOrTable(name.table))
+    newly_required = required_after - required_before
+    return Removals(dropped=dropped, defaults=newly_required - dropped_columns)
+
+
+def find_removals_by_sql(
+    migrations: Iterable[Migration], after: ProjectState, *, is_backward: bool
+) -> Names:
+    """Return the tables and columns that are missing after SQL has dropped them.
+
+    The models needn't have had them. ``migrations`` is in the order in which they are
+    applied or reverted, and ``after`` is the state after the last of them.
+    """
+    dropped: Names = set()
+    for migration in migrations:
+        dropped |= find_sql_drops(migration, is_backward=is_backward)
+        dropped -= find_sql_additions(migration, is_backward=is_backward)
+    if not dropped:
+        return dropped
+    # Another operation may add a column or a table of the same name.
+    columns = find_declared_columns(after)
+    tables = {ColumnOrTable(column.table) for column in columns}
+    return dropped - columns - tables
+
+
+def _find_changed_models(before: ProjectState, after: ProjectState) -> set[ModelKey]:
+    """Return the models that may differ between two states."""
+    changed = set(before.models.keys() ^ after.models.keys())
+    for key in before.models.keys() & after.models.keys():
+        old, new = before.models[key], after.models[key]
+        # States share the objects of the fields that no operation has replaced.
+        has_same_fields = old.fields.keys() == new.fields.keys() and all(
+            field is new.fields[name] for name, field in old.fields.items()
+        )
+        if not has_same_fields or old.options != new.options:
+            changed.add(key)
+    return changed
+
+
+def _find_owners(state: ProjectState, tables: set[str]) -> set[ModelKey]:
+    """Return the models that have one of these tables or join tables."""
+    owners = set()
+    for key, model in state.models.items():
+        own_tables = {get_table(key, state.models)}
+        for name, field in model.fields.items():
+            own_tables.add(get_join_table(name, field, key, state.models))
+        if own_tables & tables:
+            owners.add(key)
+    return owners
+
+
+def _find_required_columns(state: ProjectState, keys: Iterable[ModelKey]) -> Names:
+    """Return the columns that an INSERT can't omit."""
+    return {
+        name
+        for name, field in find_columns(state, keys).items()
+        if not field.null and not field.has_db_default()
+    }
+
+
+def find_used_names(query: str, names: Iterable[ColumnOrTable]) -> Names:
+    """Return the tables and columns in ``names`` that a query reads or writes."""
+    parsed = parse_query(query)
+    return {name for name in names if parsed.uses(name.table, name.column)}
+
+
+def find_used_defaults(query: str, columns: Iterable[ColumnOrTable]) -> Names:
+    """Return the ``columns`` that a query omits, if the query is an INSERT."""
+    parsed = parse_query(query)
+    return {name for name in columns if parsed.omits(name.table, name.column)}
+
+
+def wait_until_unused(database: Database, removals: Removals, limit: float) -> Steps:
+    """Yield the step that waits until no client relies on these columns and defaults.
+
+    There is no such step if no server keeps statistics. The step raises
+    ``CommandError`` if a client still relies on one of them after ``limit`` seconds.
+    """
+    dropped, defaults = removals
+    if not dropped and not defaults:
+        return
+    reader = _StatisticsReader(database.backend, removals)
+    reader.discover_statistics()
+    if reader.has_statistics:
+        names = format_names(dropped | defaults)
+        yield Step(
+            kind=StepKind.CHECK,
+            description=f"Wait until no client relies on {names}",
+            run=partial(reader.wait, limit),
+        )
+
+
+@dataclass(frozen=True)
+class _Reading:
+    """How often each query has run on a server.
+
+    ``replica`` is the alias of the server, or "" for the primary.
+    """
+
+    replica: str
+    server_id: str
+    calls: dict[str, int]
+
+
+class _StatisticsReader:
+    """Reads the query statistics of a database and of its replicas."""
+
+    def __init__(self, backend: Backend, removals: Removals) -> None:
+        self.backend = backend
+        self.removals = removals
+        tables = {name.table for name in removals.dropped | removals.defaults}
+        escaped_tables = [re.escape(table) for table in sorted(tables)]
+        # Matches the queries that mention one of the tables.
+        self.pattern = "|".join(escaped_tables)
+        self.reads_primary = False
+        self.has_statistics = False
+        self.replicas = replicas.find_replicas(backend.connection)
+        # By server ID, because a load balancer may lead one alias to several servers.
+        self.last_readings: dict[str, _Reading] = {}
+
+    def discover_statistics(self) -> None:
+        """Set ``has_statistics`` if a server has statistics that this user may read."""
+        try:
+            with self.backend.optional():
+                self.reads_primary = self._read(self.backend) is not None
+        except Declined as reason:
+            say(f"Not waiting for running queries, as they can't be read: {reason}")
+        if self.reads_primary or self._poll_replicas():
+            self.has_statistics = True
+
+    def wait(self, limit: float) -> None:
+        """Return when no query has relied on the removals for ``QUIET_SECONDS``.
+
+        Raises ``CommandError`` if a query still does after ``limit`` seconds.
+        """
+        for reading in self._poll():
+            self.last_readings[reading.server_id] = reading
+        last_used = time.monotonic()
+        deadline = last_used + limit
+        quiet_seconds = min(QUIET_SECONDS, limit)
+        is_announced = False
+        while time.monotonic() < last_used + quiet_seconds:
+            if self._is_known_to_be_quiet():
+                break
+            time.sleep(POLL_SECONDS)
+            uses = []
+            for reading in self._poll():
+                uses += self._describe_new_uses(reading)
+                self.last_readings[reading.server_id] = reading
+            if not uses:
+                continue
+            if time.monotonic() > deadline:
+                raise CommandError(
+                    f"{uses[0]}\n"
+                    "Nothing was applied. Stop the program that runs this query, and "
+                    'run the command again. To apply it anyway, add "--wait 0".'
+                )
+            if not is_announced:
+                say(
+                    f"{uses[0]}\nWaiting until no client runs this query any more, for "
+                    f'up to {limit:g} seconds. To skip the wait, add "--wait 0".'
+                )
+                is_announced = True
+            last_used = time.monotonic()
+        self._warn_of_blind_spots()
+
+    def _poll(self) -> list[_Reading]:
+        """Take a reading from each server that keeps statistics."""
+        readings = []
+        if self.reads_primary:
+            reading = self._read(self.backend)
+            if reading:
+                readings.append(reading)
+        return readings + self._poll_replicas()
+
+    def _poll_replicas(self) -> list[_Reading]:
+        """Take a reading from each replica, and stop polling those that have none."""
+        readings = []
+        for alias in list(self.replicas):
+            read = partial(self._read, replica=alias)
+            try:
+                reading = replicas.query(alias, read)
+            except replicas.Unavailable:
+                continue
+            if reading:
+                readings.append(reading)
+            else:
+                self._ignore_replica(alias)
+        return readings
+
+    def _ignore_replica(self, alias: str) -> None:
+        self.replicas.remove(alias)
+        # Don't warn if the primary has no statistics either: the project doesn't use
+        # them.
+        if self.reads_primary:
+            say(
+                f'WARNING: The replica "{alias}" keeps no query statistics, so it is '
+                "ignored."
+            )
+
+    def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
+        calls = backend.statistics.read_calls(self.pattern, QUIET_SECONDS)
+        if calls is None:
+            return None
+        server_id = backend.replication.read_server_id()
+        return _Reading(replica, server_id, calls)
+
+    def _describe_new_uses(self, reading: _Reading) -> list[str]:
+        """Describe each use of the removals since the server's previous reading."""
+        previous = self.last_readings.get(reading.server_id)
+        if previous is None:
+            return []
+        uses = []
+        for query, calls in reading.calls.items():
+            if calls == previous.calls.get(query):
+                continue
+            use = self._describe_use(query, reading.replica)
+            if use:
+                uses.append(use)
+        return uses
+
+    def _is_known_to_be_quiet(self) -> bool:
+        """Return whether the statistics show no recent query that needs a removal."""
+        if not self.backend.statistics.are_recent:
+            return False
+        for reading in self.last_readings.values():
+            if any(self._describe_use(query) for query in reading.calls):
+                return False
+        return True
+
+    def _describe_use(self, query: str, replica: str = "") -> str | None:
+        """Return how a query relies on a removal, or ``None`` if it doesn't."""
+        place = _describe_place(replica)
+        used_names = find_used_names(query, self.removals.dropped)
+        if used_names:
+            name = min(used_names)
+            excerpt = _get_excerpt(query, name.column or name.table)
+            return f"{name.describe()} is still in use{place}: {excerpt}"
+        used_defaults = find_used_defaults(query, self.removals.defaults)
+        if used_defaults:
+            column = min(used_defaults).describe()
+            excerpt = _get_excerpt(query)
+            return (
+                f"The default of {column} is still in use{place}, because this INSERT "
+                f"omits the column: {excerpt}"
+            )
+        return None
+
+    def _warn_of_blind_spots(self) -> None:
+        """Say in one line why the statistics may hide a use of the removals.
+
+        Waiting wouldn't help, because the queries of the new release are hidden, too.
+        """
+        # By cause, so that only one query of each server is quoted.
+        relevant: dict[str, BlindSpot] = {}
+        for replica, blind_spot in self._find_blind_spots():
+            if _may_hide_use(blind_spot, self.removals):
+                cause = blind_spot.cause + _describe_place(replica)
+                relevant.setdefault(cause, blind_spot)
+        if not relevant:
+            return
+        causes = ", and ".join(relevant)
+        remedies = dict.fromkeys(spot.remedy for spot in relevant.values())
+        message = (
+            "WARNING: Syzygy can't tell whether a client still uses what is about to "
+            f"be dropped, because {causes}. To see all queries next time, "
+            f"{', and '.join(remedies)}."
+        )
+        queries = [spot.query for spot in relevant.values() if spot.query]
+        if queries:
+            message += f" The query begins: {_get_excerpt(queries[0])}"
+        say(message)
+
+    def _find_blind_spots(self) -> Iterator[tuple[str, BlindSpot]]:
+        """Yield each blind spot with its replica, which is "" for the primary."""
+
+        def find(backend: Backend) -> list[BlindSpot]:
+            return list(backend.statistics.find_blind_spots(QUIET_SECONDS))
+
+        if self.reads_primary:
+            for blind_spot in find(self.backend):
+                yield "", blind_spot
+        for alias in self.replicas:
+            with suppress(replicas.Unavailable):  # A warning has been printed.
+                for blind_spot in replicas.query(alias, find):
+                    yield alias, blind_spot
+
+
+def _may_hide_use(blind_spot: BlindSpot, removals: Removals) -> bool:
+    """Return whether the hidden part of a query may rely on the removals."""
+    if not blind_spot.query:
+        return True
+    query = parse_query(blind_spot.query)
+    if query.is_insert:
+        tables = {name.table for name in removals.dropped | removals.defaults}
+        if query.main_table in tables and not query.is_insert_with_columns:
+            return True  # The list of columns is cut off.
+        if not query.has_subquery:
+            return False
+    # A join or a subquery may lead to any table.
+    return query.uses_rows and bool(removals.dropped)
+
+
+def _describe_place(replica: str) -> str:
+    if not replica:
+        return ""
+    return f' on the replica "{replica}"'
+
+
+def _get_excerpt(query: str, word: str = "") -> str:
+    """Return the beginning of a query, and the text before ``word`` if it is later."""
+    text = " ".join(query.split())
+    if len(text) <= EXCERPT_LENGTH:
+        return text
+    whole_word = rf"\b{re.escape(word)}\b"
+    match = re.search(whole_word, text)
+    if not match or match.end() <= EXCERPT_LENGTH:
+        return f"{text[:EXCERPT_LENGTH]} ..."
+    half = EXCERPT_LENGTH // 2
+    end = match.end() + 1  # With the closing quote.
+    around_match = text[end - half : end]
+    return f"{text[:half]} ... {around_match} ..."

@@ -1,0 +1,572 @@
+"""The plan of a command: its steps, and their effects on tables. No step is run."""
+
+import re
+import threading
+from collections.abc import Callable, Generator, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, field, replace
+from textwrap import shorten
+
+from django.core.management import CommandError
+from django.db import DatabaseError, connections
+from django.db.backends.signals import connection_created
+from django.db.migrations import Migration
+from django.db.migrations.exceptions import IrreversibleError
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.description import describe
+from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Lock, Work
+from syzygy.analysis.sql.text import parse
+from syzygy.database.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
+from syzygy.database.backends.errors import get_reason, is_cancellation
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.migrate.online.obstacles import ACCEPT_LOCK, LOCK_IS_ACCEPTED
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.steps.database import Database, is_above_lock_limit
+from syzygy.migrate.steps.step import JournalUpdate, MigrationRun, Step, StepKind
+from syzygy.migrate.transitional.strategies import destroys_data
+from syzygy.migrate.transitional.strategies.base import StrategyContext
+from syzygy.stages.split import get_key
+from syzygy.utils.output import erasing_progress, show_progress
+
+# Matches a statement that changes the schema, rows or a sequence.
+_WRITES = re.compile(
+    r"\s*(/\*.*?\*/\s*)?"
+    r"(ALTER|CALL|CREATE|DELETE|DROP|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE)\b"
+    r"|\s*WITH\b.*\b(DELETE|INSERT|UPDATE)\b"
+    r"|.*\b(nextval|setval)\s*\(",
+    re.IGNORECASE | re.DOTALL,
+)
+
+
+class WriteWhilePlanning(DatabaseError):
+    """Project code, such as a field's default, has tried to write during a preview."""
+
+
+@dataclass(frozen=True)
+class TableEffect:
+    """What a step does to one table: its strongest lock, and how much it reads.
+
+    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
+    blocks other clients for as long as the step scans or rewrites a table, if there is
+    one. For ``assumption`` and ``obstacles``, see ``Access``. ``statement`` is the
+    first one that scans or rewrites the table while the step holds a blocking lock.
+    """
+
+    table: str
+    size: TableSize | None
+    is_large: bool
+    lock: Lock = NO_LOCK
+    work: Work = Work.NONE
+    long_lock: Lock | None = None
+    assumption: str = ""
+    obstacles: tuple[Obstacle, ...] = ()
+    statement: Statement | None = field(default=None, compare=False)
+
+
+@dataclass(frozen=True)
+class LongLock:
+    """A lock that blocks clients while a step scans or rewrites a large table.
+
+    ``sentence`` names the locked table and the ``cause``, and ``remedy`` says how to
+    avoid the lock. If ``is_refused`` is true, ``migrate`` refuses to take the lock.
+    """
+
+    table: str
+    cause: str
+    sentence: str
+    remedy: str
+    is_refused: bool
+
+
+@dataclass(frozen=True)
+class PlannedStep:
+    """A step with its ``effects``, of which the first is the most important.
+
+    ``caveats`` are the reasons why the SQL may differ when the step runs.
+    """
+
+    step: Step
+    effects: Sequence[TableEffect]
+    caveats: Sequence[str]
+    long_locks: Sequence[LongLock] = ()
+
+    @property
+    def is_refused(self) -> bool:
+        """Whether ``migrate`` refuses the step, because of a long lock."""
+        return any(lock.is_refused for lock in self.long_locks)
+
+    @property
+    def concerns_large_table(self) -> bool:
+        """Whether the step locks, reads or changes a large table."""
+        return any(effect.is_large for effect in self.effects)
+
+    @property
+    def is_non_blocking(self) -> bool:
+        """Whether clients can write to all tables while the step takes its time.
+
+        That isn't so if the step's only work is to take a lock for a moment.
+        """
+        if self.step.runs_python or not self.effects:
+            return False
+        if any(effect.long_lock for effect in self.effects):
+            return False
+        if self.slowest_effect:
+            return True
+        return all(effect.lock.blocks < Blocks.WRITES for effect in self.effects)
+
+    @property
+    def slowest_effect(self) -> TableEffect | None:
+        """The effect on the table with the most rows that is scanned or rewritten."""
+        rows_by_effect = {}
+        for effect in self.effects:
+            if effect.work and effect.size:
+                rows_by_effect[effect] = effect.size.rows
+        return max(rows_by_effect, key=lambda each: rows_by_effect[each], default=None)
+
+
+# Listing the steps of a command.
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The steps that a command would run."""
+
+    steps: list[PlannedStep]
+    # A copy of the command's planner, which is as if the steps had run.
+    preview: Planner
+
+
+def make_plan(planner: Planner, *, validates: bool = True, waits: bool = True) -> Plan:
+    """Return the plan of a command.
+
+    This changes nothing, and needs no write privilege. It raises the errors with which
+    the command would be refused, unless ``validates`` is false. Without ``waits``, it
+    omits the steps of ``--wait``, which take no lock and are slow to plan.
+    """
+    preview = planner.for_preview()
+    if not waits:
+        preview.request = replace(planner.request, wait=0)
+    return Plan(_assess_preview(preview, validates=validates), preview)
+
+
+def plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
+    """Return the steps of the ``migrate`` that follows ``migrate --pre-deploy``.
+
+    ``pre_deploy`` has run its steps, or is the ``preview`` of a :class:`Plan`.
+    """
+    request = replace(pre_deploy.request, wait=0)
+    post_deploy = PostDeployPlanner(pre_deploy.connection, request)
+    if pre_deploy.database.is_preview:
+        post_deploy.continue_preview(pre_deploy)
+    else:
+        post_deploy = post_deploy.for_preview()
+    post_deploy.select(pre_deploy.selection.targets)
+    return _assess_preview(post_deploy, validates=False)
+
+
+def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
+    plan = []
+    with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
+        for step in steps:
+            subject = step.migration or step.description
+            show_progress(f"Planning {subject}", repeats=False)
+            plan.append(assess(preview.database, step))
+    return plan
+
+
+def has_pending_changes(planner: Planner) -> bool:
+    """Return whether a command would apply a migration, or change a table or a row."""
+    if planner.schedule.migration_plan:
+        return True
+    preview = planner.for_preview()
+    with closing(_preview(preview, validates=False)) as steps:
+        return any(step.is_pending_work for step in steps)
+
+
+def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:
+    """Yield the steps of a planner, which continues as if each step had run."""
+    forecast = planner.database.forecast
+    has_skipped_changes = False
+    with _refusing_writes():
+        try:
+            state = planner.history.get_state()
+            for item in planner.steps(state, validates=validates):
+                if isinstance(item, JournalUpdate):
+                    item.write()
+                elif isinstance(item, Step):
+                    yield item
+                    if item.is_pending_work:
+                        has_skipped_changes = True
+                    _add_to_forecast(forecast, item)
+                    if item.draft:
+                        item.draft()
+        except (CommandError, IrreversibleError):
+            raise
+        except Exception as error:
+            if is_cancellation(error):
+                raise
+            # The default of a field may be any function. It may write, or need the
+            # result of an earlier step, which the preview hasn't run.
+            has_tried_to_write = isinstance(error, WriteWhilePlanning)
+            if not has_skipped_changes and not has_tried_to_write:
+                raise
+            error_class = type(error).__name__
+            reason = f"{error_class}: {get_reason(error)}"
+            yield from _list_remaining_migrations(planner, reason)
+
+
+def _add_to_forecast(forecast: Forecast, step: Step) -> None:
+    for statement in step.statements:
+        forecast.add(statement)
+    # A check reports no caveats, so they are kept for the next step.
+    if step.kind is not StepKind.CHECK:
+        forecast.caveats.clear()
+
+
+@contextmanager
+def _refusing_writes() -> Iterator[None]:
+    """Make this thread's connections raise ``WriteWhilePlanning`` instead of writing.
+
+    No alias is loaded for that, because its driver may be missing. An alias that the
+    project's code loads is guarded when it connects.
+    """
+    thread = threading.current_thread()
+
+    def guard_loaded_aliases(**arguments: object) -> None:
+        if threading.current_thread() is not thread:
+            return
+        for connection in connections.all(initialized_only=True):
+            wrappers = connection.execute_wrappers
+            if _execute_unless_write not in wrappers:
+                # Not at the end, where execute_wrapper() expects its own function.
+                wrappers.insert(0, _execute_unless_write)
+                stack.callback(wrappers.remove, _execute_unless_write)
+
+    with ExitStack() as stack:
+        guard_loaded_aliases()
+        connection_created.connect(guard_loaded_aliases)
+        stack.callback(connection_created.disconnect, guard_loaded_aliases)
+        yield
+
+
+def _execute_unless_write(
+    execute: Callable[..., object], statement: str, *args: object
+) -> object:
+    is_probe = PROBE_TABLE in statement or "pg_temp." in statement
+    if _WRITES.match(statement) and not is_probe:
+        raise WriteWhilePlanning(f"planning it would run {statement[:60]}")
+    return execute(statement, *args)
+
+
+def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
+    """Yield a step without SQL for each migration that the preview hasn't reached."""
+    caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
+    state = planner.history.get_state()
+    for migration, is_backward in planner.schedule.migration_plan:
+        key = migration.app_label, migration.name
+        is_applied = key in planner.loader.applied_migrations
+        if is_applied != is_backward:
+            # The preview has already applied or reverted this migration.
+            continue
+        descriptions = [operation.describe() for operation in migration.operations]
+        yield Step(
+            kind=StepKind.MIGRATION,
+            description="; ".join(descriptions),
+            run=lambda: None,
+            owner=get_key(migration),
+            destructive_operations=find_destructive_operations(
+                planner, migration, state
+            ),
+            caveats=caveats,
+            migration_run=MigrationRun(migration, is_backward),
+        )
+    yield Step(
+        kind=StepKind.SCHEMA,
+        description="Create or remove the temporary changes",
+        run=lambda: None,
+        caveats=caveats,
+    )
+
+
+def find_destructive_operations(
+    planner: Planner, migration: Migration, state: ProjectState
+) -> list[str]:
+    """Describe the operations that destroy data in a migration that has no steps yet.
+
+    ``state`` has the models without the migration.
+    """
+    context = StrategyContext(
+        connection=planner.connection,
+        stage=planner.stage,
+        declared=state,
+        actual=state,
+        conversions=(),
+    )
+    return [
+        part.operation.describe()
+        for description in describe(migration.operations, migration.app_label)
+        for part in description.running_parts
+        if destroys_data(part, context, is_backward=planner.schedule.is_backward)
+    ]
+
+
+# Assessing one step.
+
+
+def assess(database: Database, step: Step) -> PlannedStep:
+    """Return a step with its effects on tables.
+
+    In a preview, ``database.forecast`` must contain the steps before this one.
+    """
+    effects = _find_effects(database, step)
+    effects.sort(key=lambda effect: _get_importance(effect, step), reverse=True)
+    caveats = _find_caveats(database, step, effects)
+    long_locks = _find_long_locks(database, step, effects)
+    if database.is_preview:
+        step = replace(step, statements=_get_statements_as_sent(database, step))
+    return PlannedStep(step, effects, caveats, long_locks)
+
+
+def _find_effects(database: Database, step: Step) -> list[TableEffect]:
+    # The step itself may rename a table.
+    forecast = database.forecast.copy()
+    for statement in step.statements:
+        forecast.add(statement)
+
+    tracker = _EffectTracker(database.backend, forecast)
+    accesses_by_statement = list(_analyze_statements(database, step))
+    for source, accesses in [*accesses_by_statement, (None, step.accesses)]:
+        if not step.is_atomic:
+            tracker.release_locks()
+        for access in accesses:
+            table = access.table or step.table
+            if access == UNKNOWN_WORK:
+                tracker.assume_the_worst(access.assumption)
+            elif table:
+                tracker.add_access(table, access)
+        for access in accesses:
+            if tracker.reads_existing_table(access):
+                tracker.mark_locks_as_long()
+                tracker.blame(access.table, source)
+    if step.runs_python:
+        tracker.assume_the_worst("Python code runs while the lock is held")
+    return list(tracker.effects.values())
+
+
+class _EffectTracker:
+    """Adds up the accesses of a step by table, and tracks the locks that it holds."""
+
+    def __init__(self, backend: Backend, forecast: Forecast) -> None:
+        self.backend = backend
+        self.forecast = forecast
+        self.effects: dict[str, TableEffect] = {}
+        self.held_locks: dict[str, Lock] = {}
+
+    def add_access(self, table: str, access: Access) -> None:
+        """Add an access to the effect on a table, and hold its lock."""
+        effect = self.effects.get(table)
+        if effect is None:
+            effect = self._measure(table)
+        obstacles = effect.obstacles
+        if access.obstacle and access.obstacle not in obstacles:
+            obstacles += (access.obstacle,)
+        self.effects[table] = replace(
+            effect,
+            lock=max(effect.lock, access.lock),
+            work=max(effect.work, access.work),
+            assumption=effect.assumption or access.assumption,
+            obstacles=obstacles,
+        )
+        held_lock = self.held_locks.get(table, NO_LOCK)
+        self.held_locks[table] = max(held_lock, access.lock)
+
+    def release_locks(self) -> None:
+        """Release all locks, as the end of a transaction does."""
+        self.held_locks.clear()
+
+    def mark_locks_as_long(self) -> None:
+        """Record that the blocking locks are held during a scan or a rewrite."""
+        for table, lock in self._get_blocking_locks().items():
+            effect = self.effects[table]
+            self.effects[table] = replace(effect, long_lock=lock)
+
+    def blame(self, table: str, statement: Statement | None) -> None:
+        """Record which statement scans or rewrites a table under a blocking lock."""
+        effect = self.effects[table]
+        if effect.statement is None and self._get_blocking_locks():
+            self.effects[table] = replace(effect, statement=statement)
+
+    def assume_the_worst(self, assumption: str) -> None:
+        """Count work of unknown duration as a scan of each table that is locked."""
+        for table, lock in self._get_blocking_locks().items():
+            scan = Access(table, lock, Work.SCAN, assumption=assumption)
+            self.add_access(table, scan)
+        self.mark_locks_as_long()
+
+    def reads_existing_table(self, access: Access) -> bool:
+        """Return whether an added access scans or rewrites a table that exists."""
+        if not access.table or not access.work:
+            return False
+        return self.effects[access.table].size is not None
+
+    def _get_blocking_locks(self) -> dict[str, Lock]:
+        return {
+            table: lock
+            for table, lock in self.held_locks.items()
+            if lock.blocks >= Blocks.WRITES
+        }
+
+    def _measure(self, table: str) -> TableEffect:
+        """Return an effect that has only the size of a table."""
+        current_name = self.forecast.get_current_name(table)
+        size = self.backend.read_size(current_name)
+        is_large = size is not None and self.backend.is_large(current_name)
+        return TableEffect(table, size, is_large)
+
+
+def _analyze_statements(
+    database: Database, step: Step
+) -> Iterator[tuple[Statement, list[Access]]]:
+    """Yield each statement of a step with its accesses."""
+    forecast = database.forecast.copy()
+    for script in step.statements:
+        for statement in _split(script):
+            yield statement, database.backend.analyze(statement, forecast)
+            forecast.add(statement)
+
+
+def _split(script: Statement) -> list[Statement]:
+    """Return the single statements of a script.
+
+    On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
+    """
+    is_generated = script.template or script.placeholders or script.needs_no_scan
+    # On MySQL and SQLite, the body of a trigger has semicolons, but isn't a string.
+    if is_generated or script.matches(r"^CREATE TRIGGER [^;]*\b(BEGIN|THEN)\b"):
+        return [script]
+    statements = parse(script.sql, script.vendor)
+    return [Statement(parsed.sql, vendor=script.vendor) for parsed in statements]
+
+
+def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:
+    """Return the sort key of an effect."""
+    blocks_large_table = effect.is_large and effect.long_lock is not None
+    is_main_table = effect.table == step.table
+    return blocks_large_table, is_main_table, effect.work
+
+
+def _find_caveats(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> list[str]:
+    """Return the reasons why the SQL of a step may differ when it runs, each once."""
+    if step.kind is StepKind.CHECK:
+        return []
+    forecast = database.forecast
+    caveats = [*step.caveats, *forecast.caveats]
+    if forecast.is_resumed:
+        caveats.append("it depends on how far the interrupted run has come")
+    caveats += [
+        f"the catalog doesn't have {effect.table} under that name yet"
+        for effect in effects
+        if effect.table in forecast.renamed_tables
+    ]
+    return list(dict.fromkeys(caveats))
+
+
+def _find_long_locks(
+    database: Database, step: Step, effects: Sequence[TableEffect]
+) -> list[LongLock]:
+    scanned = [effect for effect in effects if effect.is_large and effect.work]
+    if not scanned:
+        return []
+    locked = [effect for effect in effects if effect.long_lock and effect.size]
+    scanned_and_locked = [effect for effect in scanned if effect in locked]
+    pairs = [(effect, effect) for effect in scanned_and_locked]
+    if not pairs:
+        # A transaction keeps the locks of its earlier statements, so a scan that blocks
+        # nothing by itself still prolongs the locks on other tables.
+        pairs = [(effect, scanned[0]) for effect in locked]
+    long_locks: list[LongLock] = []
+    for locked_effect, scanned_effect in pairs:
+        long_locks += _make_long_locks(
+            database, step, locked=locked_effect, scanned=scanned_effect
+        )
+    return long_locks
+
+
+def _make_long_locks(
+    database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
+) -> Iterator[LongLock]:
+    """Yield a lock on one table for each cause of scanning it, or another table."""
+    subject = "it" if scanned is locked else scanned.table
+    verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
+    is_accepted = database.allow_long_locks or step.allow_long_locks
+    obstacles = scanned.obstacles or [
+        _explain_long_lock(database.backend, step, scanned)
+    ]
+    for obstacle in obstacles:
+        cause = obstacle.cause
+        remedy = obstacle.remedy
+        if step.allow_long_locks:
+            remedy = LOCK_IS_ACCEPTED
+        elif step.owner and conf.is_third_party(step.owner[0]):
+            remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
+        yield LongLock(
+            table=locked.table,
+            cause=cause,
+            sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
+            remedy=remedy,
+            is_refused=not is_accepted and is_above_lock_limit(scanned.size),
+        )
+
+
+def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
+    """Return the cause of a long lock that no access explains, and its remedy."""
+    statement = scanned.statement
+    # Such a statement would also block in a migration of its own.
+    obstacle = None
+    if statement and statement.change:
+        obstacle = backend.predict_obstacle(statement.change)
+    if statement and not obstacle:
+        obstacle = backend.explain_long_lock(statement)
+    if obstacle:
+        return obstacle
+    is_own_sql = statement and not (statement.placeholders or statement.needs_no_scan)
+    if statement and is_own_sql and statement.locking.lock.blocks >= Blocks.WRITES:
+        return Obstacle(f"it runs {_abbreviate(statement)}", ACCEPT_LOCK)
+    if step.obstacle:
+        return step.obstacle
+    if scanned.assumption or statement is None:
+        cause = scanned.assumption or "it updates all rows in one transaction"
+        return Obstacle(cause, ACCEPT_LOCK)
+    return Obstacle(
+        f"the server can't run {_abbreviate(statement)} online", ACCEPT_LOCK
+    )
+
+
+def _abbreviate(statement: Statement) -> str:
+    return shorten(statement.sql, width=120, placeholder=" ...")
+
+
+def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
+    """Return the statements of a step with the clauses that enforce online DDL.
+
+    See ``Database.is_guarded``.
+    """
+    forecast = database.forecast.copy()
+    statements = []
+    for statement in step.statements:
+        is_guarded = database.is_guarded(
+            statement.table, allow_long_locks=step.allow_long_locks
+        )
+        if is_guarded:
+            online_sql = database.backend.get_online_sql(statement, forecast)
+            statements.append(replace(statement, sql=online_sql))
+        else:
+            statements.append(statement)
+        forecast.add(statement)
+    return statements

@@ -1,0 +1,299 @@
+"""The plan as text for people, and as JSON for programs."""
+
+from collections import defaultdict
+from collections.abc import Container, Iterator, Mapping, Sequence
+
+from django.db.migrations import Migration
+from django.utils.text import capfirst
+
+from syzygy.analysis.description import describe
+from syzygy.analysis.dynamic_code import explain_sql
+from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
+from syzygy.database.backends.statements import TableSize
+from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
+from syzygy.migrate.steps.step import Step, StepKind
+from syzygy.utils.output import format_bytes, pluralize
+
+_BLOCKS = {
+    Blocks.NOTHING: "nothing",
+    Blocks.CHANGED_ROWS: "writes to the changed rows",
+    Blocks.WRITES: "writes",
+    Blocks.READS_AND_WRITES: "reads and writes",
+}
+_WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
+# A shortened list has this many operations, apart from those that destroy data.
+_FIRST_OPERATIONS = 2
+DESTROYS_DATA = "DESTROYS DATA"
+
+
+def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
+    """Yield the lines of a plan's steps.
+
+    Unless ``is_complete`` is true, the statements are left out, and a step takes one
+    line if it concerns no large table. The caveats of such steps follow the last step.
+    """
+    number_width = len(str(len(plan)))
+    indent = " " * (number_width + 6)
+    numbers_by_caveat = defaultdict(list)
+    # The number of the step that shows each remedy. Later steps refer to that step.
+    shown_remedies: dict[str, int] = {}
+    for number, planned in enumerate(plan, start=1):
+        step = planned.step
+        label = f"  {number:{number_width}}."
+        if not (is_complete or planned.concerns_large_table or step.warnings):
+            yield f"{label} {_get_short_title(step)}"
+            for caveat in planned.caveats:
+                numbers_by_caveat[caveat].append(number)
+            continue
+        yield f"{label} {_get_title(step, step.description)}"
+        for line in _describe_step(planned, shown_remedies):
+            yield indent + line
+        for lock in planned.long_locks:
+            shown_remedies.setdefault(lock.remedy, number)
+        if is_complete:
+            for line in _format_statements(step):
+                yield indent + line
+    for caveat, numbers in numbers_by_caveat.items():
+        yield f"  The SQL may differ, because {caveat} ({_name_steps(numbers)})."
+
+
+def _get_title(step: Step, description: str) -> str:
+    if step.migration and description:
+        return f"{step.migration}: {description}"
+    return step.migration or description
+
+
+def _get_short_title(step: Step) -> str:
+    clauses = shorten(step.description.split("; "), step.destructive_operations)
+    title = _get_title(step, "; ".join(clauses))
+    if step.is_destructive:
+        return f"{title} ({DESTROYS_DATA})"
+    return title
+
+
+def shorten(operations: Sequence[str], destructive: Container[str]) -> list[str]:
+    """Return the first operations, the ``destructive`` ones, and "and 7 more"."""
+    kept = [
+        operation
+        for position, operation in enumerate(operations)
+        if position < _FIRST_OPERATIONS or operation in destructive
+    ]
+    omitted_count = len(operations) - len(kept)
+    if omitted_count <= 1:
+        return list(operations)
+    return [*kept, f"and {omitted_count} more"]
+
+
+def _name_steps(numbers: Sequence[int]) -> str:
+    noun = "step" if len(numbers) == 1 else "steps"
+    names = ", ".join(str(number) for number in numbers)
+    return f"{noun} {names}"
+
+
+def summarize(
+    plan: Sequence[PlannedStep],
+    postponed: Mapping[Migration, Sequence[str]],
+    postponed_locks: Sequence[PlannedStep],
+    when: str,
+) -> Iterator[str]:
+    """Yield the lines that end a plan: its size, the lost data, and the long locks.
+
+    ``postponed`` has the migrations that run later, each with its destructive
+    operations, and ``postponed_locks`` has their steps that take long locks. ``when``
+    says when they run, such as "after the rollout".
+    """
+    counts = f"{pluralize(len(plan), 'step')} now"
+    if when:
+        counts += f", and {pluralize(len(postponed), 'migration')} {when}"
+    yield f"Summary: {counts}."
+    losses = [*_describe_losses(plan)]
+    for migration, destructive in postponed.items():
+        if destructive:
+            losses.append(f"{capfirst(when)}, {migration}: {'; '.join(destructive)}")
+    yield from _format_section("Destroys data", losses)
+    if any(planned.step.runs_python for planned in plan):
+        yield "    (Syzygy can't tell what Python code does.)"
+    locks = [*_describe_locked_tables(plan)]
+    locks += [
+        f"{lock.table} ({when}, {planned.step.migration})"
+        for planned in postponed_locks
+        for lock in planned.long_locks
+    ]
+    runs = [planned.step.migration_run for planned in plan]
+    migrations = [run.migration for run in runs if run]
+    if any(map(_may_hide_locks, [*migrations, *postponed])):
+        locks.append("unknown for Python code or SQL that Syzygy can't judge")
+    yield from _format_section("Locks large tables for long", locks)
+    if any(planned.is_refused for planned in plan):
+        yield "  WARNING: migrate refuses this plan without --allow-long-locks."
+
+
+def count_warnings(plan: Sequence[PlannedStep]) -> int:
+    """Return the number of warnings about steps, including those of long locks."""
+    return sum(len(each.long_locks) + len(each.step.warnings) for each in plan)
+
+
+def _may_hide_locks(migration: Migration) -> bool:
+    descriptions = describe(migration.operations, migration.app_label)
+    parts = [part for each in descriptions for part in each.running_parts]
+    return any(part.runs_project_code or explain_sql(part.sql) for part in parts)
+
+
+def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:
+    for number, planned in enumerate(plan, start=1):
+        step = planned.step
+        if not step.is_destructive:
+            continue
+        operations = "; ".join(step.destructive_operations)
+        if step.migration_run and step.migration_run.is_backward:
+            operations = f"Revert: {operations}"
+        yield f"Step {number}, {step.migration}: {operations}"
+
+
+def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:
+    numbers_by_table = defaultdict(list)
+    for number, planned in enumerate(plan, start=1):
+        for lock in planned.long_locks:
+            numbers_by_table[lock.table].append(number)
+    for table, numbers in numbers_by_table.items():
+        yield f"{table} ({_name_steps(numbers)})"
+
+
+def _format_section(heading: str, items: Sequence[str]) -> Iterator[str]:
+    if not items:
+        yield f"  {heading}: no"
+        return
+    yield f"  {heading}:"
+    for item in items:
+        yield f"    {item}"
+
+
+def _describe_step(
+    planned: PlannedStep, shown_remedies: Mapping[str, int]
+) -> Iterator[str]:
+    step = planned.step
+    if step.kind is not StepKind.JOURNAL:
+        for effect in planned.effects:
+            yield describe_effect(effect)
+    for lock in planned.long_locks:
+        yield from _describe_long_lock(lock, shown_remedies)
+    yield from step.warnings
+    if planned.is_refused:
+        yield "WARNING: migrate refuses this step without --allow-long-locks."
+    if step.is_destructive:
+        yield DESTROYS_DATA
+    for effect in planned.effects:
+        if effect.assumption:
+            yield f"Assumes the worst for {effect.table}, because {effect.assumption}."
+    if planned.caveats:
+        reasons = ", and ".join(planned.caveats)
+        yield f"The SQL may differ, because {reasons}."
+
+
+def _describe_long_lock(
+    lock: LongLock, shown_remedies: Mapping[str, int]
+) -> Iterator[str]:
+    yield f"WARNING: {lock.sentence}"
+    if lock.remedy in shown_remedies:
+        yield f"  See step {shown_remedies[lock.remedy]} for the remedy."
+        return
+    for line in lock.remedy.splitlines():
+        yield f"  {line}"
+
+
+def _format_statements(step: Step) -> Iterator[str]:
+    for statement in step.statements:
+        if step.kind is StepKind.BACKFILL:
+            yield f"{statement.sql};  -- in batches"
+        else:
+            yield f"{statement.sql};"
+
+
+def describe_effect(effect: TableEffect) -> str:
+    """Return one line that says what a step does to a table.
+
+    An example is "shop_order (9 rows, 8 kB): scans the table, blocks nothing".
+    """
+    clauses = []
+    if effect.work and effect.size:
+        clauses.append(_WORK[effect.work])
+    clauses.append(_describe_lock(effect))
+    summary = ", ".join(clauses)
+    size = _describe_size(effect.size)
+    return f"{effect.table} ({size}): {summary}"
+
+
+def _describe_lock(effect: TableEffect) -> str:
+    lock = effect.long_lock or effect.lock
+    if lock == NO_LOCK:
+        return "blocks nothing"
+    if effect.size is None:
+        return "no client uses it yet"
+    blocked = _BLOCKS[lock.blocks]
+    blocks_whole_table = lock.blocks >= Blocks.WRITES
+    if blocks_whole_table and not effect.long_lock:
+        return f"blocks {blocked} for a moment ({lock.name})"
+    return f"blocks {blocked} ({lock.name})"
+
+
+def _describe_size(size: TableSize | None) -> str:
+    if size is None:
+        return "new"
+    rows = "1 row" if size.rows == 1 else f"{size.rows:,} rows"
+    if size.total_bytes is None:
+        return rows
+    disk_space = format_bytes(size.total_bytes)
+    return f"{rows}, {disk_space}"
+
+
+def as_json(
+    plan: Sequence[PlannedStep], postponed: Sequence[Migration]
+) -> dict[str, object]:
+    """Return the steps of a plan, and the postponed migrations, for ``json.dumps()``.
+
+    Each step also has the keys of its most affected table.
+    """
+    return {
+        "steps": [_step_as_json(planned) for planned in plan],
+        "postponed": [str(migration) for migration in postponed],
+    }
+
+
+def _step_as_json(planned: PlannedStep) -> dict[str, object]:
+    step = planned.step
+    if planned.effects:
+        main_effect = planned.effects[0]
+    else:
+        main_effect = TableEffect(table="", size=None, is_large=False)
+    return {
+        "migration": step.migration,
+        "description": step.description,
+        "kind": step.kind.value,
+        **_effect_as_json(main_effect),
+        "destructive": step.is_destructive,
+        "sql": [statement.sql for statement in step.statements],
+        "unknown": list(planned.caveats),
+        "warnings": [lock.sentence for lock in planned.long_locks],
+        "remedies": [lock.remedy for lock in planned.long_locks],
+        "refused": planned.is_refused,
+        "tables": [_effect_as_json(effect) for effect in planned.effects],
+    }
+
+
+def _effect_as_json(effect: TableEffect) -> dict[str, object]:
+    lock = effect.long_lock or effect.lock
+    rows = total_bytes = None
+    if effect.size:
+        rows = effect.size.rows
+        total_bytes = effect.size.total_bytes
+    return {
+        "table": effect.table or None,
+        "rows": rows,
+        "bytes": total_bytes,
+        "lock": None if lock == NO_LOCK else lock.name,
+        "blocks": _BLOCKS[lock.blocks],
+        "scans": effect.work >= Work.SCAN,
+        "rewrites": effect.work is Work.REWRITE,
+        "long_lock": effect.long_lock is not None,
+        "assumption": effect.assumption or None,
+    }

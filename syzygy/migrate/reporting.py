@@ -1,0 +1,325 @@
+"""Reports each step: in the output, in the log, by signals, and in its errors."""
+
+import logging
+import re
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, TypeVar
+
+from django.core.management.base import OutputWrapper
+from django.db import DatabaseError
+from django.db.migrations import AlterField, Migration
+
+from syzygy import signals
+from syzygy.analysis.description import FieldOrModel, describe_parts, is_schema_only
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.sql.locks import ROW_LOCKS
+from syzygy.database.backends import errors, timeouts
+from syzygy.database.rows.violations import describe_violations
+from syzygy.migrate import progress
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.preview.dry_run import PlannedStep
+from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
+from syzygy.operations import is_backfill_of
+from syzygy.stages.recipes import CHOOSE_RECIPE
+from syzygy.stages.split import get_graph_key, get_key
+from syzygy.utils import output
+from syzygy.utils.provenance import is_djangos
+
+T = TypeVar("T")
+
+
+logger = logging.getLogger("syzygy")
+
+
+# The statements that aren't logged: queries, control of transactions and sessions, and
+# the records of migrations and rollouts.
+_READS_OR_CONTROLS = re.compile(
+    r"\s*\(*(SELECT|SHOW|PRAGMA|SET (LOCAL|SESSION|STATEMENT)"
+    r"|BEGIN|SAVEPOINT|RELEASE|ROLLBACK)\b",
+    re.IGNORECASE,
+)
+_RECORDS = re.compile(
+    r"(INSERT INTO|UPDATE|DELETE FROM|LOCK TABLE) (\S+\.)?.(django_migrations|syzygy_)"
+)
+# A batch of a backfill has at most this many statements.
+_STATEMENTS_PER_BATCH = 3
+# The output has the duration of each step that takes longer.
+SLOW_STEP_SECONDS = 3
+
+
+class Reporter:
+    """Reports the steps of one planner.
+
+    ``progress_callback`` is Django's, and reports the migrations. The other steps are
+    reported to ``stdout``, if there is one. ``sender`` is that of the signals.
+    """
+
+    def __init__(
+        self,
+        planner: Planner,
+        progress_callback: Callable[..., None] | None,
+        stdout: OutputWrapper | None,
+        sender: type,
+    ) -> None:
+        self.planner = planner
+        self.database = planner.database
+        self.connection = planner.connection
+        self.loader = planner.loader
+        self.progress_callback = progress_callback
+        self.stdout = stdout
+        self.sender = sender
+        # The migrations that have run.
+        self._finished: set[MigrationKey] = set()
+
+    @contextmanager
+    def reporting(self, step: Step, planned: PlannedStep | None) -> Iterator[None]:
+        """Report the step that the block runs.
+
+        ``planned`` has the effects of the step, if it may concern a large table.
+        """
+        with (
+            self._printing(step),
+            self._logging(step),
+            self._explaining(step),
+            self._watching(planned),
+            self._expecting_delays(planned),
+        ):
+            yield
+
+    def _expecting_delays(
+        self, planned: PlannedStep | None
+    ) -> AbstractContextManager[None]:
+        if planned and planned.is_non_blocking:
+            return timeouts.expecting_delays(self.connection)
+        return nullcontext()
+
+    def _watching(self, planned: PlannedStep | None) -> AbstractContextManager[None]:
+        """Show the progress of a statement that scans or rewrites a table."""
+        if planned is None or planned.step.runs_python:
+            return nullcontext()
+        effect = planned.slowest_effect
+        # A backfill shows its own progress, between its batches.
+        if effect is None or effect.assumption or effect.lock == ROW_LOCKS:
+            return nullcontext()
+        return progress.watching(self.database.backend, effect.table)
+
+    @contextmanager
+    def _printing(self, step: Step) -> Iterator[None]:
+        """Print a line for a step. For a migration, print Django's own line."""
+        # A new database has the journal only while the command runs.
+        is_silent = step.kind is StepKind.JOURNAL and not self.database.is_in_use
+        if self.stdout is None or is_silent:
+            with self._calling_back(step), output.erasing_progress():
+                yield
+            return
+        prefix = self._format_count(step) if self.stdout.isatty() else ""
+        if prefix:
+            self.stdout.write(prefix, ending="")
+        run = step.migration_run
+        start = time.monotonic()
+        if run and self.progress_callback:
+            verb = "Unapplying" if run.is_backward else "Applying"
+            line = f"{prefix}  {verb} {run.migration}..."
+            with self._calling_back(step), output.below_open_line(line):
+                yield
+            self._finished.add(get_graph_key(run.migration))
+        else:
+            line = f"  {step.description}..."
+            self.stdout.write(line, ending="")
+            self.stdout.flush()
+            with output.below_open_line(prefix + line):
+                yield
+            self.stdout.write(" OK")
+        duration = time.monotonic() - start
+        if duration > SLOW_STEP_SECONDS and not self._has_printed_duration(step):
+            self.stdout.write(f"    Took {output.format_duration(duration)}.")
+
+    def _has_printed_duration(self, step: Step) -> bool:
+        """Return whether a migration's line may have its duration already.
+
+        Django adds the duration at verbosity 2. If a project has a callback of its own,
+        that callback decides how migrations are reported.
+        """
+        callback: Any = self.progress_callback
+        if step.migration_run is None or callback is None:
+            return False
+        return not is_djangos(callback) or callback.__self__.verbosity > 1
+
+    @contextmanager
+    def _calling_back(self, step: Step) -> Iterator[None]:
+        """Tell Django's command when a migration begins, and when it has succeeded."""
+        run = step.migration_run
+        if run is None or self.progress_callback is None:
+            yield
+            return
+        verb = "unapply" if run.is_backward else "apply"
+        self.progress_callback(f"{verb}_start", run.migration, run.is_fake)
+        yield
+        self.progress_callback(f"{verb}_success", run.migration, run.is_fake)
+
+    def _format_count(self, step: Step) -> str:
+        """Return which of several migrations a step belongs to, such as "  [2/30]".
+
+        Only a terminal gets this prefix, because scripts read Django's lines in a log.
+        """
+        running = self.planner.schedule.running
+        # The command "backfill" has no callback, because it applies no migration.
+        if len(running) < 2 or self.progress_callback is None:
+            return ""
+        if not step.migration_run and not self._prepares_next_migration(step):
+            return ""
+        number = len(self._finished) + 1
+        total = len(running)
+        return f"  [{number:{len(str(total))}}/{total}]"
+
+    def _prepares_next_migration(self, step: Step) -> bool:
+        """Return whether a step does slow work for the migration that runs next."""
+        for migration in self.planner.schedule.running:
+            if get_graph_key(migration) not in self._finished:
+                return step.owner == get_key(migration)
+        return False
+
+    @contextmanager
+    def _logging(self, step: Step) -> Iterator[None]:
+        """Send the signals around a step, and log the statements that it has run."""
+        arguments = {
+            "using": self.connection.alias,
+            "migration": step.migration,
+            "description": step.description,
+            "table": step.table or None,
+        }
+        title = step.description
+        if step.migration:
+            title = f"{step.migration}: {title}"
+        log = _StatementLog()
+        signals.pre_step.send_robust(self.sender, **arguments)
+        start = time.monotonic()
+        failure = None
+        try:
+            with self.connection.execute_wrapper(log):
+                yield
+        except BaseException as error:
+            failure = error
+            raise
+        finally:
+            duration = time.monotonic() - start
+            result = {
+                "statements": log.statements,
+                "duration": duration,
+                "error": failure,
+            }
+            logger.info(
+                "%s %s %.3f s%s",
+                title,
+                "failed after" if failure else "took",
+                duration,
+                log.as_text(),
+                extra=arguments | result,
+            )
+            signals.post_step.send_robust(self.sender, **arguments, **result)
+
+    @contextmanager
+    def _explaining(self, step: Step) -> Iterator[None]:
+        """Add to an error of the database what to do about it."""
+        try:
+            yield
+        except DatabaseError as error:
+            if step.owner and step.owner in self.loader.graph.nodes:
+                migration = self.loader.get_node(step.owner)
+                for advice in self._advise(step, migration, error):
+                    error.add_note(advice)
+            raise
+
+    def _advise(
+        self, step: Step, migration: Migration, error: DatabaseError
+    ) -> Iterator[str]:
+        code = errors.get_code(error)
+        if step.migration_run and code in errors.ALREADY_DONE:
+            yield self._advise_on_existing_change(step.migration_run)
+        if code in errors.PENDING_TRIGGERS and not is_schema_only(migration):
+            yield f"Move the data migration to a file of its own. {CHOOSE_RECIPE}"
+        is_running = migration in self.planner.schedule.running
+        if is_running and errors.is_caused_by_rows(error):
+            yield from self._name_violating_rows(migration)
+            if not self.planner.schedule.is_backward:
+                yield from self._advise_on_backfills(migration)
+
+    def _advise_on_backfills(self, migration: Migration) -> Iterator[str]:
+        """Yield how to repeat the backfill of each field that a migration requires."""
+        *ancestors, _ = self.loader.graph.forwards_plan(get_key(migration))
+        for field in _find_required_fields(migration):
+            for earlier in map(self.loader.get_node, reversed(ancestors)):
+                if any(is_backfill_of(part, field) for part in describe_parts(earlier)):
+                    yield (
+                        f"The Backfill of {field} in {earlier} doesn't run again. If "
+                        "clients have written NULL since, let the release fill the "
+                        "field in save(). Then repeat the Backfill in a new migration, "
+                        f"between {migration} and its dependencies."
+                    )
+                    break
+
+    def _advise_on_existing_change(self, run: MigrationRun) -> str:
+        """Return what to do if the database already has a change of a migration."""
+        migration = run.migration
+        if run.is_backward or not self._can_fake_only(migration):
+            return (
+                'If this change was already made, see "Record a migration that was '
+                'applied by hand" in the documentation.'
+            )
+        option = output.format_database_options(self.connection.alias)
+        command = f"migrate {migration.app_label} {migration.name} --fake{option}"
+        return (
+            "If this change was already made, complete the operation by hand, and run "
+            f'"{command}".'
+        )
+
+    def _can_fake_only(self, migration: Migration) -> bool:
+        """Return whether faking a migration records nothing but its one operation."""
+        key = get_key(migration)
+        if len(migration.operations) > 1 or key != get_graph_key(migration):
+            return False
+        ancestry = self.loader.graph.forwards_plan(key)
+        pending = set(ancestry).difference(self.loader.applied_migrations)
+        return pending == {key}
+
+    def _name_violating_rows(self, migration: Migration) -> Iterator[str]:
+        try:
+            state = self.planner.history.get_state()
+            yield from describe_violations(
+                migration.app_label, migration.operations, state, self.connection
+            )
+        except Exception as error:  # noqa: BLE001 - the step's error matters more
+            yield f"Syzygy can't name the rows: {type(error).__name__}: {error}"
+
+
+class _StatementLog:
+    """An execute wrapper that collects the statements that the server has accepted.
+
+    The parameters may be rows, so they stay out of the log.
+    """
+
+    def __init__(self) -> None:
+        self.statements: list[str] = []
+
+    def __call__(self, execute: Callable[..., T], sql: object, *args: object) -> T:
+        result = execute(sql, *args)
+        # The drivers also accept bytes, and psycopg its composed SQL.
+        text = str(sql)
+        # A backfill repeats its statements for each batch.
+        is_repeated = text in self.statements[-_STATEMENTS_PER_BATCH:]
+        if not (is_repeated or _READS_OR_CONTROLS.match(text) or _RECORDS.match(text)):
+            self.statements.append(text)
+        return result
+
+    def as_text(self) -> str:
+        return "".join(f"\n{statement};" for statement in self.statements)
+
+
+def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:
+    for part in describe_parts(migration):
+        operation = part.operation
+        if isinstance(operation, AlterField) and not operation.field.null:
+            model = migration.app_label, operation.model_name_lower
+            yield FieldOrModel(model, operation.name)

@@ -1,0 +1,280 @@
+"""The report of ``migrate --status``: the state of a rollout, and the next command.
+
+The report is based on the journal and ``django_migrations``, not on migration files, so
+either release gives the same answer. Only the advice on leftovers needs the files.
+Reading the status takes no lock.
+"""
+
+import shlex
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.recorder import MigrationRecorder
+from django.utils import timezone
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.errors import Declined
+from syzygy.database.backends.replicas import find_replicas
+from syzygy.database.journal.loader import History
+from syzygy.database.journal.records import Entry, Rollout, Status
+from syzygy.database.journal.tables import HAS_REMOVED_KIND, TolerantJournal
+from syzygy.migrate.planning.guards import rewritten_history
+from syzygy.migrate.reversals import find_first_stages, find_second_stages
+from syzygy.utils.output import format_database_options, pluralize
+
+_DESCRIPTIONS = {
+    Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
+    Status.EXPANDED: 'pre-deployed, waiting for "migrate"',
+    Status.APPLYING: '"migrate" has begun, and has not succeeded yet',
+    Status.COMPLETE: "complete",
+    Status.UNDOING: "being undone",
+    Status.UNDONE: "undone",
+}
+_SECONDS_PER_UNIT = {
+    "day": 86_400,
+    "hour": 3_600,
+    "minute": 60,
+}
+
+
+@dataclass(frozen=True)
+class StatusReport:
+    """The state of a database."""
+
+    alias: str
+    # The open rollouts and the last rollout, the oldest first.
+    rollouts: list[Rollout]
+    # The arguments of the commands that a rollback still needs.
+    first_stages: list[list[str]]
+    second_stages: list[list[str]]
+    applied: set[MigrationKey]
+    postponed: list[MigrationKey]
+    temporary: list[Entry]
+    # A description of the process that is migrating, if there is one.
+    lock_holder: str | None
+    # The aliases of the read replicas.
+    replicas: list[str]
+    # Why the report omits some rows of the journal: they are from a newer version of
+    # Syzygy, or no version writes them.
+    unreadable: list[str]
+    malformed: list[str]
+    # What to do about the entries that no migration will end, if there are any.
+    stranded: str = ""
+    # Why ``lock_holder`` is unknown, if it is.
+    lock_problem: str = ""
+
+    @property
+    def next_step(self) -> str:
+        """What to do next, as a sentence with the command."""
+        option = format_database_options(self.alias)
+        if self.lock_holder:
+            return "Wait for the process that is migrating."
+        if HAS_REMOVED_KIND in self.unreadable:
+            return "Finish the rollout as the warning says."
+        if self.unreadable:
+            return f"With a newer version of Syzygy: migrate --status{option}"
+        if self.malformed:
+            return "Repair the journal, as the warning says."
+        return self._get_rollout_step(option)
+
+    def _get_rollout_step(self, option: str) -> str:
+        if self.first_stages:
+            command = _join_commands(self.first_stages, option)
+            return f"Before the rollback, repeat with the new release: {command}"
+        if self.second_stages:
+            command = _join_commands(self.second_stages, option)
+            return f"When only the old release is running: {command}"
+        unfinished = self._find_last_unfinished_rollout()
+        if unfinished is None:
+            return self.stranded or self._get_cleanup_step(option)
+        if unfinished.status is Status.EXPANDING:
+            command = f"migrate --pre-deploy{option}"
+            return f"Before the rollout, with the new release: {command}"
+        return f"When only the new release is running: migrate{option}"
+
+    @property
+    def has_leftovers(self) -> bool:
+        """Whether all rollouts have ended, and the journal still has entries."""
+        if self.unreadable or self.malformed or self._find_last_unfinished_rollout():
+            return False
+        return bool(self.temporary)
+
+    def _find_last_unfinished_rollout(self) -> Rollout | None:
+        for rollout in reversed(self.rollouts):
+            if not rollout.status.is_closed:
+                return rollout
+        return None
+
+    def _get_cleanup_step(self, option: str) -> str:
+        if self.temporary:
+            return (
+                "Temporary changes are left over. If rows violate the models, correct "
+                "them. Then name the last migration of the app: "
+                f"migrate APP NAME{option}"
+            )
+        return "Nothing."
+
+
+def _join_commands(commands: list[list[str]], option: str) -> str:
+    return ", and then: ".join(
+        f"migrate {shlex.join(arguments)}{option}" for arguments in commands
+    )
+
+
+def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
+    """Return the state of a database. Changes nothing."""
+    journal = TolerantJournal(connection)
+    rollouts = journal.get_open()
+    applied = set(MigrationRecorder(connection).applied_migrations())
+    postponed = _find_postponed(applied, rollouts)
+    last_rollout = journal.get_last()
+    if last_rollout and last_rollout not in rollouts:
+        # "migrate APP NAME" reverts migrations without reopening their rollout.
+        apps = {entry.key.column for entry in journal.get_reversals()}
+        is_reverted = any(app_label in apps for app_label, _ in last_rollout.migrations)
+        if is_reverted and last_rollout.status is Status.COMPLETE:
+            last_rollout = replace(last_rollout, status=Status.UNDOING, ended=None)
+        rollouts.append(last_rollout)
+    backend = get_backend(connection)
+    lock_holder = None
+    lock_problem = ""
+    try:
+        with backend.optional():
+            lock_holder = backend.migration_lock.describe_holder()
+    except Declined as reason:
+        lock_problem = f"unknown ({reason})"
+    report = StatusReport(
+        alias=connection.alias,
+        rollouts=rollouts,
+        first_stages=find_first_stages(journal),
+        second_stages=find_second_stages(journal),
+        applied=applied,
+        postponed=postponed,
+        temporary=journal.get_entries(),
+        lock_holder=lock_holder,
+        lock_problem=lock_problem,
+        unreadable=sorted(journal.problems),
+        malformed=sorted(journal.malformed),
+        replicas=find_replicas(connection),
+    )
+    if not report.has_leftovers:
+        return report
+    history = History(connection)
+    stranded = rewritten_history.find_stranded(history)
+    if not stranded:
+        return report
+    advice = rewritten_history.advise_on_stranded(history.loader, stranded)
+    return replace(report, stranded=advice)
+
+
+def _find_postponed(
+    applied: set[MigrationKey], rollouts: list[Rollout]
+) -> list[MigrationKey]:
+    """Return the post-deploy migrations that the rollouts still have to apply."""
+    postponed = []
+    for rollout in rollouts:
+        if rollout.status is Status.UNDOING:
+            continue
+        for key, migration in rollout.migrations.items():
+            if migration.stage is Stage.POST_DEPLOY and key not in applied:
+                postponed.append(key)
+    return postponed
+
+
+def as_text(report: StatusReport) -> str:
+    """Return a report as text for a terminal."""
+    lines = []
+    for rollout in report.rollouts:
+        age = _format_age(rollout.began)
+        description = _DESCRIPTIONS[rollout.status]
+        is_applied = report.applied.issuperset(rollout.migrations)
+        if rollout.status is Status.COMPLETE and not is_applied:
+            description = "ended, but not all of its migrations are still applied"
+        lines.append(f"Rollout {rollout.id} began {age} ago: {description}.")
+    if not lines and not report.unreadable and not report.malformed:
+        lines.append("No rollout is on record.")
+    lines += _format_section(
+        "Postponed migrations:",
+        [".".join(key) for key in report.postponed],
+    )
+    if report.postponed:
+        lines.append(
+            "Don't apply them with the code of a later release that "
+            '"migrate --pre-deploy" refuses.'
+        )
+    lines += _format_section(
+        "Temporary changes:",
+        [_describe_entry(entry) for entry in report.temporary],
+    )
+    lines += [f"WARNING: {problem}" for problem in report.unreadable]
+    lines += [f"WARNING: {problem}" for problem in report.malformed]
+    lines += _format_section("Replicas:", report.replicas)
+    lock_holder = report.lock_holder or report.lock_problem or "free"
+    lines.append(f"Migration lock: {lock_holder}")
+    lines.append(f"Next: {report.next_step}")
+    return "\n".join(lines)
+
+
+def _format_section(heading: str, items: list[str]) -> list[str]:
+    """Return the heading and the indented items, or no lines if there are no items."""
+    if not items:
+        return []
+    indented_items = [f"  {item}" for item in items]
+    return [heading, *indented_items]
+
+
+def _describe_entry(entry: Entry) -> str:
+    migration = ".".join(entry.owner)
+    age = _format_age(entry.since)
+    return f"{entry.describe()}, for {migration}, {age} old"
+
+
+def _format_age(moment: datetime) -> str:
+    """Return the time since ``moment`` in its largest unit, such as "3 hours"."""
+    age = timezone.now() - moment
+    seconds = max(0, int(age.total_seconds()))
+    for unit, unit_seconds in _SECONDS_PER_UNIT.items():
+        count = seconds // unit_seconds
+        if count >= 2:
+            return f"{count} {unit}s"
+    return pluralize(seconds, "second")
+
+
+def as_json(report: StatusReport) -> dict[str, Any]:
+    """Return a report as data for ``json.dumps()``. Times are in ISO 8601."""
+    return {
+        "rollouts": [_serialize_rollout(rollout) for rollout in report.rollouts],
+        "postponed": [".".join(key) for key in report.postponed],
+        "temporary": [_serialize_entry(entry) for entry in report.temporary],
+        "warnings": report.unreadable + report.malformed,
+        "replicas": report.replicas,
+        "lock": report.lock_holder or report.lock_problem or None,
+        "next": report.next_step,
+    }
+
+
+def _serialize_rollout(rollout: Rollout) -> dict[str, object]:
+    ended = None
+    if rollout.ended:
+        ended = rollout.ended.isoformat()
+    return {
+        "id": rollout.id,
+        "status": rollout.status.value,
+        "began": rollout.began.isoformat(),
+        "ended": ended,
+        "migrations": [".".join(key) for key in rollout.migrations],
+    }
+
+
+def _serialize_entry(entry: Entry) -> dict[str, object]:
+    return {
+        "kind": entry.key.kind.value,
+        "table": entry.key.table,
+        "column": entry.key.column,
+        "migration": ".".join(entry.owner),
+        "since": entry.since.isoformat(),
+    }

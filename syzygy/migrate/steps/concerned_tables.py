@@ -1,0 +1,173 @@
+"""Tells whether migrations may concern a large table, before their SQL is known.
+
+Only then is it worth writing their SQL in advance, for the online steps and the limit
+on long locks. Unrelated tables aren't measured, because measuring a table waits for its
+locks.
+"""
+
+from collections.abc import Iterable, Iterator
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.fields import FieldOperation
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.description import Description, Effect, describe_parts
+from syzygy.analysis.fields import (
+    find_field,
+    get_default_table,
+    get_join_table,
+    get_options,
+    get_table,
+    get_target,
+    has_constraint,
+    has_table,
+)
+from syzygy.analysis.states import ModelKey
+from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.transitional.elements import get_state_field
+from syzygy.migrate.transitional.translation import locate
+
+
+def may_concern_large_table(
+    database: Database, migrations: Iterable[Migration], state: ProjectState
+) -> bool:
+    """Return whether applying or reverting migrations may lock or read a large table.
+
+    ``state`` is the state without the migrations. The size of a table includes its
+    partitions. The tables of Python code aren't known, and no guard asks for them.
+    """
+    if not database.is_in_use or not database.backend.backfills_online:
+        return False
+    tables: set[str] = set()
+    for migration in migrations:
+        for part in describe_parts(migration):
+            if _may_reach_any_table(part, state):
+                return True
+            tables.update(_find_tables(part, state))
+            if part.is_sql:
+                tables.update(database.backend.find_named_tables(part.sql))
+                tables.update(database.backend.find_named_tables(part.reverse_sql))
+    return any(database.is_large(table) for table in sorted(tables))
+
+
+def has_change_of_large_table(database: Database, state: ProjectState) -> bool:
+    """Return whether ending the journal's changes may lock or read a large table.
+
+    ``state`` is the state of the applied migrations.
+    """
+    if not database.is_in_use or not database.backend.backfills_online:
+        return False
+    entries = database.journal.get_entries()
+    return any(_is_about_large_table(database, entry, state) for entry in entries)
+
+
+def _is_about_large_table(
+    database: Database, entry: Entry, state: ProjectState
+) -> bool:
+    kind = entry.key.kind
+    if kind is EntryKind.UNFINISHED_STATEMENT:
+        return True  # Only its statements name the table.
+    key = locate(state, entry.key) if kind.is_transitional else None
+    if key is None:
+        return False
+    tables = {entry.key.table}
+    if key.is_field:
+        name = key.field_name
+        field = get_state_field(state, key)
+        if kind is EntryKind.WIDENED_COLUMN and _may_be_referenced(name, field, state):
+            return True
+        tables.update(_find_related_tables(name, field, key.model, state))
+    return any(database.is_large(table) for table in sorted(tables))
+
+
+def _may_reach_any_table(part: Description, state: ProjectState) -> bool:
+    """Return whether only Django's SQL tells which tables an operation concerns.
+
+    Django alters the keys that refer to a renamed model or to an altered field, and the
+    keys that refer to those. A renamed field may be altered under its new name.
+    """
+    operation = part.operation
+    if isinstance(operation, ops.RenameModel):
+        return True
+    if isinstance(operation, ops.AlterField | ops.RenameField) and part.model:
+        fields = _find_fields(part, part.model, state)
+        return any(_may_be_referenced(name, field, state) for name, field in fields)
+    return part.effect is Effect.KNOWN and not part.model and not part.added
+
+
+def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
+    """Return whether a foreign key may refer to a field."""
+    if field.primary_key:
+        return True
+    if not field.unique:
+        return False
+    return any(
+        name in getattr(other, "to_fields", ())
+        for model in state.models.values()
+        for other in model.fields.values()
+    )
+
+
+def _find_tables(part: Description, state: ProjectState) -> Iterator[str]:
+    """Yield the table of an operation's model, and the tables of its relations.
+
+    ``state`` may be from before earlier operations. A table that it doesn't know is
+    then among the tables of those operations.
+    """
+    operation = part.operation
+    model = part.added.model if part.added else part.model
+    if model is None or not _may_touch_table(part, model, state):
+        return
+    if isinstance(operation, ops.CreateModel):
+        yield operation.options.get("db_table") or get_default_table(model)
+    else:
+        yield get_table(model, state.models)
+    if isinstance(operation, ops.AlterModelTable):
+        yield operation.table or get_default_table(model)
+    for name, field in _find_fields(part, model, state):
+        yield from _find_related_tables(name, field, model, state)
+
+
+def _may_touch_table(part: Description, model: ModelKey, state: ProjectState) -> bool:
+    """Return whether an operation has SQL, or lets later operations have some."""
+    operation = part.operation
+    is_managed = has_table(get_options(model, state.models))
+    if isinstance(operation, ops.CreateModel):
+        return has_table(operation.options)
+    if isinstance(operation, ops.AlterModelOptions):
+        return not is_managed and has_table(operation.options)
+    return is_managed and not isinstance(operation, ops.AlterModelManagers)
+
+
+def _find_fields(
+    part: Description, model: ModelKey, state: ProjectState
+) -> Iterator[tuple[str, Field]]:
+    """Yield the fields that an operation changes, before and after it, with names."""
+    operation = part.operation
+    if isinstance(operation, ops.CreateModel):
+        yield from operation.fields
+    elif isinstance(operation, FieldOperation):
+        old_field = find_field(state, *model, operation.name)
+        if old_field:
+            yield operation.name, old_field
+        if isinstance(operation, ops.AddField | ops.AlterField):
+            yield operation.name, operation.field
+    elif isinstance(operation, ops.DeleteModel | ops.AlterModelTable):
+        model_state = state.models.get(model)
+        if model_state:
+            yield from model_state.fields.items()
+
+
+def _find_related_tables(
+    name: str, field: Field, model: ModelKey, state: ProjectState
+) -> Iterator[str]:
+    """Yield the join table of a field, and the table to which its constraint refers."""
+    join_table = get_join_table(name, field, model, state.models)
+    if join_table:
+        yield join_table
+    if has_constraint(field):
+        target = get_target(field, model, state)
+        yield get_table(target.model, state.models)

@@ -1,0 +1,45 @@
+"""What a preview records about the temporary changes of a step that it doesn't run."""
+
+from dataclasses import replace
+
+from syzygy.database.backends.statements import Statement
+from syzygy.database.journal.records import EntryKey, EntryStatus
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.transitional.recording import recorded
+
+
+def draft_journal(
+    database: Database, alteration: Alteration, statements: list[Statement]
+) -> None:
+    """Update a preview's journal as running an alteration's statements would."""
+    journal = database.journal
+    # The statements don't run, so the block is empty.
+    with recorded(
+        journal, alteration.before, alteration.after, alteration.owner_of_changes
+    ):
+        pass
+    if not alteration.is_backward:
+        return
+    # Reverting relaxes only the columns that it touches. For the other temporary
+    # changes, the catalog has to tell whether they exist.
+    for key in alteration.new_changes:
+        if _is_touched(database, key, statements):
+            continue
+        entry = journal.find_entry(key)
+        if entry:
+            journal.save_entry(replace(entry, status=EntryStatus.INTENDED))
+
+
+def _is_touched(database: Database, key: EntryKey, statements: list[Statement]) -> bool:
+    """Return whether a statement names the column or the join table of a change."""
+    column = database.backend.quote(key.column)
+    join_table = f"{key.table}_{key.column}"
+    for statement in statements:
+        if statement.table.endswith(join_table):
+            return True
+        # SQLite drops a constraint by copying the table without it.
+        is_copy = statement.sql.startswith("CREATE TABLE")
+        if key.table in statement.table and (is_copy or column in statement.sql):
+            return True
+    return False

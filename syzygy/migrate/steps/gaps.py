@@ -1,0 +1,74 @@
+"""On MySQL, one statement drops a constraint, and a later one adds its replacement.
+
+Between two attempts of a statement in that gap, clients could write duplicates. So a
+statement on the constraint's table gets no lock timeout, and the clients queue behind
+it, as they do with Django. A queue for another table would prevent no duplicate.
+"""
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from syzygy.database.backends.timeouts import get_lock_timeouts
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume.definitions import read_lines
+from syzygy.stages.replacements import Replacement, find_replacements
+from syzygy.stages.unsupported import is_unsupported
+
+QUEUEING = "Clients may queue: there is no lock timeout while a constraint is replaced."
+# No query may follow a script, whose results haven't been read yet.
+_ALTERATION = re.compile(r"(ALTER TABLE|CREATE UNIQUE INDEX|DROP INDEX) [^;]*")
+
+
+def find_gaps(database: Database, alteration: Alteration) -> list[Replacement]:
+    """Return the replacements in an alteration that the server can't make atomic."""
+    if database.connection.vendor != "mysql" or not database.is_in_use:
+        return []
+    replacements = find_replacements([alteration.migration], lambda: alteration.state)
+    return [each for each in replacements if not each.adds_first]
+
+
+@contextmanager
+def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
+    """While a table has a gap, lift its lock timeout, and name the gap in an error."""
+    timeouts = get_lock_timeouts(database.connection)
+    if not gaps or timeouts is None or database.is_preview:
+        yield
+        return
+    exempt_tables = timeouts.exempt_tables
+    open_gaps: list[Replacement] = []
+
+    def update() -> None:
+        open_gaps[:] = [gap for gap in gaps if _is_open(database, gap)]
+        timeouts.exempt_tables = exempt_tables | {gap.old.table for gap in open_gaps}
+
+    def run(execute: Callable[..., object], sql: str, *args: object) -> object:
+        result = execute(sql, *args)
+        if _ALTERATION.fullmatch(str(sql)) and not timeouts.own_transactions.is_open:
+            update()
+        return result
+
+    update()  # An earlier command may have stopped in the gap.
+    try:
+        with database.connection.execute_wrapper(run):
+            yield
+    except BaseException as error:
+        for gap in open_gaps:
+            error.add_note(f"The constraint is missing now. {gap.describe_gap()}")
+        raise
+    finally:
+        timeouts.exempt_tables = exempt_tables
+
+
+def _is_open(database: Database, gap: Replacement) -> bool:
+    definition = "\n".join(read_lines(database.backend, gap.old.table))
+    for constraint in gap.old, gap.new:
+        columns = re.escape("`,`".join(constraint.columns.values()))
+        pattern = rf"UNIQUE KEY \S+ \(`{columns}`\)"
+        if constraint.name:
+            pattern = f"(UNIQUE KEY|CONSTRAINT) `{re.escape(constraint.name)}`"
+        is_omitted = is_unsupported(constraint.declaration, database.connection)
+        if is_omitted or re.search(pattern, definition):
+            return False
+    return bool(definition)

@@ -1,0 +1,267 @@
+"""What a command says about an interrupted migration that it doesn't continue."""
+
+from enum import Enum
+from typing import NamedTuple
+
+from django.core.management import CommandError
+from django.db.migrations import RunSQL
+
+from syzygy.analysis.sql.text import get_scripts
+from syzygy.analysis.sql.transactions import get_control
+from syzygy.migrate.steps.database import ResumeAt
+from syzygy.migrate.steps.resume.outline import Outline
+from syzygy.migrate.steps.resume.progress import Progress, ResumePoint, drops_data
+
+_DONE = "done"
+_TO_DO = "to do"
+_UNKNOWN = "unknown"
+_PARTLY_DONE = "partly done"
+
+
+class Doubt(Enum):
+    """Why there is no proof. Each value has the reason, and what to do first."""
+
+    SIGNATURE = (
+        "its entry in the journal is untrusted: it is forged or out of date, or "
+        "SECRET_KEY has changed",
+        "If you have rotated SECRET_KEY, add the old key to SECRET_KEY_FALLBACKS, and "
+        "run the command again. Otherwise compare the tables with the models. An "
+        "operation that has run in part may have dropped a foreign key: complete or "
+        "revert that operation by hand.",
+    )
+    TABLES = (
+        "these tables were changed since: {tables}",
+        "Revert that change, and run the command again. Otherwise check which of the "
+        "listed changes are still in the tables. If none is, the place is 1.",
+    )
+    FILE = (
+        "an operation that has run was edited since",
+        "Restore that part of the file, and make your correction in a later operation. "
+        "Or revert by hand what the edited operation and those after it have done.",
+    )
+    CODE = (
+        "its data migration or custom operation has run, and may have to run again",
+        "Code that copies values has to run again, because clients may have written "
+        "since. Code that inserts rows or computes a value from itself must not run "
+        "twice. Complete or revert by hand what has run in part.",
+    )
+
+
+class _Row(NamedTuple):
+    """An operation, or a statement of the one that was interrupted."""
+
+    place: str
+    status: str
+    text: str
+
+
+def refuse(
+    point: ResumePoint, outline: Outline, progress: Progress, doubt: Doubt
+) -> CommandError:
+    """Return the error for a migration that can't be resumed on proof."""
+    reason, fix = doubt.value
+    recorded = point.progress.tables
+    actual = point.read_digests()
+    changed = [table for table in recorded if actual[table] != recorded[table]]
+    lines = [
+        f"{point.subject.describe()} was interrupted, and isn't resumed, because "
+        f"{reason.format(tables=', '.join(changed))}. It stays as it was left.",
+        *_format_rows(point, outline, progress),
+        fix,
+        _advise_option(point, outline),
+    ]
+    return CommandError("\n".join(lines))
+
+
+def refuse_place(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt
+) -> CommandError:
+    """Return the error for a ``--resume-at`` whose place doesn't exist."""
+    lines = [
+        f"{resume_at.label} has no place {resume_at.place}. Nothing was changed.",
+        *_format_rows(point, outline, point.progress),
+        _advise_option(point, outline),
+    ]
+    return CommandError("\n".join(lines))
+
+
+def describe_half_done(point: ResumePoint, outline: Outline) -> str:
+    """Return the message for a ``--resume-at`` that leaves half of an operation."""
+    number = point.progress.place.position + 1
+    lines = [
+        f"Operation {number} of {point.subject.label} has run in part. Nothing was "
+        "changed.",
+        *_format_rows(point, outline, point.progress),
+        "Continue at one of its statements, with the operation as it was in the file. "
+        "Or first complete or revert that operation by hand.",
+    ]
+    return "\n".join(lines)
+
+
+def describe_altered_table(point: ResumePoint, table: str) -> str:
+    """Return the message for a step that alters a table of an interrupted migration."""
+    subject = point.subject
+    app_label, _, name = subject.label.partition(".")
+    if subject.is_backward:
+        finishing = "repeat the interrupted command."
+    elif subject.key != point.entry.owner:
+        # Only that stage runs the first part of a migration by itself.
+        finishing = f'run migrate with the arguments "--pre-deploy {app_label} {name}".'
+    else:
+        finishing = (
+            f'repeat the interrupted command with the arguments "{app_label} {name}". '
+            "If no release uses the database yet, omit --pre-deploy."
+        )
+    if not point.is_trusted:
+        reason, _ = Doubt.SIGNATURE.value
+        finishing += f" Its tables are unknown, because {reason}."
+    return (
+        f"{subject.describe()} was interrupted, and no other step may alter {table} "
+        "until it has finished. The steps before this one have run.\n"
+        f"To finish it, {finishing}\n"
+        "To abandon it, revert its changes by hand, and run this command again with "
+        f"--resume-at {subject.label}:1."
+    )
+
+
+def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
+    """Return the message for a command that turns back from an interrupted drop."""
+    command = '"migrate --undo"' if point.subject.is_backward else '"migrate"'
+    lines = [
+        f"{point.subject.describe()} was interrupted, and may have dropped a column or "
+        "a table. This command doesn't complete that drop. Nothing was changed."
+    ]
+    ran = progress.statements[: progress.done]
+    has_dropped = progress.has_dropped or drops_data(ran)
+    if not has_dropped and drops_data(progress.remaining) and not progress.is_under_way:
+        lines.append(
+            "The drop itself hasn't run. To keep the data, revert these statements by "
+            "hand, and run the command again:"
+        )
+        lines += [f"  {_format_statement(sql)}" for sql in ran]
+    lines.append(
+        f"To complete the drop, repeat the interrupted command, such as {command}, "
+        "with the release that ran it. Then run this command again. Converted fields "
+        "return with their data. Other columns and tables return without their data."
+    )
+    return "\n".join(lines)
+
+
+def describe_failure(point: ResumePoint) -> str:
+    """Return a note for a statement of an interrupted step that fails again."""
+    lines = [
+        f"{point.subject.describe()} was interrupted, and these statements of one of "
+        "its operations remain:",
+        *[f"  {_format_statement(sql)}" for sql in point.progress.remaining],
+        "Correct the cause, and run the command again. To edit that operation, first "
+        "revert by hand what it has done.",
+    ]
+    return "\n".join(lines)
+
+
+def describe_remains(point: ResumePoint, *, is_withdrawn: bool) -> str:
+    """Return what an interrupted migration has left, after another command."""
+    lines = [
+        f"Interrupted, and only partially applied: {point.subject.name}",
+        *_list_effects(point.progress),
+    ]
+    if is_withdrawn and not point.subject.is_backward:
+        lines.append(
+            "The rollback doesn't revert these changes, and the old release may fail "
+            "on them. Revert them by hand, and run this command again with "
+            f"--resume-at {point.subject.label}:1."
+        )
+    return "\n".join(lines)
+
+
+def list_places(outline: Outline, progress: Progress) -> list[str]:
+    """Return the places that ``--resume-at`` accepts, such as "3" and "3.2"."""
+    end = str(len(outline.operations) + 1)
+    return [*(row.place for row in _list_rows(outline, progress)), end]
+
+
+def _advise_option(point: ResumePoint, outline: Outline) -> str:
+    # PLACE isn't filled in, because a user who pastes it may repeat half of a script.
+    end = len(outline.operations) + 1
+    return (
+        f"To continue, add --resume-at {point.subject.label}:PLACE to this command, "
+        f"where PLACE is the first number above that has to run, or {end} if none "
+        "does. All later operations run too, so first revert by hand those that are "
+        "done."
+    )
+
+
+def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> list[str]:
+    lines = []
+    for row in _list_rows(outline, progress):
+        status = row.status if point.is_trusted else _UNKNOWN
+        lines.append(f"  {row.place:<5} {status:<12} {row.text}")
+    if progress.descriptions and outline.is_edited(progress):
+        lines += ["Before the file was edited:", *_list_effects(progress)]
+    return lines
+
+
+def _list_effects(progress: Progress) -> list[str]:
+    """Return a line for each operation that has begun, according to the entry."""
+    lines = []
+    begun = [text for text, count in progress.descriptions for _ in range(count)]
+    for position, description in enumerate(begun):
+        if position < progress.place.position:
+            lines.append(f"  Has run: {description}")
+        elif progress.has_begun_operation or progress.is_under_way:
+            lines.append(f"  Has begun: {description}")
+    ran = progress.statements[: progress.done]
+    return lines + [f"    {_format_statement(sql)}" for sql in ran]
+
+
+def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
+    """Return the operations of the file, and the statements of the current one."""
+    current = progress.place.position
+    rows = []
+    for position, operation in enumerate(outline.operations):
+        status = _get_status(outline, progress, position)
+        rows.append(_Row(str(position + 1), status, operation.describe()))
+    statements = []
+    for index, sql in enumerate(progress.statements):
+        status = _DONE if index < progress.done else _TO_DO
+        if index == progress.done and progress.is_under_way:
+            status = _UNKNOWN
+        place = f"{current + 1}.{index + 1}"
+        statements.append(_Row(place, status, _format_statement(sql)))
+    if progress.place.part and not statements:
+        statements.append(_Row(f"{current + 1}.1", _TO_DO, "The rest of the operation"))
+    if not outline.has_current_operation(progress):
+        # The statements aren't those of the file, so the migration can't run them.
+        statements = [row._replace(place="") for row in statements]
+    rows[current + 1 : current + 1] = statements
+    return rows
+
+
+def _get_status(outline: Outline, progress: Progress, position: int) -> str:
+    current = progress.place.position
+    if not outline.has_finished_operations(progress):
+        return _UNKNOWN
+    if position < current:
+        return _DONE
+    if position > current:
+        return _UNKNOWN if _leaves_transaction_open(outline, progress) else _TO_DO
+    if progress.done or progress.place.part:
+        return _PARTLY_DONE
+    if progress.has_begun_code or progress.is_under_way:
+        return _UNKNOWN
+    return _TO_DO
+
+
+def _leaves_transaction_open(outline: Outline, progress: Progress) -> bool:
+    """Return whether later operations may have run, and couldn't be recorded."""
+    operation = outline.operations[progress.place.position]
+    if not progress.has_begun_code or not isinstance(operation, RunSQL):
+        return False
+    sql = operation.reverse_sql if outline.is_backward else operation.sql
+    script = ";\n".join(get_scripts(sql or ""))
+    return get_control(script, "mysql").leaves_open
+
+
+def _format_statement(sql: str) -> str:
+    """Return a statement as a comment on one line, so that it can't be pasted."""
+    return f"-- {' '.join(sql.split())}"

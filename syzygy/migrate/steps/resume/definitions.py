@@ -1,0 +1,203 @@
+"""The definitions of tables, and whether a statement explains how one has changed.
+
+A definition is the sorted lines of ``SHOW CREATE TABLE``. A table that doesn't exist
+has no lines. Only the statements of Django's schema editor are understood.
+"""
+
+import re
+from collections.abc import Collection
+from typing import NamedTuple
+
+from syzygy.analysis.sql.text import (
+    NAME,
+    QUALIFIED_NAME,
+    ParsedStatement,
+    parse,
+    unquote,
+)
+from syzygy.database.backends.base import Backend
+
+_ALTERS_TABLE = r"^((ALTER|CREATE|DROP|RENAME) TABLE|(CREATE|DROP) (\w+ )?INDEX)\b"
+_RENAMES_TABLE = rf"^RENAME TABLE {QUALIFIED_NAME} TO ({QUALIFIED_NAME})"
+_IS_IDEMPOTENT = r"^(MODIFY|ALTER COLUMN|COMMENT)\b"
+_ADDS_KEY = rf"^(?:ADD CONSTRAINT|CREATE (?:\w+ )?INDEX) ({NAME})"
+_DROPS_KEY = rf"^DROP (?:INDEX|FOREIGN KEY|CHECK|CONSTRAINT(?: IF EXISTS)?) ({NAME})"
+
+_NAMED_LINE = re.compile(r"(?P<key>(\w+ )?KEY |CONSTRAINT )?(?P<name>`[^`]+`)")
+# The server adds and drops the index of a foreign key as it needs to. The index has the
+# name that Django gives to the foreign key.
+_IMPLICIT_INDEX = re.compile(r"KEY `[^`]*_[0-9a-f]{7,8}_fk")
+_REFERENCES = re.compile(r" REFERENCES `.*?`\)")
+_AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
+
+
+class _DefinedObject(NamedTuple):
+    """What a line defines: a column, a key or a constraint, or the table's options."""
+
+    kind: str
+    quoted_name: str = ""
+
+
+_OPTIONS = _DefinedObject("options")
+_PRIMARY_KEY = _DefinedObject("primary key")
+
+
+def read_lines(backend: Backend, table: str) -> list[str]:
+    """Return the definition of a table, without what changes to other tables affect."""
+    # The quotes depend on the session's sql_mode.
+    definition = backend.read_definition(backend.quote(table)).replace('"', "`")
+    lines = []
+    # The first line has only the name of the table.
+    for text in definition.splitlines()[1:]:
+        # A rename in another table rewrites what a foreign key refers to.
+        line = _REFERENCES.sub("", text.strip().removesuffix(","))
+        if not _IMPLICIT_INDEX.match(line):
+            lines.append(line)
+    return sorted(lines)
+
+
+def find_altered_tables(sql: str) -> list[str]:
+    """Return the tables whose definitions SQL changes. A new name comes last."""
+    tables = []
+    for statement in parse(sql, "mysql"):
+        if statement.search(_ALTERS_TABLE):
+            tables.append(unquote(statement.table))
+        if rename := statement.search(_RENAMES_TABLE):
+            tables.append(unquote(statement.unmask(rename[1])))
+    return tables
+
+
+def is_idempotent(sql: str) -> bool:
+    """Return whether a statement only sets a type, a default or a comment.
+
+    The catalog doesn't show whether such a statement has run, but it can run again.
+    """
+    actions = _list_actions(sql)
+    return all(action.search(_IS_IDEMPOTENT) for action in actions)
+
+
+def is_foreign_key(line: str) -> bool:
+    """Return whether a line of a definition is a foreign key."""
+    return line.startswith("CONSTRAINT ") and " FOREIGN KEY " in line
+
+
+def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
+    """Return whether a statement adds the missing foreign key of a column."""
+    for action in _list_actions(sql):
+        if match := action.search(rf"^ADD CONSTRAINT {NAME} FOREIGN KEY \(({NAME})\)"):
+            column = action.unmask(match[1])
+            lines = read_lines(backend, find_altered_tables(sql)[0])
+            has_column = any(line.startswith(column) for line in lines)
+            has_key = any(f" FOREIGN KEY ({column})" in line for line in lines)
+            return has_column and not has_key
+    return False
+
+
+def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
+    """Return whether a statement accounts for every line in which its table differs.
+
+    ``before`` is the definition of the statement's table before it was sent. ``after``
+    has the current definition of each table of :func:`find_altered_tables`.
+    """
+    table, *new_names = after
+    if new_names:
+        [new_name] = new_names
+        # The server also renames the check constraints that it has named itself.
+        lines = _replace(before, f"`{table}_chk_", f"`{new_name}_chk_")
+        return not after[table] and lines == set(after[new_name])
+    if sql.startswith("CREATE TABLE"):
+        return not before
+    if sql.startswith("DROP TABLE"):
+        return not after[table]
+    old, new = set(before), set(after[table])
+    for action in _list_actions(sql):
+        created, dropped = _find_elements(action)
+        had, has = _list_elements(before), _list_elements(after[table])
+        if created and (created in had or created not in has):
+            return False
+        if dropped and dropped in has:
+            return False
+        old, new = _remove_effect(action, old, new)
+    return old == new
+
+
+def _list_actions(sql: str) -> list[ParsedStatement]:
+    """Return the actions of an ALTER TABLE. Any other statement is one action."""
+    actions = []
+    for statement in parse(sql, "mysql"):
+        actions += statement.get_actions() or [statement]
+    return actions
+
+
+def _find_elements(
+    action: ParsedStatement,
+) -> tuple[_DefinedObject | None, _DefinedObject | None]:
+    """Return the element that an action creates, and the one that it drops."""
+    if action.search(rf"^ADD CONSTRAINT {NAME} PRIMARY KEY\b"):
+        return _PRIMARY_KEY, None
+    if action.search(r"^DROP PRIMARY KEY\b"):
+        return None, _PRIMARY_KEY
+    if match := action.search(_ADDS_KEY):
+        return _DefinedObject("key", action.unmask(match[1])), None
+    if match := action.search(_DROPS_KEY):
+        return None, _DefinedObject("key", action.unmask(match[1]))
+    if match := action.search(rf"^ADD COLUMN ({NAME})"):
+        return _DefinedObject("column", action.unmask(match[1])), None
+    if match := action.search(rf"^DROP COLUMN ({NAME})"):
+        return None, _DefinedObject("column", action.unmask(match[1]))
+    if match := action.search(rf"^RENAME (COLUMN|INDEX) ({NAME}) TO ({NAME})"):
+        kind = "column" if match[1] == "COLUMN" else "key"
+        old_name, new_name = action.unmask(match[2]), action.unmask(match[3])
+        return _DefinedObject(kind, new_name), _DefinedObject(kind, old_name)
+    return None, None
+
+
+def _remove_effect(
+    action: ParsedStatement, old: set[str], new: set[str]
+) -> tuple[set[str], set[str]]:
+    """Return two definitions of a table without what an action may have changed."""
+    created, dropped = _find_elements(action)
+    if created and dropped:
+        names = dropped.quoted_name, created.quoted_name
+        return _replace(old, *names), _replace(new, *names)
+    if match := action.search(rf"^ALTER COLUMN ({NAME})"):
+        column = action.unmask(match[1])
+        return _without_default(old, column), _without_default(new, column)
+    affected = set()
+    if element := created or dropped:
+        affected.add(element)
+        if element.kind == "column":
+            users = [line for line in old | new if element.quoted_name in line]
+            affected |= _list_elements(users)
+    elif match := action.search(rf"^MODIFY ({NAME})"):
+        affected.add(_DefinedObject("column", action.unmask(match[1])))
+    elif action.search(r"^COMMENT\b"):
+        affected.add(_OPTIONS)
+    return _omit(old, affected), _omit(new, affected)
+
+
+def _get_element(line: str) -> _DefinedObject:
+    if match := _NAMED_LINE.match(line):
+        return _DefinedObject("key" if match["key"] else "column", match["name"])
+    if line.startswith("PRIMARY KEY"):
+        return _PRIMARY_KEY
+    return _OPTIONS
+
+
+def _list_elements(lines: Collection[str]) -> set[_DefinedObject]:
+    return {_get_element(line) for line in lines}
+
+
+def _omit(lines: set[str], elements: set[_DefinedObject]) -> set[str]:
+    return {line for line in lines if _get_element(line) not in elements}
+
+
+def _replace(lines: Collection[str], old: str, new: str) -> set[str]:
+    return {line.replace(old, new) for line in lines}
+
+
+def _without_default(lines: set[str], column: str) -> set[str]:
+    return {
+        _AFTER_COLUMN_TYPE.sub("", line) if line.startswith(column) else line
+        for line in lines
+    }

@@ -1,0 +1,232 @@
+"""What each ``migrate`` does about the steps that were interrupted.
+
+Any command completes a temporary change. A migration is continued only by its own step.
+Meanwhile other commands run, so that the containers of both releases can start, unless
+they alter the migration's tables, or turn back from a drop.
+"""
+
+from collections.abc import Container, Iterable, Sequence
+from copy import copy
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db import DatabaseError
+from django.db.migrations import Migration
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.database.backends import errors
+from syzygy.database.backends.editor import EditorOptions
+from syzygy.database.backends.statements import Statement
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume import advice
+from syzygy.migrate.steps.resume.definitions import find_altered_tables
+from syzygy.migrate.steps.resume.locating import compare_with_catalog, locate
+from syzygy.migrate.steps.resume.outline import Outline
+from syzygy.migrate.steps.resume.progress import (
+    Progress,
+    ResumePoint,
+    ResumeTarget,
+    find_unfinished,
+)
+from syzygy.migrate.steps.resume.tracking import run_statements
+from syzygy.migrate.steps.step import JournalUpdate, Step, StepKind, Steps
+from syzygy.stages import split
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.output import say
+
+
+def find_pending(
+    journal: Journal, applied: Container[MigrationKey]
+) -> list[ResumePoint]:
+    """Return the resume points, except those of migrations that have finished since."""
+    points = find_unfinished(journal)
+    return [point for point in points if not _is_recorded(point.subject, applied)]
+
+
+def _is_recorded(subject: ResumeTarget, applied: Container[MigrationKey]) -> bool:
+    """Return whether Django has recorded a migration as applied, or as reverted."""
+    if subject.key is None:
+        return False
+    return split.is_applied(subject.key, applied) != subject.is_backward
+
+
+def find_point(journal: Journal, subject: ResumeTarget) -> ResumePoint | None:
+    """Return the resume point of a subject, or ``None`` if it wasn't interrupted."""
+    for point in find_unfinished(journal):
+        if point.subject == subject:
+            return point
+    return None
+
+
+def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Migration]:
+    """Return pending migrations without the operations that have already finished."""
+    progresses = {point.subject: point.progress for point in find_unfinished(journal)}
+    remainders = []
+    for migration in migrations:
+        remainder = migration
+        progress = progresses.get(ResumeTarget(split.get_graph_key(migration)))
+        if progress and progress.place.position:
+            outline = Outline(migration.operations, is_backward=False)
+            if outline.has_finished_operations(progress):
+                remainder = copy(migration)
+                remainder.operations = outline.operations[progress.place.position :]
+        remainders.append(remainder)
+    return remainders
+
+
+def refuse_unknown_option(database: Database, loader: Loader) -> None:
+    """Raise ``CommandError`` if ``--resume-at`` names nothing that was interrupted."""
+    if database.resume_at is None:
+        return
+    points = find_pending(database.journal, loader.applied_migrations)
+    labels = [point.subject.label for point in points]
+    if database.resume_at.label not in labels:
+        hint = "Run the command without --resume-at."
+        if labels:
+            hint = f"--resume-at accepts: {', '.join(labels)}."
+        raise CommandError(
+            f"{database.resume_at.label} isn't a migration that has stopped halfway on "
+            f"MySQL or MariaDB. Nothing was changed. {hint}"
+        )
+
+
+def refuse_altering(
+    points: Iterable[ResumePoint], statements: Sequence[Statement]
+) -> None:
+    """Raise ``CommandError`` if statements alter a table of an interrupted migration.
+
+    The table could no longer prove how far that migration has come.
+    """
+    for point in points:
+        for statement in statements:
+            for table in find_altered_tables(statement.sql):
+                if table in point.progress.tables or not point.is_trusted:
+                    raise CommandError(advice.describe_altered_table(point, table))
+
+
+def settle(
+    database: Database,
+    loader: Loader,
+    schedule: Schedule,
+    *,
+    withdraws: bool,
+    only_records: bool,
+) -> Steps:
+    """Locate each interrupted step, and yield the steps that end a temporary change.
+
+    ``withdraws`` tells that the command abandons the migrations that it doesn't apply,
+    and ``only_records`` that it runs none. Raises ``CommandError`` before any change.
+    """
+    # DDL would commit the transaction of a test.
+    if database.connection.in_atomic_block:
+        return
+    running = {
+        ResumeTarget(split.get_graph_key(migration), schedule.is_backward): migration
+        for migration in schedule.running
+    }
+    continued = {} if only_records else running
+    resume_at = database.resume_at
+    located = []
+    for point in find_unfinished(database.journal):
+        subject = point.subject
+        is_named = resume_at is not None and resume_at.label == subject.label
+        progress: Progress | None
+        if _is_recorded(subject, loader.applied_migrations):
+            progress = Progress()
+        elif is_named or subject in continued or subject.key is None:
+            outline = _get_outline(subject, running.get(subject), loader)
+            progress = locate(point, outline, resume_at)
+        else:
+            progress = compare_with_catalog(point)
+        if subject.key and subject not in running:
+            _refuse_abandoned_drop(point, progress, loader, withdraws=withdraws)
+        if progress is not None:
+            located.append((point, progress))
+    for point, progress in located:
+        if progress.is_empty and point.subject in continued and not database.is_preview:
+            say(describe_continuation(point.subject, Progress()))
+        yield from _record(database, point, progress)
+
+
+def _get_outline(
+    subject: ResumeTarget, migration: Migration | None, loader: Loader
+) -> Outline:
+    """Return the outline of a migration, which is empty without its file."""
+    if migration is None and subject.key and subject.key in loader.graph.nodes:
+        migration = loader.get_node(subject.key)
+    operations = migration.operations if migration else []
+    return Outline(operations, is_backward=subject.is_backward)
+
+
+def _refuse_abandoned_drop(
+    point: ResumePoint, progress: Progress | None, loader: Loader, *, withdraws: bool
+) -> None:
+    """Refuse to go on with a release that needs what a migration has begun to drop."""
+    may_have_dropped = withdraws and progress is None and not point.is_trusted
+    progress = progress or point.progress
+    if not progress.has_begun_to_drop and not may_have_dropped:
+        return
+    # The pre-deploy stage of a newer release postpones the migration again.
+    is_known = point.entry.owner in loader.get_known()
+    if withdraws or not is_known or point.subject.is_backward:
+        raise CommandError(advice.describe_abandoned_drop(point, progress))
+
+
+def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps:
+    """Record what the catalog has shown, and complete a temporary change."""
+    if progress.is_empty:
+        yield JournalUpdate(point.forget)
+        return
+    database.forecast.is_resumed = True
+    yield JournalUpdate(partial(point.save, progress))
+    if point.subject.key is not None:
+        return
+    if point.progress.remaining:
+        try:
+            yield from complete(database, point)
+        except DatabaseError as error:
+            if point.progress.remaining:
+                raise
+            reason = errors.get_reason(error)
+            say(f"An interrupted statement can't be completed: {reason}")
+    yield JournalUpdate(point.forget)
+
+
+def describe_continuation(subject: ResumeTarget, progress: Progress) -> str:
+    """Return the line that says where an interrupted migration continues."""
+    place = str(progress.place.position + 1)
+    if progress.remaining:
+        place += f".{progress.done + 1}"
+    return f"{subject.describe()} was interrupted, and continues at operation {place}."
+
+
+def complete(database: Database, point: ResumePoint) -> Steps:
+    """Yield the step that runs the remaining statements of a trusted entry."""
+    statements = [Statement(sql) for sql in point.progress.remaining]
+    # The file decides this, and not the journal.
+    allow_long_locks = point.entry.owner in database.allow_long_locks_in
+    is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
+
+    def run() -> None:
+        try:
+            with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
+                run_statements(point, point.progress)
+        except DatabaseError as error:
+            if point.progress.remaining:
+                error.add_note(advice.describe_failure(point))
+            raise
+
+    yield Step(
+        kind=StepKind.SCHEMA,
+        description="Complete an interrupted operation",
+        run=run,
+        owner=point.entry.owner,
+        table=statements[0].table,
+        statements=statements,
+        allow_long_locks=allow_long_locks,
+    )
+    # A preview continues as if the step had run.
+    point.progress = replace(point.progress, done=len(point.progress.statements))

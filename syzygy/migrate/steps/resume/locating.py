@@ -1,0 +1,183 @@
+"""Where an interrupted migration continues: on proof, or else where the user says."""
+
+from dataclasses import replace
+
+from django.core.management import CommandError
+
+from syzygy.analysis.sql.text import matches
+from syzygy.migrate.steps.database import ResumeAt
+from syzygy.migrate.steps.resume import advice, definitions
+from syzygy.migrate.steps.resume.advice import Doubt
+from syzygy.migrate.steps.resume.outline import Outline, Recovery, get_recovery
+from syzygy.migrate.steps.resume.progress import (
+    Place,
+    Progress,
+    ResumePoint,
+    make_digest,
+)
+
+
+def locate(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt | None
+) -> Progress:
+    """Return the progress from which an interrupted migration continues.
+
+    Raises ``CommandError`` if there is no proof, unless ``resume_at`` names a place.
+    """
+    if resume_at and resume_at.label == point.subject.label:
+        return _take_users_word(point, outline, resume_at)
+    if not point.is_trusted:
+        raise advice.refuse(point, outline, point.progress, Doubt.SIGNATURE)
+    if point.progress.has_begun_code:
+        raise advice.refuse(point, outline, point.progress, Doubt.CODE)
+    progress = compare_with_catalog(point)
+    if progress is None:
+        raise advice.refuse(point, outline, point.progress, Doubt.TABLES)
+    if progress.is_empty:
+        return Progress()
+    if outline.is_edited(progress):
+        raise advice.refuse(point, outline, progress, Doubt.FILE)
+    if progress.statements and not progress.remaining:
+        progress = progress.after_part()
+    if _may_be_stale(progress, outline):
+        raise advice.refuse(point, outline, progress, Doubt.CODE)
+    if progress.backfill:
+        return outline.move(replace(progress, backfill=None), progress.backfill)
+    return _before_filling_nulls(progress)
+
+
+def compare_with_catalog(point: ResumePoint) -> Progress | None:
+    """Return the progress that the tables prove, or ``None`` if they prove none."""
+    if not point.is_trusted:
+        return None
+    progress = point.progress
+    actual = point.read_digests()
+    if actual == progress.tables and progress.has_begun_part:
+        return replace(progress, lines=None)
+    if actual == progress.tables | progress.before_part:
+        return progress.at_start_of_part()
+    if explained := _explain_by_statement(point, actual):
+        return None if _restores_line(point) else explained
+    has_run_code = progress.has_run_code or progress.has_begun_code
+    if actual == progress.before_part | progress.before_migration and not has_run_code:
+        # The whole migration was reverted by hand.
+        return Progress()
+    return None
+
+
+def _explain_by_statement(
+    point: ResumePoint, actual: dict[str, str]
+) -> Progress | None:
+    """Return the progress if the statement that was under way explains the tables."""
+    progress = point.progress
+    if progress.lines is None:
+        return None
+    sql = progress.remaining[0]
+    after = {
+        table: definitions.read_lines(point.backend, table)
+        for table in definitions.find_altered_tables(sql)
+    }
+    finished = progress.after_statement(progress.lines, after)
+    if finished.tables != actual:
+        return None
+    if not definitions.explains(sql, progress.lines, after):
+        return None
+    if definitions.is_idempotent(sql):
+        return replace(finished, done=progress.done)
+    return finished
+
+
+def _restores_line(point: ResumePoint) -> bool:
+    """Return whether the statement that was under way seems to revert an earlier one.
+
+    Then nothing shows whether it has run, or the earlier one was reverted by hand.
+    """
+    progress = point.progress
+    sql = progress.remaining[0]
+    if definitions.is_idempotent(sql):
+        return False
+    tables = definitions.find_altered_tables(sql)
+    new_lines = set(definitions.read_lines(point.backend, tables[-1]))
+    if len(tables) == 1:
+        new_lines -= set(progress.lines or [])
+    for line in new_lines:
+        # An AlterField adds the foreign keys again that it has dropped.
+        is_back = make_digest(tables[-1], line) in progress.removed
+        if is_back and not definitions.is_foreign_key(line):
+            return True
+    return False
+
+
+def _may_be_stale(progress: Progress, outline: Outline) -> bool:
+    """Return whether code has run, and an operation remains or was removed since.
+
+    No catalog shows whether the code has to run again. A skipped copy loses what
+    clients have written meanwhile, and a repeated "n = n * 10" corrupts the rows.
+    """
+    if progress.backfill and progress.statements:
+        return True
+    count = max(progress.operation_count, len(outline.operations))
+    return progress.has_run_code and progress.place.position < count
+
+
+def _before_filling_nulls(progress: Progress) -> Progress:
+    """Repeat the UPDATE that precedes NOT NULL, for the NULLs written meanwhile."""
+    if not progress.done:
+        return progress
+    if matches(progress.statements[progress.done - 1], r"^UPDATE .* IS NULL$", "mysql"):
+        return replace(progress, done=progress.done - 1)
+    return progress
+
+
+def _take_users_word(
+    point: ResumePoint, outline: Outline, resume_at: ResumeAt
+) -> Progress:
+    """Return the progress at a place, with the tables and the file as they are now."""
+    progress = point.progress
+    position = resume_at.operation - 1
+    if resume_at.place not in advice.list_places(outline, progress):
+        raise advice.refuse_place(point, outline, resume_at)
+    if resume_at.statement is None and _is_half_done(point):
+        raise CommandError(advice.describe_half_done(point, outline))
+    if resume_at.place == "1":
+        return Progress()
+    recoveries = {
+        get_recovery(operation, is_backward=outline.is_backward)
+        for operation in outline.operations[:position]
+    }
+    # If the migration stops again, its code has gone stale again.
+    has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
+    progress = replace(
+        progress,
+        lines=None,
+        has_begun_code=False,
+        tables=point.read_digests(),
+        has_effect=True,
+        has_run_code=has_run_code or not point.is_trusted,
+        backfill=None,
+    )
+    if resume_at.statement is not None:
+        moved = outline.move(progress, progress.place)
+        done = resume_at.statement - 1
+        return replace(moved, done=done, part_count=progress.part_count)
+    progress = replace(
+        progress,
+        before_part={},
+        before_migration=progress.before_part | progress.before_migration,
+        has_dropped=progress.has_begun_to_drop,
+    )
+    return outline.move(progress.at_start_of_part(), Place(position))
+
+
+def _is_half_done(point: ResumePoint) -> bool:
+    """Return whether an operation of Django's was neither completed nor reverted."""
+    progress = compare_with_catalog(point)
+    if progress is None:
+        # Django adds only the foreign keys again that it finds, so this one is lost.
+        return any(
+            definitions.is_foreign_key_missing(point.backend, sql)
+            for sql in point.progress.remaining
+        )
+    if progress.statements and not progress.remaining:
+        progress = progress.after_part()
+    return bool(progress.remaining or progress.place.part)

@@ -1,0 +1,218 @@
+"""Numbers the operations of a migration in the order in which they run.
+
+The database operations of a ``SeparateDatabaseAndState`` count one by one. A strategy
+may replace an operation with several *parts*, or with none, and may decide otherwise
+in the next command. So positions are those of the file, and parts are counted apart.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from copy import copy
+from dataclasses import replace
+from enum import Enum, auto
+from functools import cached_property
+from itertools import groupby
+from typing import cast
+from uuid import uuid4
+
+from django.contrib.contenttypes.management import RenameContentType
+from django.db.migrations import Migration, RunPython, RunSQL, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.writer import MigrationWriter
+
+from syzygy.migrate.steps.resume.progress import Place, Progress, make_digest
+from syzygy.migrate.transitional.strategies.base import Strategy
+from syzygy.operations import Backfill, ConvertFields, RevertConversion
+from syzygy.utils import provenance
+
+
+class Recovery(Enum):
+    """What becomes of an operation that had finished when its migration stopped."""
+
+    # Django's statements. The catalog shows whether their effect is still there.
+    COMPARE = auto()
+    # Code that no later operation depends on, and that can run twice.
+    SKIP = auto()
+    # A backfill or a conversion. It goes stale, but can run again.
+    REPEAT = auto()
+    # Code of the project. Only the user knows whether it has to run again.
+    ASK = auto()
+
+
+def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
+    """Return how an operation that has no nested ones is resumed."""
+    if isinstance(operation, ConvertFields):
+        if operation.run.is_verified:
+            return Recovery.COMPARE
+        precedes_drop = isinstance(operation, RevertConversion) == is_backward
+        return Recovery.REPEAT if precedes_drop else Recovery.SKIP
+    # The class is asked, because the methods of a running operation are wrapped.
+    operation_class = type(operation)
+    methods = operation_class.database_forwards, operation_class.database_backwards
+    if (
+        not {provenance.get_package(method) for method in methods}
+        <= provenance.KNOWN_PACKAGES
+    ):
+        return Recovery.ASK
+    if isinstance(operation, Backfill) and not is_backward:
+        return Recovery.REPEAT
+    if isinstance(operation, RunPython):
+        function = operation.reverse_code if is_backward else operation.code
+        # A strategy's own function gives the rows of a new column their defaults.
+        is_own = isinstance(getattr(function, "__self__", None), Strategy)
+        return Recovery.SKIP if is_own or function is RunPython.noop else Recovery.ASK
+    if isinstance(operation, (RunSQL, SeparateDatabaseAndState)):
+        return Recovery.ASK
+    return Recovery.COMPARE
+
+
+class Outline:
+    """The operations of a migration's file, in the order in which they run.
+
+    ``part_counts`` has the number of parts of each operation, in the order of the file.
+    If it is ``None``, each operation runs as it is written.
+    """
+
+    def __init__(
+        self,
+        operations: Sequence[Operation],
+        part_counts: Sequence[int] | None = None,
+        *,
+        is_backward: bool,
+    ) -> None:
+        self.is_backward = is_backward
+        self._written = operations
+        listed = list(_list_operations(operations))
+        if part_counts is None:
+            part_counts = [1 for _ in listed]
+        counted = list(zip(listed, part_counts, strict=True))
+        if is_backward:
+            counted.reverse()
+        self.operations: list[Operation] = []
+        self._part_counts: list[int] = []
+        self._places: list[Place] = []
+        for operation, count in counted:
+            position = len(self.operations)
+            self._places += [Place(position, part) for part in range(count)]
+            # Django adds this one only in a command that runs the migration. So it has
+            # no position of its own, and runs whenever the next operation does.
+            if not isinstance(operation, RenameContentType):
+                self.operations.append(operation)
+                self._part_counts.append(count)
+
+    @cached_property
+    def _fingerprints(self) -> list[str]:
+        fingerprints = list(_make_fingerprints(self._written, []))
+        if self.is_backward:
+            fingerprints.reverse()
+        # For the place after the last operation.
+        return [*fingerprints, ""]
+
+    @cached_property
+    def _digests(self) -> list[str]:
+        """For each position, a digest of the operations before it."""
+        digests = [""]
+        for fingerprint in self._fingerprints[:-1]:
+            digests.append(make_digest(digests[-1], fingerprint))
+        return digests
+
+    def has_finished_operations(self, progress: Progress) -> bool:
+        """Return whether the file still has the operations that have finished."""
+        position = progress.place.position
+        if position > len(self.operations):
+            return False
+        return self._digests[position] == progress.digest
+
+    def has_current_operation(self, progress: Progress) -> bool:
+        """Return whether the file still has the operation that was interrupted."""
+        position = progress.place.position
+        if position > len(self.operations):
+            return False
+        return self._fingerprints[position] == progress.fingerprint
+
+    def is_edited(self, progress: Progress) -> bool:
+        """Return whether the file no longer has the operations that had an effect."""
+        if progress.has_begun_operation and not self.has_current_operation(progress):
+            return True
+        return not self.has_finished_operations(progress)
+
+    def move(self, progress: Progress, place: Place) -> Progress:
+        """Return the progress at another place of the file as it is now."""
+        part_counts = [*self._part_counts, 1]
+        begun = self.operations[: place.position + 1]
+        groups = groupby(str(operation.describe()) for operation in begun)
+        return replace(
+            progress,
+            place=place,
+            operation_count=len(self.operations),
+            part_count=part_counts[place.position],
+            digest=self._digests[place.position],
+            fingerprint=self._fingerprints[place.position],
+            descriptions=[(text, len(list(group))) for text, group in groups],
+        )
+
+    def replace_parts(
+        self, adapted: Migration, substitute: Callable[[Place, Operation], Operation]
+    ) -> Migration:
+        """Return a copy of the adapted migration, with a substitute for each part."""
+        places = reversed(self._places) if self.is_backward else iter(self._places)
+
+        def replace_nested(operation: Operation) -> Operation:
+            separate = _as_separate(operation)
+            if separate is None:
+                return substitute(next(places), operation)
+            nested = separate.database_operations
+            separate = copy(separate)
+            separate.database_operations = [replace_nested(inner) for inner in nested]
+            return separate
+
+        migration = copy(adapted)
+        migration.operations = list(map(replace_nested, adapted.operations))
+        return migration
+
+
+def _as_separate(operation: Operation) -> SeparateDatabaseAndState | None:
+    if provenance.only_runs_nested(operation):
+        return cast("SeparateDatabaseAndState", operation)
+    return None
+
+
+def _list_operations(operations: Sequence[Operation]) -> Iterator[Operation]:
+    for operation in operations:
+        if separate := _as_separate(operation):
+            yield from _list_operations(separate.database_operations)
+        else:
+            yield operation
+
+
+def _make_fingerprints(
+    operations: Sequence[Operation], state_operations: list[Operation]
+) -> Iterator[str]:
+    """Yield digests. Each includes the ``state_operations`` just before it."""
+    for operation in operations:
+        if separate := _as_separate(operation):
+            nested = separate.database_operations
+            yield from _make_fingerprints(nested, state_operations)
+            state_operations += separate.state_operations
+        elif not isinstance(operation, RenameContentType):
+            yield make_digest(*map(_serialize, [*state_operations, operation]))
+            state_operations.clear()
+
+
+def _serialize(operation: Operation) -> str:
+    """Return the arguments of an operation, as Django would write them into a file."""
+    if isinstance(operation, RunPython):
+        # It may have a lambda. Only a noop is ever skipped without asking the user.
+        functions = operation.code, operation.reverse_code
+        are_noops = [function is RunPython.noop for function in functions]
+        return f"{operation.describe()} {are_noops}"
+    if provenance.is_custom(operation):
+        # Take the arguments of its constructor. Its own deconstruct() may not work.
+        arguments = Operation.deconstruct(operation)
+    else:
+        arguments = operation.deconstruct()
+    try:
+        text, _ = MigrationWriter.serialize(arguments)
+    except ValueError:
+        # Nothing can prove that such an operation is unchanged.
+        return uuid4().hex
+    return text

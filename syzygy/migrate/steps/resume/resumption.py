@@ -1,0 +1,113 @@
+"""Continues a migration where it was interrupted, with its file as it is now."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from django.db.migrations import Migration, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+
+from syzygy.database.journal.records import Entry
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.collecting import CollectedSQL
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume import interrupted
+from syzygy.migrate.steps.resume.locating import locate
+from syzygy.migrate.steps.resume.outline import Outline
+from syzygy.migrate.steps.resume.progress import (
+    Place,
+    ResumePoint,
+    ResumeTarget,
+    select_unfinished,
+)
+from syzygy.migrate.steps.resume.tracking import Tracker
+from syzygy.migrate.steps.step import JournalUpdate, Steps
+from syzygy.utils.output import say
+
+
+class Resumption:
+    """Makes the step of a migration, or of a temporary change, resumable.
+
+    On a server that can roll back DDL, the methods do nothing.
+    """
+
+    def __init__(self, database: Database, alteration: Alteration) -> None:
+        self.database = database
+        self.adapted = alteration.migration
+        subject = ResumeTarget.of(alteration.migration_run)
+        self.outline = Outline(
+            alteration.written_migration.operations,
+            alteration.part_counts,
+            is_backward=subject.is_backward,
+        )
+        self.point = ResumePoint.new(database.journal, subject, alteration.owner)
+        # A transaction of the caller protects a migration that only changes rows.
+        has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
+        is_protected = database.connection.in_atomic_block and not has_ddl
+        self._is_needed = database.backend.resumes_operations and not is_protected
+
+    @property
+    def is_resumed(self) -> bool:
+        """Whether :meth:`steps` has found that the migration was interrupted."""
+        return self.point.entry.id is not None
+
+    def steps(
+        self, entries: Sequence[Entry], collect: Callable[[Migration], CollectedSQL]
+    ) -> Steps:
+        """Find where the migration continues, and complete an operation that has begun.
+
+        ``entries`` are those of the journal, and ``collect`` returns the SQL of a
+        variant of the adapted migration. Raises ``CommandError`` if there is no proof
+        of where it continues, or if it alters a table of another interrupted migration.
+        """
+        if not self._is_needed:
+            return
+        database = self.database
+        others = []
+        for point in select_unfinished(database.journal, entries):
+            if point.subject == self.point.subject:
+                self.point = point
+            else:
+                others.append(point)
+        point = self.point
+        if self.is_resumed:
+            point.progress = locate(point, self.outline, database.resume_at)
+        if others:
+            statements = collect(self.get_remaining()).statements
+            interrupted.refuse_altering(others, statements)
+        if not self.is_resumed:
+            return
+        yield JournalUpdate(partial(point.save, point.progress))
+        if not database.is_preview:
+            say(interrupted.describe_continuation(point.subject, point.progress))
+        if point.progress.remaining:
+            yield from interrupted.complete(database, point)
+            yield JournalUpdate(partial(point.save, point.progress.after_part()))
+
+    def get_remaining(self) -> Migration:
+        """Return the adapted migration without the SQL that has run, for the plan."""
+        if not self.is_resumed:
+            return self.adapted
+        return self.outline.replace_parts(self.adapted, self._without_finished)
+
+    def _without_finished(self, place: Place, operation: Operation) -> Operation:
+        if place < self.point.progress.place:
+            return SeparateDatabaseAndState(state_operations=[operation])
+        return operation
+
+    @contextmanager
+    def tracking(self, bound: Migration) -> Iterator[Migration]:
+        """Provide a migration that skips what has run, and records its progress.
+
+        ``bound`` is the adapted migration, with its states. Call :meth:`steps` first.
+        """
+        if not self._is_needed:
+            yield bound
+            return
+        tracker = Tracker(self.point, self.outline)
+        try:
+            yield self.outline.replace_parts(bound, tracker.track)
+        except Exception:
+            tracker.clean_up()
+            raise
+        self.point.forget()

@@ -1,0 +1,250 @@
+"""Runs the operations of a migration, and records the progress.
+
+Django's operations are recorded before each statement. The project's code runs as it
+does in Django, and is recorded only before its first statement and at its end. Nothing
+is recorded while a user's SQL has a transaction or table locks of its own.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import copy
+from dataclasses import replace
+from functools import partial
+from typing import TypeAlias
+
+import django
+from django.contrib.contenttypes.management import RenameContentType
+from django.db import DatabaseError, ProgrammingError
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import RunSQL
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.sql.text import get_scripts, parse
+from syzygy.database.backends import errors, timeouts
+from syzygy.database.backends.editor import EditorSQL, Params
+from syzygy.migrate.steps.resume.definitions import find_altered_tables, read_lines
+from syzygy.migrate.steps.resume.outline import Outline, Recovery, get_recovery
+from syzygy.migrate.steps.resume.progress import (
+    Place,
+    Progress,
+    ResumePoint,
+    drops_data,
+    make_digest,
+    read_history,
+)
+from syzygy.utils import internals
+
+# An operation's ``database_forwards`` or ``database_backwards``, with all arguments
+# except the schema editor.
+_Run: TypeAlias = Callable[[BaseDatabaseSchemaEditor], None]
+
+
+class Tracker:
+    """Runs the operations of one step. ``point`` has no statements left to complete.
+
+    Between two operations, ``point.progress`` may be ahead of the entry.
+    """
+
+    def __init__(self, point: ResumePoint, outline: Outline) -> None:
+        self.point = point
+        self.outline = outline
+        self.connection = point.connection
+        self.start = point.progress.place
+
+    @property
+    def _may_save(self) -> bool:
+        """Whether the journal can be updated without disturbing a user's SQL."""
+        return not timeouts.is_in_own_transaction(self.connection)
+
+    def track(self, place: Place, operation: Operation) -> Operation:
+        """Return a copy of an operation that is skipped if it has run, or recorded."""
+
+        def run(
+            method: Callable[..., None],
+            app_label: str,
+            unused_editor: BaseDatabaseSchemaEditor,
+            *states: object,
+        ) -> None:
+            if place >= self.start:
+                self._run(
+                    place, operation, lambda editor: method(app_label, editor, *states)
+                )
+
+        tracked = copy(operation)
+        for name in ("database_forwards", "database_backwards"):
+            setattr(tracked, name, partial(run, getattr(tracked, name)))
+        return tracked
+
+    def _run(self, place: Place, operation: Operation, run: _Run) -> None:
+        point = self.point
+        if isinstance(operation, RenameContentType):
+            self._run_untracked(run)
+            return
+        if point.subject.key is None:
+            self._run_temporary_change(run)
+            return
+        point.progress = self.outline.move(point.progress, place)
+        recovery = get_recovery(operation, is_backward=self.outline.is_backward)
+        statements = None
+        if recovery is Recovery.COMPARE and self._may_save:
+            statements = self._collect_sql(run)
+        if statements is not None:
+            run_statements(point, replace(point.progress, statements=statements))
+        elif recovery is Recovery.SKIP:
+            self._run_untracked(run)
+        elif recovery is Recovery.REPEAT:
+            self._run_untracked(run)
+            backfill = point.progress.backfill or place
+            point.progress = replace(point.progress, backfill=backfill)
+        else:
+            self._run_code(operation, run)
+        has_effect = point.progress.statements or point.progress.has_begun_code
+        point.progress = point.progress.after_part()
+        if has_effect and self._may_save:
+            point.save(point.progress)
+
+    def _run_untracked(self, run: _Run) -> None:
+        # Each operation has an editor of its own, which runs its deferred SQL.
+        with self.connection.schema_editor() as editor:
+            run(editor)
+
+    def _run_temporary_change(self, run: _Run) -> None:
+        statements = self._collect_sql(run) or []
+        if len(statements) > 1:
+            history = read_history(self.point.journal)
+            run_statements(self.point, Progress(statements=statements, history=history))
+        elif statements:
+            # The catalog shows whether a single statement has run.
+            self._run_untracked(lambda editor: editor.execute(statements[0], None))
+
+    def _collect_sql(self, run: _Run) -> list[str] | None:
+        """Return an operation's statements, or ``None`` if they can't be collected."""
+        try:
+            with (
+                internals.muting_schema_log(),
+                self.connection.schema_editor(collect_sql=True) as editor,
+            ):
+                run(editor)
+        except ProgrammingError:
+            # Before 6.1, Django looks for the join table of a renamed model by its new
+            # name.
+            if django.VERSION >= (6, 1) or self.point.subject.key is None:
+                raise
+            return None
+        return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
+
+    def _run_code(self, operation: Operation, run: _Run) -> None:
+        """Run code of the project, and record that it has begun before it sends SQL."""
+        point = self.point
+        has_drop = False
+        if isinstance(operation, RunSQL):
+            sql = operation.reverse_sql if self.outline.is_backward else operation.sql
+            # No record comes between the statements of a script.
+            has_drop = drops_data(list(get_scripts(sql or "")))
+        with self.connection.schema_editor() as editor:
+            execute = partial(self._execute, editor.execute, has_drop=has_drop)
+            editor.execute = execute  # type: ignore[method-assign]
+            run(editor)
+        if not isinstance(operation, RunSQL):
+            # Python may have written through the ORM.
+            point.progress = replace(point.progress, has_begun_code=True)
+        if point.progress.has_begun_code and self._may_save:
+            point.progress = replace(point.progress, tables=point.read_digests())
+
+    def _execute(
+        self,
+        execute: Callable[[EditorSQL, Params], None],
+        sql: EditorSQL,
+        params: Params = (),
+        *,
+        has_drop: bool,
+    ) -> None:
+        """Take the place of the schema editor's ``execute`` for the project's code."""
+        point = self.point
+        has_dropped = point.progress.has_dropped or has_drop or drops_data([str(sql)])
+        begun = replace(point.progress, has_begun_code=True, has_dropped=has_dropped)
+        if begun == point.progress or not self._may_save:
+            point.progress = begun
+        elif len(parse(str(sql), "mysql")) > 1:
+            # If one of these fails, the earlier ones have run.
+            point.save(begun)
+        else:
+            with _attempting(point, begun):
+                execute(sql, params)
+            return
+        execute(sql, params)
+
+    def clean_up(self) -> None:
+        """After an error, delete the entry if the next command doesn't need it."""
+        connection = self.connection
+        if (
+            not self._may_save
+            or connection.needs_rollback
+            or not connection.is_usable()
+        ):
+            return
+        progress = self.point.progress
+        if progress.is_under_way:
+            return
+        is_finished = self.point.subject.key is None and not progress.remaining
+        if progress.is_empty or is_finished:
+            self.point.forget()
+
+
+@contextmanager
+def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
+    """Record ``progress`` for the statement in the block, unless the server rejects it.
+
+    A rejected statement counts as not run, even if its table changes later.
+    """
+    before = point.progress
+    point.save(progress)
+    try:
+        yield
+    except (DatabaseError, timeouts.LockNotGranted):
+        if point.connection.is_usable():
+            point.save(before)
+        raise
+
+
+def run_statements(point: ResumePoint, progress: Progress) -> None:
+    """Run the remaining statements of ``progress``, and record it before each.
+
+    The caller records the end, which is in ``point.progress``. Raises ``DatabaseError``
+    and ``LockNotGranted``.
+    """
+    while progress.remaining:
+        try:
+            progress = point.progress = _run_next_statement(point, progress)
+        except DatabaseError as error:
+            is_duplicate = errors.is_duplicate_foreign_key(error)
+            is_expected = is_duplicate or errors.is_caused_by_rows(error)
+            if point.subject.key is not None or not is_expected:
+                raise
+            # Existing rows violate the new definition of a temporary change. Skip this
+            # statement, but run the later ones, which restore what was dropped for it.
+            point.progress = replace(progress, done=progress.done + 1)
+            run_statements(point, point.progress)
+            # Ignore a duplicate: an earlier run may have restored one key of a join
+            # table.
+            if not is_duplicate:
+                raise
+            return
+
+
+def _run_next_statement(point: ResumePoint, progress: Progress) -> Progress:
+    sql = progress.remaining[0]
+    tables = find_altered_tables(sql)
+    before = {table: read_lines(point.backend, table) for table in tables}
+    digests = {table: make_digest(lines) for table, lines in before.items()}
+    lines = before[tables[0]] if tables else []
+    attempt = replace(
+        progress,
+        lines=lines,
+        tables=progress.tables | digests,
+        before_part=digests | progress.before_part,
+    )
+    with _attempting(point, attempt), point.connection.schema_editor() as editor:
+        editor.execute(sql, None)
+    after = {table: read_lines(point.backend, table) for table in tables}
+    return attempt.after_statement(lines, after)

@@ -1,0 +1,142 @@
+"""Runs an alteration: in its transaction, with retries, and on record."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+
+from django.db import DatabaseError
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis import states
+from syzygy.database.backends import errors, timeouts
+from syzygy.database.backends.editor import EditorOptions
+from syzygy.database.journal.records import EntryStatus
+from syzygy.migrate.steps import project_code
+from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.resume.resumption import Resumption
+from syzygy.migrate.transitional.recording import recorded
+from syzygy.operations import find_conversions
+from syzygy.utils import internals
+
+_LATE_ISOLATION_LEVEL = (
+    "Syzygy runs queries at the start of an atomic migration. Set the isolation level "
+    "in a RunSQL that is the first operation to run."
+)
+
+
+class Runner:
+    """Runs one alteration, when the executor has come to its step."""
+
+    def __init__(self, database: Database, alteration: Alteration) -> None:
+        self.database = database
+        self.alteration = alteration
+        self.resumption = Resumption(database, alteration)
+        self._result: ProjectState | None = None
+
+    @property
+    def is_atomic(self) -> bool:
+        """Whether the alteration runs in one transaction."""
+        can_enclose = self.database.backend.can_enclose_migrations()
+        return self.alteration.migration.atomic and can_enclose
+
+    @property
+    def resulting_state(self) -> ProjectState:
+        """The state of the database afterwards. Running yields it at no cost."""
+        if self._result is None or self.alteration.is_backward:
+            return self.alteration.resulting_state
+        return self._result
+
+    def run(
+        self,
+        options: EditorOptions,
+        prologue: Sequence[str],
+        taking_over: Callable[[], AbstractContextManager[None]],
+        after_prologue: Callable[[], None],
+    ) -> None:
+        """Run the SQL of ``prologue``, then ``after_prologue()`` and the migration.
+
+        ``taking_over()`` encloses each attempt, inside of its transaction. Raises
+        ``DatabaseError``, ``LockNotGranted``, and whatever the project's code raises.
+        """
+        alteration = self.alteration
+        backend = self.database.backend
+        connection = self.database.connection
+        is_atomic = self.is_atomic
+        transaction = self._begin_transaction if is_atomic else nullcontext
+        running = timeouts.RunningMigration(
+            name=str(alteration.migration),
+            is_atomic=is_atomic,
+            may_be_slow=project_code.may_be_slow(alteration.migration),
+            new_tables=options.created_tables,
+        )
+
+        def attempt() -> None:
+            # Before the first statement, so that no table is locked meanwhile.
+            bound = states.bind(
+                alteration.migration,
+                alteration.state,
+                connection,
+                self.database.renderer,
+                is_backward=alteration.is_backward,
+                renders_for_python=self.database.is_in_use,
+            )
+            with (
+                internals.closing_abandoned_transaction(connection),
+                transaction(),
+                taking_over(),
+            ):
+                for statement in prologue:
+                    backend.execute_ddl(statement)
+                after_prologue()
+                returned_state = self._run_operations(bound, running)
+            self._result = bound.result or returned_state
+
+        if alteration.new_changes:
+            self.database.journal.ensure_tables()
+        try:
+            with backend.editing(options):
+                timeouts.run_migration(connection, attempt, running)
+        except DatabaseError as error:
+            if is_atomic and errors.is_late_isolation_level(error):
+                error.add_note(_LATE_ISOLATION_LEVEL)
+            raise
+
+    def _begin_transaction(self) -> AbstractContextManager[object]:
+        migration = self.alteration.migration
+        lock_timeouts = timeouts.get_lock_timeouts(self.database.connection)
+        editor_class = self.database.editor_class
+        if lock_timeouts and project_code.is_plain_ddl(migration, editor_class):
+            return lock_timeouts.atomic()
+        # With an older snapshot, a conversion would neither copy nor verify the rows
+        # that clients have written before it got the table's lock.
+        converts = bool(find_conversions([migration]))
+        return self.database.backend.migration_transaction(sees_commits=converts)
+
+    def _run_operations(
+        self, bound: states.BoundMigration, running: timeouts.RunningMigration
+    ) -> ProjectState:
+        alteration = self.alteration
+        if alteration.claim:
+            alteration.claim()
+        outcome = EntryStatus.DONE
+        if alteration.is_backward or self.resumption.is_resumed:
+            # The catalog has to confirm the temporary changes. Reverse SQL and custom
+            # operations don't follow the state, and the interrupted command may have
+            # been of the other stage.
+            outcome = EntryStatus.INTENDED
+        watched = project_code.watch(bound.migration, running.note_code)
+        with (
+            recorded(
+                self.database.journal,
+                alteration.before,
+                alteration.after,
+                alteration.owner_of_changes,
+                outcome,
+            ),
+            self.resumption.tracking(watched) as migration,
+        ):
+            running.take_first_locks(self.database.backend)
+            if alteration.run_and_record:
+                return alteration.run_and_record(bound.state, migration)
+            with self.database.connection.schema_editor() as editor:
+                return migration.apply(bound.state, editor)

@@ -1,0 +1,143 @@
+"""Chooses the default that a column has only while two releases use it."""
+
+import datetime as dt
+import uuid
+
+from django.conf import settings
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import NOT_PROVIDED, Field, Func
+from django.db.models.functions import Cast, Now
+from django.utils import timezone
+
+from syzygy.analysis.column_types import get_kind
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import has_computed_default, is_automatic_timestamp
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.records import DefaultPurpose
+from syzygy.database.rows.defaults import (
+    NULL,
+    TemporaryDefault,
+    TemporaryExpression,
+    TemporaryValue,
+)
+from syzygy.utils import internals
+
+# The value of a removed column in the rows of the new release, by the column's kind.
+_EMPTY = {
+    "integer": 0,
+    "text": "",
+    "decimal": 0,
+    "ArrayField": [],
+    "BooleanField": False,
+    "BinaryField": b"",
+    "DateField": dt.date(1970, 1, 1),
+    "DateTimeField": dt.datetime(1970, 1, 1, tzinfo=dt.UTC),
+    "DurationField": dt.timedelta(0),
+    "FloatField": 0.0,
+    "GenericIPAddressField": "::",
+    "JSONField": "{}",
+    "TimeField": dt.time(0),
+    "UUIDField": uuid.UUID(int=0),
+}
+
+
+def get_empty_value(field: Field) -> object:
+    """Return a neutral value for a field's column, or ``None`` if none is known."""
+    # The kind of an array continues with that of its items: "ArrayField of text".
+    kind, _, _ = get_kind(field).partition(" ")
+    return _EMPTY.get(kind)
+
+
+def needs_distinct_values(field: Field) -> bool:
+    """Return whether a new field is unique, and has a function as its only default."""
+    if not field.unique or field.has_db_default():
+        return False
+    return field.has_default() and callable(field.default)
+
+
+def has_own_values(field: Field) -> bool:
+    """Return whether a new field is required, and each row needs a distinct value."""
+    return needs_distinct_values(field) and not field.null
+
+
+def with_default(
+    field: Field,
+    connection: BaseDatabaseWrapper,
+    purpose: DefaultPurpose = DefaultPurpose.NEW,
+    empty: object = None,
+) -> Field:
+    """Return the field with a temporary default, so that an INSERT may omit it.
+
+    The temporary default is the field's ``default``, or ``empty`` if it has none. If
+    ``empty`` is ``NULL``, the field always becomes nullable and gets NULL as its
+    default. The field is returned unchanged if it needs no temporary default, or if no
+    single default is valid in all rows.
+    """
+    if field.many_to_many or field.generated or field.has_db_default():
+        return field
+    if empty is NULL:
+        return _make_nullable(field, TemporaryValue(NULL, purpose))
+    if has_own_values(field):
+        default = _get_distinct_default(field, connection, purpose)
+        return _make_nullable(field, default)
+    if field.unique:
+        return field
+    if is_automatic_timestamp(field) or field.default is timezone.now:
+        return _with_current_time(field, purpose)
+    return _with_constant_default(field, connection, purpose, empty)
+
+
+def _get_distinct_default(
+    field: Field, connection: BaseDatabaseWrapper, purpose: DefaultPurpose
+) -> TemporaryDefault:
+    """Return a random UUID if the server can generate one, otherwise NULL.
+
+    The NULLs are backfilled later.
+    """
+    backend = get_backend(connection)
+    column_type = field.db_type(connection) or ""
+    sql = backend.sql_random_uuid.get(column_type)
+    if sql:
+        return TemporaryExpression(Func(template=sql), purpose)
+    return TemporaryValue(NULL, purpose)
+
+
+def _make_nullable(field: Field, db_default: TemporaryDefault) -> Field:
+    return with_options(field, db_default=db_default, null=True, default=NOT_PROVIDED)
+
+
+def _with_current_time(field: Field, purpose: DefaultPurpose) -> Field:
+    # If the output field had a name, Django would look for its model.
+    output_field = with_options(field, name=None)
+    current_time = Cast(Now(), output_field)
+    default = TemporaryExpression(current_time, purpose)
+    default.is_current_time = True
+    return with_options(field, db_default=default)
+
+
+def _with_constant_default(
+    field: Field,
+    connection: BaseDatabaseWrapper,
+    purpose: DefaultPurpose,
+    empty: object,
+) -> Field:
+    value = _get_default_value(field, connection)
+    if isinstance(empty, dt.datetime) and not settings.USE_TZ:
+        empty = empty.replace(tzinfo=None)
+    if value is None:
+        value = empty
+    if value is None:
+        return field
+    default = TemporaryValue(value, purpose)
+    default.is_computed = has_computed_default(field)
+    return with_options(field, db_default=default)
+
+
+def _get_default_value(field: Field, connection: BaseDatabaseWrapper) -> object:
+    """Return the value that Django gives to existing rows, prepared for saving."""
+    if field.remote_field:
+        return Field.get_default(field)
+    value = internals.get_effective_default(field)
+    if value is None:
+        return None
+    return field.get_db_prep_save(value, connection)

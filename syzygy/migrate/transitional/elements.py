@@ -1,0 +1,198 @@
+"""Elements: the fields and constraints of a model, which can have temporary changes."""
+
+from collections.abc import Collection
+from typing import NamedTuple, TypeAlias
+
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import BaseConstraint, Field, Model, TextField
+
+from syzygy.analysis.column_types import can_store
+from syzygy.analysis.constraints import Constraint, find_constraints
+from syzygy.analysis.field_copies import with_options, with_type
+from syzygy.analysis.fields import has_constraint, has_db_index
+from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
+from syzygy.analysis.states import ModelKey
+from syzygy.database.rows.fields import get_column, get_field
+from syzygy.utils.provenance import are_djangos
+
+# Identifies an element within its model. It is one of:
+# - the name of a field;
+# - a tuple that only has the name of a constraint;
+# - a tuple of field names, for an item of unique_together.
+ElementName: TypeAlias = str | tuple[str, ...]
+# A field, a constraint, or the field names in an item of unique_together.
+Element: TypeAlias = Field | BaseConstraint | tuple[str, ...]
+
+
+class ElementKey(NamedTuple):
+    """Identifies a field, a constraint or an item of ``unique_together``."""
+
+    app_label: str
+    # In lower case.
+    model_name: str
+    name: ElementName
+
+    @property
+    def model(self) -> ModelKey:
+        """The key of the element's model."""
+        return self.app_label, self.model_name
+
+    @property
+    def is_field(self) -> bool:
+        """Whether the element is a field."""
+        return isinstance(self.name, str)
+
+    @property
+    def field_name(self) -> str:
+        """The name of the field. Raises ``TypeError`` for any other element."""
+        if not isinstance(self.name, str):
+            raise TypeError(f"{self} isn't the key of a field.")
+        return self.name
+
+
+# The value is None for a constraint or an item of unique_together that is dropped.
+Elements: TypeAlias = dict[ElementKey, Element | None]
+
+
+def field_key(model: ModelKey, name: str) -> ElementKey:
+    """Return the key of a model's field."""
+    app_label, model_name = model
+    return ElementKey(app_label, model_name, name)
+
+
+def constraint_key(model: ModelKey, name: str) -> ElementKey:
+    """Return the key of a constraint in a model's ``Meta.constraints``."""
+    app_label, model_name = model
+    return ElementKey(app_label, model_name, (name,))
+
+
+def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
+    """Return the key of an item in a model's ``Meta.unique_together``."""
+    app_label, model_name = model
+    return ElementKey(app_label, model_name, names)
+
+
+def get_constraint_key(constraint: Constraint) -> ElementKey:
+    """Return the key of the element that declares a constraint."""
+    if isinstance(constraint.declaration, BaseConstraint):
+        return constraint_key(constraint.model, constraint.name)
+    return ElementKey(*constraint.model, constraint.declaration)
+
+
+def locate_constraints(
+    constraints: Collection[Constraint],
+    keys: Collection[ElementKey],
+    state: ProjectState,
+) -> list[ElementKey]:
+    """Return those of the elements of a state that declare one of the constraints."""
+    located = []
+    for model in sorted({key.model for key in keys}):
+        for declared in find_constraints(model, state):
+            key = get_constraint_key(declared)
+            if key in keys and any(map(declared.has_identity_of, constraints)):
+                located.append(key)
+    return located
+
+
+def keep_constraints(
+    relaxed: Elements, constraints: Collection[Constraint], state: ProjectState
+) -> Elements:
+    """Return the relaxed elements of a state, but with these constraints in effect."""
+    elements = dict(relaxed)
+    for key in locate_constraints(constraints, relaxed, state):
+        element = relaxed[key]
+        if isinstance(element, Field):
+            elements[key] = with_options(element, unique=True)
+        else:
+            del elements[key]
+    return elements
+
+
+def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Field:
+    """Return the field of an ``AlterField`` with the temporary changes that outlast it.
+
+    ``declared`` is the field as the applied migrations declare it, ``actual`` is the
+    field with its temporary changes, and ``altered`` is the field of the operation. A
+    temporary change is kept if the operation doesn't change that property of the
+    column. The caller handles defaults.
+    """
+    field = altered
+
+    is_widened = can_store(actual, altered) and not can_store(altered, actual)
+    if is_widened and can_store(altered, declared):
+        field = with_type(altered, actual)
+
+    is_not_null_dropped = actual.null and not declared.null
+    if is_not_null_dropped and not altered.null:
+        field = with_options(field, null=True)
+
+    is_unique_dropped = declared.unique and not actual.unique
+    if is_unique_dropped and altered.unique:
+        field = with_options(field, unique=False)
+
+    is_foreign_key_dropped = has_constraint(declared) and not has_constraint(actual)
+    if is_foreign_key_dropped and has_constraint(altered):
+        field = with_options(field, db_constraint=False)
+    return field
+
+
+def get_element(state: ProjectState, key: ElementKey) -> Element | None:
+    """Return a field, a constraint or an item of ``unique_together``.
+
+    Return ``None`` if the model has no such element. Raise ``KeyError`` if the state
+    has no such model.
+    """
+    model_state: ModelState = state.models[key.model]
+    name = key.name
+    if isinstance(name, str):
+        return model_state.fields.get(name)
+    constraints: list[BaseConstraint] = model_state.options["constraints"]
+    for constraint in constraints:
+        if name == (constraint.name,):
+            return constraint
+    if name in get_unique_together(state, key.model):
+        return name
+    return None
+
+
+def get_state_field(state: ProjectState, key: ElementKey) -> Field:
+    """Return the field with a key. Raise ``KeyError`` if the state has none."""
+    model_state: ModelState = state.models[key.model]
+    return model_state.fields[key.field_name]
+
+
+def is_indexed_as_text(
+    state: ProjectState, key: ElementKey, relaxed: Element | None
+) -> bool:
+    """Return whether relaxing a field of ``state`` widens an indexed column to text."""
+    if not isinstance(relaxed, TextField):
+        return False
+    declared = get_state_field(state, key)
+    if can_store(declared, relaxed):
+        return False
+    if has_db_index(declared):
+        return True
+    for index in state.models[key.model].options["indexes"]:
+        # An index with SQL of its own may be a FULLTEXT index, or one on a prefix.
+        if key.name in dict(index.fields_orders) and are_djangos(index, "create_sql"):
+            return True
+    return False
+
+
+def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:
+    """Return a field as ``elements`` has it, or ``declared`` if it isn't among them."""
+    relaxed = elements.get(key)
+    if isinstance(relaxed, Field):
+        return relaxed
+    return declared
+
+
+def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
+    """Return the tuples of field names in the ``unique_together`` of a model."""
+    options = state.models[model].options
+    return get_unique_sets(options.get("unique_together"))
+
+
+def get_model_column(model: type[Model], name: str) -> str:
+    """Return the column of a concrete field of a model class."""
+    return get_column(get_field(model, name))

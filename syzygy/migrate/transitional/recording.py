@@ -1,0 +1,188 @@
+"""Writes the temporary changes of a step to the journal, together with the step itself.
+
+If the step is one transaction, the entries commit with the step. Otherwise they are
+first written as *intended* or *ending*, and after an interruption the catalog shows
+whether the statements have run.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import DeleteModel, Migration, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.states import ModelKey, advance, get_models_by_key
+from syzygy.database.journal.records import Entry, EntryKey, EntryStatus
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.transitional.translation import (
+    TemporaryChange,
+    TemporaryChanges,
+    find_earlier_place,
+    locate,
+)
+
+
+def select_local(
+    connection: BaseDatabaseWrapper, changes: TemporaryChanges, state: ProjectState
+) -> TemporaryChanges:
+    """Return the temporary changes of the models whose tables are in this database."""
+    models = {change.model for change in changes.values()}
+    # A model may only exist in the database operations of SeparateDatabaseAndState.
+    classes = get_models_by_key(state, models & state.models.keys())
+    excluded = {
+        model
+        for model, model_class in classes.items()
+        if not Operation().allow_migrate_model(connection.alias, model_class)
+    }
+    return {
+        key: change for key, change in changes.items() if change.model not in excluded
+    }
+
+
+def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:
+    """Return the temporary changes, except those of models that move to another app.
+
+    The migration deletes such a model from the state alone. The table keeps its
+    temporary changes meanwhile, so the journal must keep their entries.
+    """
+    moved = _find_moved_models(migration)
+    return {key: change for key, change in changes.items() if change.model not in moved}
+
+
+def _find_moved_models(migration: Migration) -> set[ModelKey]:
+    """Return the models that a migration deletes from the state alone."""
+    moved = set()
+    for operation in migration.operations:
+        if not isinstance(operation, SeparateDatabaseAndState):
+            continue
+        for state_operation in operation.state_operations:
+            if isinstance(state_operation, DeleteModel):
+                moved.add((migration.app_label, state_operation.name_lower))
+    return moved
+
+
+def with_origins(
+    before: TemporaryChanges,
+    after: TemporaryChanges,
+    migration: Migration,
+    models: ProjectState,
+    *,
+    is_backward: bool,
+) -> TemporaryChanges:
+    """Return the temporary changes ``after`` a step, with an ``origin`` if renamed.
+
+    When a table or a column is renamed, each of its temporary changes ends under one
+    name, and begins under the other. The step applies or reverts ``migration``, and
+    ``models`` is the state without that migration.
+    """
+    ending_keys = before.keys() - after.keys()
+    new_keys = after.keys() - before.keys()
+    if not ending_keys or not new_keys:
+        return after
+    later_models = advance(models, migration)
+    later_keys = ending_keys if is_backward else new_keys
+    changes = dict(after)
+    for later_key in later_keys:
+        element = locate(later_models, later_key)
+        if element is None:
+            continue
+        earlier_key = find_earlier_place(later_key, element, migration, before=models)
+        if is_backward:
+            origin, key = later_key, earlier_key
+        else:
+            origin, key = earlier_key, later_key
+        if key in new_keys:
+            changes[key] = replace(after[key], origin=origin)
+    return changes
+
+
+@contextmanager
+def recorded(
+    journal: Journal,
+    before: TemporaryChanges,
+    after: TemporaryChanges,
+    owner: MigrationKey | None,
+    outcome: EntryStatus = EntryStatus.DONE,
+) -> Iterator[None]:
+    """Record a step that turns the temporary changes ``before`` into those ``after``.
+
+    The step runs in the ``with`` block. ``owner`` is the migration that needs the new
+    temporary changes. Without an owner, no entry is added. ``outcome`` is the status of
+    the new and updated entries once the step has succeeded.
+    """
+    if before == after:
+        yield
+        return
+
+    entries = {entry.key: entry for entry in journal.get_entries()}
+    ending_keys = before.keys() - after.keys()
+    ending = [entries[key] for key in ending_keys if key in entries]
+    updated = _find_updated(entries, after, owner)
+    new = []
+    for key, change in after.items():
+        if owner and key not in entries and key not in before:
+            entry = Entry(key, owner, change.definition, outcome)
+            new.append(_inherit(entry, change, ending))
+
+    connection = journal.connection
+    if connection.in_atomic_block and connection.features.can_rollback_ddl:
+        # The entries commit with the step, so their status is never in doubt.
+        for entry in new:
+            journal.add_entry(entry)
+    else:
+        updated += _record_intent(journal, new, ending)
+
+    yield
+
+    for entry in updated:
+        journal.save_entry(replace(entry, status=outcome))
+    # With one statement, because the step's transaction still holds its locks.
+    journal.delete_entries(ending)
+
+
+def _find_updated(
+    entries: Mapping[EntryKey, Entry],
+    after: TemporaryChanges,
+    owner: MigrationKey | None,
+) -> list[Entry]:
+    """Return the existing entries that a step changes, with their new definitions."""
+    updated = []
+    for key, change in after.items():
+        entry = entries.get(key)
+        if entry is None or _is_up_to_date(entry, change):
+            continue
+        new_owner = owner or entry.owner
+        updated.append(replace(entry, definition=change.definition, owner=new_owner))
+    return updated
+
+
+def _record_intent(
+    journal: Journal, new: Sequence[Entry], ending: Sequence[Entry]
+) -> list[Entry]:
+    """Record what a step is about to do. Return the new entries with their ids."""
+    added = []
+    for entry in new:
+        intended = replace(entry, status=EntryStatus.INTENDED)
+        added.append(journal.add_entry(intended))
+    for entry in ending:
+        journal.save_entry(replace(entry, status=EntryStatus.ENDING))
+    return added
+
+
+def _is_up_to_date(entry: Entry, change: TemporaryChange) -> bool:
+    """Return whether an entry already records a temporary change as done."""
+    if entry.status is not EntryStatus.DONE:
+        return False
+    return entry.definition == change.definition
+
+
+def _inherit(entry: Entry, change: TemporaryChange, ending: Sequence[Entry]) -> Entry:
+    """Return a new entry, with the owner and the age of the entry that it continues."""
+    for earlier in ending:
+        if earlier.key == change.origin and earlier.definition == entry.definition:
+            return replace(entry, owner=earlier.owner, since=earlier.since)
+    return entry

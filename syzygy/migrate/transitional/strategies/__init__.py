@@ -1,0 +1,151 @@
+"""What each kind of operation needs while two releases use the database.
+
+There is one module for each kind, with a subclass of ``Strategy``. Begin with that
+class, in ``base.py``. These classes return operations, and never run them.
+
+================  ========================  =======================  =================
+Operation         ``migrate --pre-deploy``  While both releases run  ``migrate``
+================  ========================  =======================  =================
+AddField          adds the column           it has a default         drops the default
+RemoveField       gives the column a        the new release omits    drops the column
+                  default, or allows NULL;  the column
+                  drops its foreign key
+                  constraint
+DeleteModel       drops its foreign keys    its rows don't prevent   drops the table
+                                            any deletion
+AlterField        widens the column         it accepts the values    alters the column
+                                            of both releases
+RemoveConstraint  drops the constraint
+ConvertFields     adds and backfills the    sync triggers compute    drops the old
+                  new fields                each side                fields
+================  ========================  =======================  =================
+"""
+
+from collections.abc import Collection, Iterable
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.description import Description, describe, flatten, get_parts
+from syzygy.analysis.states import ModelKey, get_models_by_key, model_key
+from syzygy.migrate.transitional.elements import Elements
+from syzygy.migrate.transitional.strategies.add_field import AddFieldStrategy
+from syzygy.migrate.transitional.strategies.alter_field import AlterFieldStrategy
+from syzygy.migrate.transitional.strategies.base import (
+    PlannedRollout,
+    RelaxContext,
+    Strategy,
+    StrategyContext,
+    follow_renamed_fields,
+    follow_renamed_models,
+)
+from syzygy.migrate.transitional.strategies.constraints import (
+    AddConstraintStrategy,
+    AlterUniqueTogetherStrategy,
+    RemoveConstraintStrategy,
+)
+from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
+from syzygy.migrate.transitional.strategies.data import RunSQLStrategy
+from syzygy.migrate.transitional.strategies.models import DeleteModelStrategy, is_moved
+from syzygy.migrate.transitional.strategies.remove_field import RemoveFieldStrategy
+from syzygy.operations import ConvertFields
+
+_STRATEGIES: dict[type[Operation], type[Strategy]] = {
+    ops.AddField: AddFieldStrategy,
+    ops.RemoveField: RemoveFieldStrategy,
+    ops.AlterField: AlterFieldStrategy,
+    ConvertFields: ConvertFieldsStrategy,
+    ops.AddConstraint: AddConstraintStrategy,
+    ops.RemoveConstraint: RemoveConstraintStrategy,
+    ops.AlterUniqueTogether: AlterUniqueTogetherStrategy,
+    ops.DeleteModel: DeleteModelStrategy,
+    ops.RunSQL: RunSQLStrategy,
+}
+
+
+def get_strategy(
+    operation: Operation, app_label: str, model: ModelKey | None = None
+) -> Strategy:
+    """Return the strategy for an operation.
+
+    ``model`` defaults to the model that the operation names. An operation without a
+    class of its own here runs unchanged. :mod:`syzygy.stages` has decided when that is
+    safe.
+    """
+    if model is None:
+        model = model_key(operation, app_label)
+    if model is None:  # The operation names no existing model.
+        model = (app_label, "")
+    for operation_class, strategy_class in _STRATEGIES.items():
+        if isinstance(operation, operation_class):
+            return strategy_class(operation, model)
+    return Strategy(operation, model)
+
+
+def destroys_data(
+    description: Description, context: StrategyContext, *, is_backward: bool
+) -> bool:
+    """Return whether applying or reverting an operation loses stored values."""
+    if description.destroys_data(is_backward=is_backward):
+        return True
+    strategy = get_strategy(description.operation, description.app_label)
+    return strategy.loses_values(context, is_backward=is_backward)
+
+
+def validate(rollout: PlannedRollout) -> None:
+    """Raise ``CommandError`` with each operation that can't run during the rollout."""
+    refusals = []
+    for migration in rollout.migrations:
+        for operation in flatten(migration.operations):
+            strategy = get_strategy(operation, migration.app_label)
+            try:
+                strategy.validate(rollout)
+            except CommandError as error:
+                refusals.append(f"{migration}: {error}")
+    if refusals:
+        raise CommandError("\n\n".join(refusals))
+
+
+def relax(
+    migrations: Iterable[Migration],
+    models: ProjectState,
+    connection: BaseDatabaseWrapper,
+    known: Collection[Migration] = (),
+) -> Elements:
+    """Return the fields and constraints that migrations change, for both releases.
+
+    Each element is relaxed so that it accepts the writes of both releases while the
+    migrations are postponed. ``models`` is the state after the applied migrations.
+    Models that a router excludes from the connection's database are skipped. So is the
+    removal of a model that one of the ``known`` migrations moves to another app.
+    """
+    descriptions: list[Description] = []
+    for migration in migrations:
+        descriptions += describe(migration.operations, migration.app_label)
+    nested = [part for each in descriptions for part in each.state_operations]
+    drops = [part.dropped for part in nested if part.dropped and not part.dropped.name]
+    moved = {drop.model for drop in drops if is_moved(drop.model, models, known)}
+    moving = {part for part in nested if part.model in moved}
+    parts = [part for part in get_parts(descriptions) if part not in moving]
+    operations = [(part.app_label, part.operation) for part in parts]
+    located_operations = follow_renamed_models(operations, models)
+    follow_renamed_fields(located_operations, models)
+    # Conversions come last, so that no other operation overrides their fields.
+    located_operations.sort(key=lambda each: isinstance(each.operation, ConvertFields))
+
+    context = RelaxContext(connection, models)
+    model_keys = {located.model for located in located_operations}
+    model_classes = get_models_by_key(models, model_keys)
+    for located in located_operations:
+        operation = located.operation
+        app_label, _ = located.model
+        model = model_classes[located.model]
+        if operation.allow_migrate_model(connection.alias, model):
+            strategy = get_strategy(operation, app_label, located.model)
+            relaxed_elements = strategy.relax(context)
+            context.elements.update(relaxed_elements)
+    return context.elements

@@ -1,0 +1,119 @@
+"""Fits the operations of a migration to the transitional schema."""
+
+from collections.abc import Sequence
+from copy import copy
+from dataclasses import replace
+
+from django.db.migrations import Migration, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.description import Description
+from syzygy.analysis.states import copy_models, model_key
+from syzygy.constants import Stage
+from syzygy.migrate.transitional.strategies import destroys_data, get_strategy
+from syzygy.migrate.transitional.strategies.base import Strategy, StrategyContext
+from syzygy.migrate.transitional.translation import (
+    TemporaryChanges,
+    find_temporary_changes,
+)
+from syzygy.utils.provenance import only_runs_nested
+
+
+class Adapter:
+    """Adapts one migration that is about to be applied or reverted.
+
+    ``context`` has the states before the migration. The adapter advances its own copies
+    of them. After :meth:`adapt`, ``destructive_operations`` describes the operations
+    that lose data, and ``part_counts`` has the number of operations that run in place
+    of each one. The database operations of a ``SeparateDatabaseAndState`` count one by
+    one.
+    """
+
+    def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
+        self.context = replace(
+            context,
+            declared=copy_models(context.declared),
+            actual=copy_models(context.actual),
+        )
+        self.is_backward = is_backward
+        self.part_counts: list[int] = []
+        self.destructive_operations: list[str] = []
+        # The temporary changes from the database operations of a
+        # SeparateDatabaseAndState. The states don't show them.
+        self._database_only: TemporaryChanges = {}
+
+    @property
+    def changes(self) -> TemporaryChanges:
+        """How the database differs from the models after the adapted operations."""
+        context = self.context
+        in_state = find_temporary_changes(context.declared, context.actual)
+        return self._database_only | in_state
+
+    def adapt(self, migration: Migration) -> Migration:
+        """Return a copy of the migration, with operations that fit the database."""
+        adapted = copy(migration)
+        app_label = migration.app_label
+        adapted.operations = self.adapt_operations(migration.operations, app_label)
+        return adapted
+
+    def adapt_operations(
+        self, operations: Sequence[Operation], app_label: str
+    ) -> list[Operation]:
+        """Advance the states past the operations, and return their replacements."""
+        adapted: list[Operation] = []
+        for position, operation in enumerate(operations):
+            following = operations[position + 1 :]
+            context = replace(self.context, following=following)
+            if isinstance(operation, SeparateDatabaseAndState):
+                replacements = [self._adapt_separate(operation, app_label)]
+            else:
+                description = Description(operation, app_label)
+                if destroys_data(description, context, is_backward=self.is_backward):
+                    self.destructive_operations.append(operation.describe())
+                strategy = get_strategy(operation, app_label)
+                replacements = self._get_replacements(strategy, context)
+                # A strategy uses SeparateDatabaseAndState only to change the state.
+                parts = [each for each in replacements if not only_runs_nested(each)]
+                self.part_counts.append(len(parts))
+
+            operation.state_forwards(app_label, context.declared)
+            for replacement in replacements:
+                replacement.state_forwards(app_label, context.actual)
+            adapted += replacements
+        return adapted
+
+    def _get_replacements(
+        self, strategy: Strategy, context: StrategyContext
+    ) -> list[Operation]:
+        """Return the operations that run in place of the operation of a strategy."""
+        model = model_key(strategy.operation, strategy.app_label)
+        if model is not None and model not in context.actual.models:
+            return [strategy.operation]
+        if self.is_backward:
+            return strategy.abort(context)
+        if context.stage is Stage.PRE_DEPLOY:
+            return strategy.expand(context)
+        return strategy.contract(context)
+
+    def _adapt_separate(
+        self, operation: SeparateDatabaseAndState, app_label: str
+    ) -> Operation:
+        """Adapt the database operations, and note their temporary changes."""
+        if not only_runs_nested(operation):
+            self.part_counts.append(1)
+        if not operation.database_operations:
+            return operation
+        # As in Django, the database operations have a state of their own.
+        inner = Adapter(self.context, is_backward=self.is_backward)
+        changes_before = inner.changes
+        adapted = copy(operation)
+        adapted.database_operations = inner.adapt_operations(
+            operation.database_operations, app_label
+        )
+        for key, change in inner.changes.items():
+            if key not in changes_before:
+                self._database_only[key] = change
+        if only_runs_nested(operation):
+            self.part_counts += inner.part_counts
+        self.destructive_operations += inner.destructive_operations
+        return adapted

@@ -1,0 +1,176 @@
+"""``AddField``. The old release omits the new column, which needs a default."""
+
+from django.core.management import CommandError
+from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.migrations import AddField, AlterField, RunPython
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import StateApps
+from django.db.models import NOT_PROVIDED
+
+from syzygy.analysis.description import describe, get_parts
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import get_column
+from syzygy.database.rows import backfills
+from syzygy.database.rows.defaults import NULL
+from syzygy.migrate.transitional.defaults import (
+    has_own_values,
+    needs_distinct_values,
+    with_default,
+)
+from syzygy.migrate.transitional.elements import Elements, field_key
+from syzygy.migrate.transitional.strategies.base import (
+    PlannedRollout,
+    RelaxContext,
+    Strategy,
+    StrategyContext,
+    with_field,
+)
+from syzygy.operations import ConvertFields, RevertConversion
+from syzygy.stages.classifier import advise_on_file
+from syzygy.stages.rules.fields import refuse_taken_column
+
+
+class AddFieldStrategy(Strategy):
+    """Adds a column with a temporary default, which is dropped after the rollout."""
+
+    operation: AddField
+
+    def validate(self, rollout: PlannedRollout) -> None:
+        """Refuse a column that another field still uses.
+
+        The order of migrations only considers the names of fields, not ``db_column``.
+        """
+        operation = self.operation
+        model_state = rollout.state.models.get(self.model)
+        if rollout.is_backward or model_state is None:
+            return
+        # Inside SeparateDatabaseAndState, two fields may share a column on purpose.
+        files = [each for each in rollout.migrations if operation in each.operations]
+        if not files:
+            return
+        added = model_state.fields.get(operation.name)
+        if added is None or added.many_to_many:
+            return
+        column = get_column(operation.name, added)
+        for name, field in model_state.fields.items():
+            if field is added or field.many_to_many:
+                continue
+            if get_column(name, field) == column:
+                verdict = refuse_taken_column(column, name, operation.name)
+                raise CommandError(
+                    f"{operation.describe()}: {verdict.reason} Nothing was applied.\n"
+                    f"{advise_on_file(verdict, files[0])}"
+                )
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Let an INSERT omit the column if it already exists, as during a rollback."""
+        name = self.operation.name
+        added = self.operation.field
+        field = context.get_field(self.model, name)
+        if field is None or field.db_column != added.db_column:
+            return {}
+        connection = context.connection
+        if field.has_default():
+            optional = with_default(field, connection)
+        else:
+            # With preserve_default=False, only the operation's field has the default.
+            optional = with_default(added, connection)
+        is_nullable = field.null or optional.null
+        relaxed = with_options(field, null=is_nullable, db_default=optional.db_default)
+        return {field_key(self.model, name): relaxed}
+
+    def expand(self, context: StrategyContext) -> list[Operation]:
+        """Add the column with a temporary default."""
+        field = self.operation.field
+        is_converted = self._find_conversion(context) is not None
+        is_backfilled = is_converted or needs_distinct_values(field)
+        if is_backfilled or self._is_added_as_null(context):
+            return self.contract(context)
+        optional = with_default(field, context.connection)
+        return [with_field(self.operation, optional)]
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Add the column as Django does, unless each row needs a value of its own."""
+        conversion = self._find_conversion(context)
+        if conversion is not None:
+            return self._add_converted_field(context, conversion)
+        if needs_distinct_values(self.operation.field):
+            return self._add_unique_field(context)
+        return [self.operation]
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Drop the column. If it is converted, the old fields get its data first."""
+        conversion = self._find_conversion(context)
+        if conversion is not None:
+            return self._add_converted_field(context, conversion)
+        return [self.operation]
+
+    def _is_added_as_null(self, context: StrategyContext) -> bool:
+        """Return whether Django ignores the field's default for the existing rows.
+
+        On MySQL it does so for nullable text and JSON fields, unless the default is
+        empty.
+        """
+        field = self.operation.field
+        if not field.null or field.is_relation:
+            return False
+        connection = context.connection
+        editor = connection.SchemaEditorClass(connection)
+        if not editor.skip_default_on_alter(field):
+            return False
+        return not editor.skip_default(field)
+
+    def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
+        """Return the conversion that computes the new field, if there is one."""
+        name = self.operation.name
+        for located in context.conversions:
+            conversion = located.operation
+            if located.model == self.model and name in conversion.forwards:
+                return conversion
+        return None
+
+    def _add_converted_field(
+        self, context: StrategyContext, conversion: ConvertFields
+    ) -> list[Operation]:
+        # NULL tells the sync triggers that a release hasn't written the column.
+        field = with_options(self.operation.field, db_default=NOT_PROVIDED)
+        field = with_default(field, context.connection, empty=NULL)
+        addition = with_field(self.operation, field)
+        reversal = RevertConversion(
+            model_name=conversion.model_name,
+            forwards=conversion.forwards,
+            backwards=conversion.backwards,
+        )
+        return [addition, reversal]
+
+    def _add_unique_field(self, context: StrategyContext) -> list[Operation]:
+        """Add the column empty, because Django would give all rows the same value."""
+        operation = self.operation
+        field = operation.field
+        empty = with_options(field, null=True, default=NOT_PROVIDED)
+        is_required = has_own_values(field)
+        if is_required:
+            field = with_default(field, context.connection)
+        operations: list[Operation] = [
+            with_field(operation, empty),
+            AlterField(operation.model_name, operation.name, field),
+        ]
+        # A required field is backfilled by a later step, in short transactions, unless
+        # a data migration needs it now. In a nullable field, that step couldn't tell
+        # which NULLs a release has written.
+        if self._precedes_custom_code(context) or not is_required:
+            # Otherwise MySQL would run all batches in one transaction.
+            operations.append(RunPython(self._backfill, atomic=False))
+        return operations
+
+    def _precedes_custom_code(self, context: StrategyContext) -> bool:
+        """Return whether a later operation of the migration may read the rows."""
+        following = describe(context.following, self.app_label)
+        return any(part.may_write_rows for part in get_parts(following))
+
+    def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
+        """Give each existing row its own default value."""
+        model = apps.get_model(*self.model)
+        name = self.operation.name
+        field = self.operation.field
+        backfills.backfill_defaults(editor.connection, model, name, field)

@@ -1,0 +1,143 @@
+"""``AlterField``. During the rollout, the column accepts both releases' writes."""
+
+from django.db.migrations import AlterField, Migration
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.column_types import find_common, get_kind, get_size, widen
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import find_field
+from syzygy.database.journal.records import DefaultPurpose
+from syzygy.database.rows.defaults import get_purpose, is_null_default
+from syzygy.migrate.transitional.defaults import with_default
+from syzygy.migrate.transitional.elements import (
+    Elements,
+    field_key,
+    keep_temporary_changes,
+)
+from syzygy.migrate.transitional.strategies.base import (
+    RelaxContext,
+    Strategy,
+    StrategyContext,
+    with_field,
+)
+
+
+class AlterFieldStrategy(Strategy):
+    """Alters a column, and keeps its temporary changes.
+
+    In a rollback, Django's operation is reverted unchanged. That restores the result of
+    :meth:`relax`.
+    """
+
+    operation: AlterField
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Accept the values of the altered column now, and forbid nothing yet."""
+        name = self.operation.name
+        field = context.get_field(self.model, name)
+        if field is None:
+            return {}
+        widened = widen(field, self.operation.field)
+        return {field_key(self.model, name): widened}
+
+    def expand(self, context: StrategyContext) -> list[Operation]:
+        """Alter the column such that the old release can still omit it."""
+        return self._alter(context, may_be_omitted=True)
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Alter the column."""
+        return self._alter(context, may_be_omitted=False)
+
+    def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
+        """Return whether the server rounds or casts values.
+
+        A shorter column loses no data: the server rejects values that are too long.
+        """
+        old = self.find_field(context.actual, self.operation.name)
+        new = self.operation.field
+        if old is None or old.is_relation:
+            return False
+        if old.generated or new.generated:
+            return False
+        if is_backward:
+            return _loses_values(new, old)
+        return _loses_values(old, new)
+
+    def _alter(
+        self, context: StrategyContext, *, may_be_omitted: bool
+    ) -> list[Operation]:
+        """Return the operations that alter the column.
+
+        With ``may_be_omitted``, an INSERT without the column has to keep working.
+        """
+        operation = self.operation
+        declared = self.find_field(context.declared, operation.name)
+        actual = self.find_field(context.actual, operation.name)
+        if declared is None or actual is None:
+            return [operation]
+
+        field = keep_temporary_changes(declared, actual, operation.field)
+        # When a column becomes NOT NULL, Django replaces its NULLs with the default.
+        replaces_nulls = actual.null and not field.null
+        keeps_default = _can_keep_temporary_default(declared, actual, field)
+        if keeps_default and not replaces_nulls:
+            field = with_options(field, db_default=actual.db_default)
+            return [with_field(operation, field)]
+
+        was_optional = replaces_nulls or actual.has_db_default()
+        if may_be_omitted and was_optional:
+            # This default also replaces the existing NULLs.
+            purpose = get_purpose(actual) or DefaultPurpose.NEW
+            field = with_default(field, context.connection, purpose)
+        operations: list[Operation] = [with_field(operation, field)]
+        if keeps_default and not field.has_db_default():
+            # In a single operation, Django would replace the NULLs with the temporary
+            # default.
+            field = with_options(field, db_default=actual.db_default)
+            operations.append(with_field(operation, field))
+        return operations
+
+
+def _loses_values(old: Field, new: Field) -> bool:
+    """Return whether changing the type of a column may round or cast its values."""
+    old_kind = get_kind(old)
+    new_kind = get_kind(new)
+    if old_kind == new_kind == "decimal":
+        return get_size(new, "decimal_places") < get_size(old, "decimal_places")
+    return new_kind not in {old_kind, "text"}
+
+
+def _can_keep_temporary_default(declared: Field, actual: Field, altered: Field) -> bool:
+    """Return whether a column has a temporary default that fits the altered field."""
+    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    if not has_temporary_default or altered.has_db_default():
+        return False
+    if find_common(actual, altered) is None:  # The types are incompatible.
+        return False
+    return altered.null or not is_null_default(actual)
+
+
+def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
+    """Return the nullable fields that a migration makes required, with their defaults.
+
+    ``migration`` is already adapted, and ``actual`` is the state of the database before
+    it. A large table gets the NOT NULL check before the migration's transaction. From
+    then on, an INSERT that omits the column needs the default.
+    """
+    elements: Elements = {}
+    for operation in migration.operations:
+        if not isinstance(operation, AlterField):
+            continue
+        model = (migration.app_label, operation.model_name_lower)
+        old = find_field(actual, *model, operation.name)
+        if old is None:
+            continue
+        new = operation.field
+        becomes_required = old.null and not new.null
+        gets_default = new.has_db_default() and not old.has_db_default()
+        if becomes_required and gets_default:
+            key = field_key(model, operation.name)
+            elements[key] = with_options(old, db_default=new.db_default)
+    return elements

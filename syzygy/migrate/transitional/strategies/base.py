@@ -1,0 +1,225 @@
+"""The base class of all strategies, and the arguments of its methods."""
+
+from collections.abc import Collection, Iterable, Sequence
+from copy import copy
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import (
+    AddField,
+    AlterField,
+    Migration,
+    RenameField,
+    RenameModel,
+)
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.fields import FieldOperation
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.states import ModelKey, model_key
+from syzygy.constants import Stage
+from syzygy.migrate.transitional.elements import (
+    ElementKey,
+    Elements,
+    field_key,
+    get_relaxed_field,
+)
+from syzygy.migrate.transitional.schema import TransitionalSchema
+from syzygy.operations import LocatedConversion
+
+FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
+
+
+@dataclass(frozen=True)
+class PlannedRollout:
+    """The migrations that are deployed together, or that are reverted together."""
+
+    # The database before the migrations.
+    schema: TransitionalSchema
+    migrations: Sequence[Migration]
+    # The models while both releases run.
+    state: ProjectState
+    is_backward: bool
+
+
+@dataclass(frozen=True)
+class RelaxContext:
+    """The models, and how far the postponed operations have relaxed them."""
+
+    connection: BaseDatabaseWrapper
+    # The models as the applied migrations declare them.
+    models: ProjectState
+    # The fields and constraints that earlier postponed operations have relaxed.
+    elements: Elements = field(default_factory=dict)
+
+    def get_declared_fields(self, model: ModelKey) -> dict[str, Field]:
+        """Return the fields of a model by name, without temporary changes."""
+        model_state: ModelState = self.models.models[model]
+        return model_state.fields
+
+    def get_field(self, model: ModelKey, name: str) -> Field | None:
+        """Return a field as relaxed so far, or ``None`` if the model has none."""
+        declared = self.get_declared_fields(model).get(name)
+        if declared is None:
+            return None
+        key = field_key(model, name)
+        return get_relaxed_field(self.elements, key, declared)
+
+
+@dataclass(frozen=True)
+class StrategyContext:
+    """The situation just before an operation.
+
+    "Before" refers to the order in which migrations are applied, even if the operation
+    is about to be reverted.
+    """
+
+    connection: BaseDatabaseWrapper
+    stage: Stage
+    # The state according to the migration files.
+    declared: ProjectState
+    # The state of the database, with its temporary changes.
+    actual: ProjectState
+    # The conversions that haven't ended yet.
+    conversions: Sequence[LocatedConversion]
+    # The later operations of the same migration.
+    following: Sequence[Operation] = ()
+    # The constraints that the transitional schema omits when the migration is reverted.
+    dropped: Collection[ElementKey] = ()
+
+
+class Strategy:
+    """How to run one kind of operation. This base class lets it run unchanged.
+
+    Django computes the SQL of an operation from the difference between two states.
+    During a rollout the database is less strict than the models declare, so an
+    unchanged operation could undo a temporary change, or drop a constraint that is
+    already dropped. :meth:`expand`, :meth:`contract` and :meth:`abort` return the
+    operations that run in its place. These have the same effect as the original
+    operation, which is never modified.
+    """
+
+    def __init__(self, operation: Operation, model: ModelKey) -> None:
+        self.operation = operation
+        self.model = model
+        self.app_label, self.model_name = model
+
+    def find_field(self, state: ProjectState, name: str) -> Field | None:
+        """Return a field of the model, or ``None`` if a state doesn't have it."""
+        return find_field(state, self.app_label, self.model_name, name)
+
+    def validate(self, rollout: PlannedRollout) -> None:
+        """Raise ``CommandError`` if the operation can't run during the rollout."""
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Return the relaxed elements for as long as the operation is postponed."""
+        return {}
+
+    def expand(self, context: StrategyContext) -> list[Operation]:
+        """Return the operations to apply before the rollout."""
+        return self.contract(context)
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Return the operations to apply after the rollout."""
+        return [self.operation]
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Return the operations to revert if the release is rolled back."""
+        return [self.operation]
+
+    def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
+        """Return whether values get lost in a column that the operation keeps."""
+        return False
+
+
+def with_field(operation: FieldDefinition, field: Field) -> FieldDefinition:
+    """Return a copy of an operation that defines its field differently."""
+    adapted = copy(operation)
+    adapted.field = field
+    return adapted
+
+
+@dataclass
+class LocatedOperation:
+    """A copy of an operation, and the model that it changes.
+
+    If the model is renamed, ``model`` may differ from the name in the operation.
+    """
+
+    model: ModelKey
+    operation: Operation
+
+
+def follow_renamed_models(
+    operations: Iterable[tuple[str, Operation]], state: ProjectState
+) -> list[LocatedOperation]:
+    """Return copies of operations, each with the name that its model has in a state.
+
+    Each item of ``operations`` is an app label and an operation. The state may be from
+    before or after a ``RenameModel`` among them. Operations that change no model of the
+    state are omitted.
+    """
+    copies = []
+    for app_label, operation in operations:
+        model = model_key(operation, app_label)
+        if model is not None:
+            located = LocatedOperation(model, copy(operation))
+            copies.append(located)
+
+    for name, other_name in _find_model_renames(copies):
+        if name in state.models:
+            continue
+        for located in copies:
+            if located.model == name:
+                located.model = other_name
+    return [located for located in copies if located.model in state.models]
+
+
+def _find_model_renames(
+    operations: Iterable[LocatedOperation],
+) -> list[tuple[ModelKey, ModelKey]]:
+    """Return the model's key before and after each ``RenameModel``.
+
+    The renames are listed twice: as they are applied, and then as they are reverted.
+    """
+    forwards = []
+    for located in operations:
+        if isinstance(located.operation, RenameModel):
+            app_label, _ = located.model
+            new_model = (app_label, located.operation.new_name_lower)
+            forwards.append((located.model, new_model))
+    backwards = [(new, old) for old, new in reversed(forwards)]
+    return forwards + backwards
+
+
+def follow_renamed_fields(
+    operations: Sequence[LocatedOperation], state: ProjectState
+) -> None:
+    """Make operations refer to each renamed field by the name that it has in a state.
+
+    The operations are modified in place.
+    """
+    for located in operations:
+        rename = located.operation
+        if not isinstance(rename, RenameField):
+            continue
+        fields = state.models[located.model].fields
+        replacements = {}
+        if rename.old_name not in fields:
+            replacements[rename.old_name] = rename.new_name
+        if rename.new_name not in fields:
+            replacements[rename.new_name] = rename.old_name
+        for other in operations:
+            operation = other.operation
+            if other.model == located.model and isinstance(operation, FieldOperation):
+                if isinstance(operation, AddField) and operation.name in replacements:
+                    # The renamed field may have kept its column with db_column.
+                    column = get_column(operation.name, operation.field)
+                    if any(each.db_column == column for each in fields.values()):
+                        pinned = with_options(operation.field, db_column=column)
+                        operation.field = pinned
+                operation.name = replacements.get(operation.name, operation.name)

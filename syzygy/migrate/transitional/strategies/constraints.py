@@ -1,0 +1,114 @@
+"""``AddConstraint``, ``RemoveConstraint`` and ``AlterUniqueTogether``.
+
+The transitional schema only has the constraints that both releases declare, and those
+that ``planning/replaced_constraints.py`` keeps.
+"""
+
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
+from syzygy.migrate.transitional.elements import (
+    Elements,
+    constraint_key,
+    get_element,
+    get_unique_together,
+    unique_together_key,
+)
+from syzygy.migrate.transitional.strategies.base import (
+    RelaxContext,
+    Strategy,
+    StrategyContext,
+)
+
+
+class AddConstraintStrategy(Strategy):
+    """Adds a constraint after the rollout, as Django does."""
+
+    operation: ops.AddConstraint
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Drop the constraint, unless a temporary change has already dropped it."""
+        constraint = self.operation.constraint
+        key = constraint_key(self.model, constraint.name)
+        if key in context.dropped:
+            return [_in_state_only(self.operation)]
+        return [self.operation]
+
+
+class RemoveConstraintStrategy(Strategy):
+    """Drops a constraint before the rollout, even if its migration is postponed."""
+
+    operation: ops.RemoveConstraint
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Drop the constraint."""
+        key = constraint_key(self.model, self.operation.name)
+        return {key: None}
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Drop the constraint, unless a temporary change has already dropped it."""
+        key = constraint_key(self.model, self.operation.name)
+        if get_element(context.declared, key) is None:
+            return [self.operation]
+        is_already_dropped = get_element(context.actual, key) is None
+        if is_already_dropped:
+            return [_in_state_only(self.operation)]
+        return [self.operation]
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Don't restore a dropped constraint yet.
+
+        It is restored last, if no row violates it.
+        """
+        return self.contract(context)
+
+
+class AlterUniqueTogetherStrategy(Strategy):
+    """Drops removed sets of fields before the rollout, and adds new sets after it."""
+
+    operation: ops.AlterUniqueTogether
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Drop the sets of fields that the operation removes.
+
+        A declared set that the operation lists is kept, even if an earlier operation
+        removed it.
+        """
+        kept = self.operation.option_value or ()
+        elements: Elements = {}
+        for names in get_unique_together(context.models, self.model):
+            key = unique_together_key(self.model, names)
+            if names in kept:
+                elements[key] = names
+            else:
+                elements[key] = None
+        return elements
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Alter the sets, except for those that a temporary change has dropped."""
+        declared = get_unique_together(context.declared, self.model)
+        actual = get_unique_together(context.actual, self.model)
+        dropped = declared - actual
+        return [self._without(dropped)]
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Revert the sets, except for those that a temporary change has dropped."""
+        dropped = set()
+        for key in context.dropped:
+            if key.model == self.model and isinstance(key.name, tuple):
+                dropped.add(key.name)
+        return [self._without(dropped)]
+
+    def _without(self, dropped: UniqueSets) -> Operation:
+        """Return the operation without these sets of fields."""
+        operation = self.operation
+        declared = get_unique_sets(operation.option_value)
+        if declared.isdisjoint(dropped):
+            return operation
+        remaining = declared - dropped
+        return ops.AlterUniqueTogether(operation.name, remaining)
+
+
+def _in_state_only(operation: Operation) -> Operation:
+    return ops.SeparateDatabaseAndState(state_operations=[operation])

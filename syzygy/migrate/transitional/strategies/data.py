@@ -1,0 +1,120 @@
+"""Data migrations: ``RunSQL`` and ``RunPython``. They run as they are written."""
+
+from collections.abc import Iterable
+from copy import copy
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import NOT_PROVIDED
+
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import get_column
+from syzygy.analysis.sql.actions import find_altered_defaults
+from syzygy.analysis.states import copy_models, with_own_state
+from syzygy.database.journal.records import EntryKind
+from syzygy.migrate.transitional.strategies.base import Strategy, StrategyContext
+from syzygy.migrate.transitional.translation import find_temporary_changes
+
+
+class RunSQLStrategy(Strategy):
+    """Runs SQL, which may replace a temporary default."""
+
+    operation: ops.RunSQL
+
+    def contract(self, context: StrategyContext) -> list[Operation]:
+        """Run the SQL, and forget the temporary defaults that it replaces.
+
+        Otherwise the defaults that the SQL sets would be dropped after the rollout. The
+        catalog can't show the replacement, because the SQL usually sets the same value
+        that the column already has.
+        """
+        state_operations = self._get_default_removals(context)
+        if not state_operations:
+            return [self.operation]
+        return [
+            ops.SeparateDatabaseAndState(state_operations=state_operations),
+            self.operation,
+        ]
+
+    def _get_default_removals(self, context: StrategyContext) -> list[Operation]:
+        """Return an ``AlterField`` for each temporary default that the SQL replaces."""
+        altered = find_altered_defaults(self.operation.sql)
+        columns = {_to_lower_case(table, column) for table, column in altered}
+        changes = find_temporary_changes(context.declared, context.actual)
+        removals: list[Operation] = []
+        for key, temporary_change in changes.items():
+            if key.kind is not EntryKind.TEMPORARY_DEFAULT:
+                continue
+            app_label, model_name = temporary_change.model
+            column = _to_lower_case(key.table, key.column)
+            if app_label != self.app_label or column not in columns:
+                continue
+            model_state = context.actual.models[temporary_change.model]
+            for name, field in model_state.fields.items():
+                if get_column(name, field) == key.column:
+                    without_default = with_options(field, db_default=NOT_PROVIDED)
+                    removal = ops.AlterField(model_name, name, without_default)
+                    removals.append(removal)
+        return removals
+
+
+def _to_lower_case(table: str, column: str) -> tuple[str, str]:
+    """Return the names of a column for comparison, because SQL may ignore case."""
+    return table.lower(), column.lower()
+
+
+def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
+    """Return a copy of a migration whose ``RunPython`` gets the models of a state.
+
+    ``state`` is the state before the migration in Django's order. With the state of the
+    database, a data migration would see temporary defaults, and would cascade a
+    deletion along a foreign key whose removal is only postponed.
+    """
+    adapted = copy(migration)
+    app_label = migration.app_label
+    adapted.operations = _bind_operations(migration.operations, app_label, state)
+    return adapted
+
+
+def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> None:
+    """Remove the fields from ``historical`` whose columns ``current`` no longer has.
+
+    ``current`` also has the migrations that have overtaken. What they have added stays
+    unknown, as to the old release. So code that merges duplicates fails on a new
+    foreign key, instead of deleting the rows that the new release has attached.
+    """
+    for key in historical.models.keys() & current.models.keys():
+        # Columns are compared, because a renamed field keeps its column.
+        columns = {get_column(*item) for item in current.models[key].fields.items()}
+        fields = historical.models[key].fields
+        for name, field in list(fields.items()):
+            if not field.many_to_many and get_column(name, field) not in columns:
+                del fields[name]
+
+
+def _bind_operations(
+    operations: Iterable[Operation], app_label: str, state: ProjectState
+) -> list[Operation]:
+    """Return the operations, with each ``RunPython`` bound to the state before it."""
+    state = copy_models(state)
+    bound_operations = []
+    for operation in operations:
+        bound = _bind_operation(operation, app_label, state)
+        bound_operations.append(bound)
+        operation.state_forwards(app_label, state)
+    return bound_operations
+
+
+def _bind_operation(
+    operation: Operation, app_label: str, state: ProjectState
+) -> Operation:
+    if isinstance(operation, ops.SeparateDatabaseAndState):
+        bound = copy(operation)
+        nested = operation.database_operations
+        bound.database_operations = _bind_operations(nested, app_label, state)
+        return bound
+    if isinstance(operation, ops.RunPython) and operation.code is not operation.noop:
+        return with_own_state(operation, state)
+    return operation

@@ -1,0 +1,62 @@
+"""``RemoveField``. The old release still uses the column. The new release omits it."""
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import RemoveField
+from django.db.models import NOT_PROVIDED, Field
+
+from syzygy.analysis.column_types import find_custom_classes
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.fields import has_through_model
+from syzygy.database.journal.records import DefaultPurpose
+from syzygy.migrate.transitional.defaults import get_empty_value, with_default
+from syzygy.migrate.transitional.elements import Elements, field_key
+from syzygy.migrate.transitional.strategies.base import RelaxContext, Strategy
+
+
+class RemoveFieldStrategy(Strategy):
+    """Drops a column after the rollout.
+
+    Django's operation runs unchanged in both directions. If it is reverted before a
+    rollback, the column is restored as an optional one, as :meth:`relax` defines it.
+    """
+
+    operation: RemoveField
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Let the new release omit the column, and delete the rows it references."""
+        name = self.operation.name
+        field = context.get_field(self.model, name)
+        if field is None:
+            return {}
+        optional = make_optional(field, context.connection)
+        return {field_key(self.model, name): optional}
+
+
+def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:
+    """Return the field, changed so that a release can ignore it.
+
+    An INSERT may omit the column, and the rows that it references may be deleted.
+    """
+    if field.many_to_many and has_through_model(field):
+        return field
+    if field.remote_field:
+        # Also with DB_CASCADE: it would delete rows that the new release means to keep.
+        field = with_options(field, db_constraint=False)
+    if field.many_to_many or field.primary_key or field.generated or field.null:
+        return field
+    if _can_have_constant_default(field):
+        empty = get_empty_value(field)
+        field = with_default(field, connection, DefaultPurpose.LEAVING, empty)
+    if field.has_db_default():
+        return field
+    return with_options(field, null=True, default=NOT_PROVIDED)
+
+
+def _can_have_constant_default(field: Field) -> bool:
+    """Return whether all rows of the new release may get the same value in a column."""
+    if field.remote_field or field.unique:
+        return False
+    if field.has_default():
+        return True
+    # A custom field class may be unable to read any other value than its default.
+    return not find_custom_classes(field, ("db_type", "from_db_value"))

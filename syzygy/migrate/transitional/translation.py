@@ -1,0 +1,348 @@
+"""Translates between the transitional ``ProjectState`` and the journal's entries.
+
+:func:`find_temporary_changes` returns how the state of the database differs from
+the declared models. :func:`build_elements` does the reverse, from the journal's
+entries. Neither reads a database. Temporary changes are identified by table and column,
+so they outlast the renaming of a field that keeps its column.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from django.db import models
+from django.db.migrations import AddField, Migration, RenameField, RenameModel
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import Field
+
+from syzygy.analysis.column_types import WIDENED_TYPES, has_capacity_of
+from syzygy.analysis.description import flatten
+from syzygy.analysis.field_copies import with_options, with_type
+from syzygy.analysis.fields import get_column, get_table, has_constraint, has_table
+from syzygy.analysis.restrictions import (
+    Restriction,
+    UniqueSets,
+    find_restrictions,
+    get_unique_sets,
+)
+from syzygy.analysis.states import ModelKey
+from syzygy.database.journal.records import (
+    DefaultPurpose,
+    Definition,
+    Entry,
+    EntryKey,
+    EntryKind,
+)
+from syzygy.database.rows.defaults import get_purpose, is_null_default
+from syzygy.migrate.transitional.elements import (
+    ElementKey,
+    ElementName,
+    Elements,
+    get_relaxed_field,
+    get_state_field,
+)
+
+# The options of a field that set the size of its column.
+_SIZES = ("max_length", "max_digits", "decimal_places")
+
+
+@dataclass(frozen=True)
+class TemporaryChange:
+    """One way in which the table of a model differs from the declared model.
+
+    ``definition`` has the parameters that the journal stores as JSON. Only these kinds
+    have any:
+
+    - a temporary default: its ``purpose``, and ``is_null`` if its value is NULL;
+    - a widened column: the internal ``type`` of the field, its sizes, and for an array
+      the same about its ``base_field``.
+
+    ``origin`` is the key that the temporary change had before its table or column was
+    renamed.
+    """
+
+    model: ModelKey
+    definition: Definition
+    origin: EntryKey | None = None
+
+
+TemporaryChanges = dict[EntryKey, TemporaryChange]
+
+
+class _ChangeInTable(NamedTuple):
+    """A temporary change within one table. ``column`` is as in ``EntryKey``."""
+
+    kind: EntryKind
+    column: str
+    definition: Definition
+
+
+# From states to the journal.
+
+
+def find_temporary_changes(
+    declared: ProjectState, actual: ProjectState
+) -> TemporaryChanges:
+    """Return the temporary changes that turn the state ``declared`` into ``actual``."""
+    changes = {}
+    for model, declared_model in declared.models.items():
+        actual_model = actual.models.get(model)
+        if actual_model is None:
+            continue
+        for kind, column, definition in _compare_models(declared_model, actual_model):
+            table = get_table(model, declared.models)
+            key = EntryKey(kind, table, column)
+            changes[key] = TemporaryChange(model, definition)
+    return changes
+
+
+def _compare_models(
+    declared: ModelState, actual: ModelState
+) -> Iterator[_ChangeInTable]:
+    for name, field in actual.fields.items():
+        declared_field = declared.fields.get(name)
+        if declared_field is not None and field is not declared_field:
+            yield from _compare_fields(name, declared_field, field)
+
+    enforced = {constraint.name for constraint in actual.options["constraints"]}
+    for constraint in declared.options["constraints"]:
+        if constraint.name not in enforced:
+            yield _ChangeInTable(EntryKind.DROPPED_CONSTRAINT, constraint.name, {})
+
+    dropped_sets = _get_unique_sets(declared) - _get_unique_sets(actual)
+    for names in dropped_sets:
+        columns = _join_columns(declared, names)
+        yield _ChangeInTable(EntryKind.DROPPED_UNIQUE_TOGETHER, columns, {})
+
+
+def _compare_fields(
+    name: str, declared: Field, actual: Field
+) -> Iterator[_ChangeInTable]:
+    """Yield a temporary change for each restriction that a column has lost."""
+    column = get_column(name, actual)
+    lifted = find_restrictions(old=actual, new=declared)
+    if Restriction.NO_DEFAULT in lifted:
+        purpose = get_purpose(actual) or DefaultPurpose.EARLY
+        definition = {"purpose": purpose.value, "is_null": is_null_default(actual)}
+        yield _ChangeInTable(EntryKind.TEMPORARY_DEFAULT, column, definition)
+    if Restriction.NOT_NULL in lifted:
+        yield _ChangeInTable(EntryKind.DROPPED_NOT_NULL, column, {})
+    if Restriction.UNIQUE in lifted:
+        yield _ChangeInTable(EntryKind.DROPPED_UNIQUE, column, {})
+    if Restriction.FOREIGN_KEY in lifted:
+        yield _ChangeInTable(EntryKind.DROPPED_FOREIGN_KEY, column, {})
+    if Restriction.SMALLER_TYPE in lifted:
+        definition = _describe_type(actual)
+        yield _ChangeInTable(EntryKind.WIDENED_COLUMN, column, definition)
+
+
+def _describe_type(field: Field) -> Definition:
+    """Return the definition of a widened column. :func:`build_type` reads it."""
+    definition: Definition = {"type": field.get_internal_type()}
+    for name in _SIZES:
+        if hasattr(field, name):
+            size = getattr(field, name)
+            definition[name] = None if size is None else int(size)
+    if hasattr(field, "base_field"):
+        definition["base_field"] = _describe_type(field.base_field)
+    return definition
+
+
+def _get_unique_sets(model: ModelState) -> UniqueSets:
+    return get_unique_sets(model.options.get("unique_together"))
+
+
+def _join_columns(model: ModelState, names: Iterable[str]) -> str:
+    """Return the columns of a ``unique_together`` item, as the journal has them."""
+    columns = []
+    distinct_names = dict.fromkeys(names)
+    for name in distinct_names:
+        field = model.fields.get(name)
+        if field is None:
+            # Django's state keeps the name of a removed field in unique_together.
+            columns.append(name)
+        else:
+            columns.append(get_column(name, field))
+    return ", ".join(columns)
+
+
+# From the journal to states.
+
+
+def locate(declared: ProjectState, key: EntryKey) -> ElementKey | None:
+    """Return the element of a temporary change, or ``None`` if no model declares it."""
+    for model, model_state in declared.models.items():
+        if not has_table(model_state.options):
+            continue
+        if get_table(model, declared.models) != key.table:
+            continue
+        name = _locate_in_model(model_state, key)
+        if name is not None:
+            app_label, model_name = model
+            return ElementKey(app_label, model_name, name)
+    return None
+
+
+def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
+    # What the journal stores as the "column" depends on the kind of entry.
+    names_by_column: dict[str, ElementName] = {}
+    if key.kind is EntryKind.DROPPED_CONSTRAINT:
+        for constraint in model.options["constraints"]:
+            names_by_column[constraint.name] = (constraint.name,)
+    elif key.kind is EntryKind.DROPPED_UNIQUE_TOGETHER:
+        for names in _get_unique_sets(model):
+            columns = _join_columns(model, names)
+            names_by_column[columns] = names
+    else:
+        for name, field in model.fields.items():
+            column = get_column(name, field)
+            names_by_column[column] = name
+    return names_by_column.get(key.column)
+
+
+def find_earlier_place(
+    key: EntryKey, element: ElementKey, migration: Migration, before: ProjectState
+) -> EntryKey:
+    """Return the key of an entry with its table and column from before a migration.
+
+    ``key`` and its ``element`` have the names after the migration, and ``before`` is
+    the state before it. The key is returned unchanged if the model or the field is new.
+    """
+    if element.app_label != migration.app_label:
+        return key
+    earlier_element = _get_earlier_key(element, key.kind, migration)
+    if earlier_element is None or earlier_element.model not in before.models:
+        return key
+    model_state = before.models[earlier_element.model]
+    name = earlier_element.name
+    table = get_table(earlier_element.model, before.models)
+    column = key.column
+    if key.kind is EntryKind.DROPPED_UNIQUE_TOGETHER:
+        column = _join_columns(model_state, name)
+    elif name in model_state.fields:
+        field = get_state_field(before, earlier_element)
+        column = get_column(earlier_element.field_name, field)
+    return EntryKey(key.kind, table, column)
+
+
+def _get_earlier_key(
+    element: ElementKey, kind: EntryKind, migration: Migration
+) -> ElementKey | None:
+    """Return the key of an element before a migration renames its model or fields.
+
+    Return ``None`` if the element is a field that the migration adds.
+    """
+    app_label, model_name, name = element
+    operations = list(flatten(migration.operations))
+    for operation in reversed(operations):
+        if isinstance(operation, RenameModel):
+            if operation.new_name_lower == model_name:
+                model_name = operation.old_name_lower
+        elif isinstance(operation, AddField):
+            if operation.model_name_lower == model_name and operation.name == name:
+                return None
+        elif isinstance(operation, RenameField):
+            is_same_model = operation.model_name_lower == model_name
+            if is_same_model and kind is not EntryKind.DROPPED_CONSTRAINT:
+                name = _revert_rename(name, operation)
+    return ElementKey(app_label, model_name, name)
+
+
+def _revert_rename(name: ElementName, rename: RenameField) -> ElementName:
+    """Return the name of a field, or an item of ``unique_together``, as it was."""
+    old_names = {rename.new_name: rename.old_name}
+    if isinstance(name, str):
+        return old_names.get(name, name)
+    return tuple(old_names.get(field_name, field_name) for field_name in name)
+
+
+def build_elements(
+    declared: ProjectState,
+    entries: Iterable[tuple[ElementKey, Entry]],
+    get_default: Callable[[Entry, Field], object],
+) -> Elements:
+    """Return the declared fields and constraints with temporary changes applied.
+
+    ``entries`` has each journal entry with the key of its element. ``get_default``
+    returns the expression of a temporary default, which the journal doesn't store.
+    """
+    elements: Elements = {}
+    for key, entry in entries:
+        if not key.is_field:
+            # The only temporary change of a constraint is that it is dropped.
+            elements[key] = None
+            continue
+        declared_field = get_state_field(declared, key)
+        field = get_relaxed_field(elements, key, declared_field)
+        if _can_have(field, entry.key.kind):
+            elements[key] = _apply_entry(field, entry, get_default)
+    return elements
+
+
+def _can_have(field: Field, kind: EntryKind) -> bool:
+    """Return whether a field can have a kind of temporary change.
+
+    If it can't, the entry is stale or forged.
+    """
+    if kind is EntryKind.DROPPED_FOREIGN_KEY:
+        return has_constraint(field)
+    is_computed = field.generated or isinstance(field, models.AutoField)
+    return not is_computed and not field.many_to_many
+
+
+def _apply_entry(
+    field: Field,
+    entry: Entry,
+    get_default: Callable[[Entry, Field], object],
+) -> Field:
+    """Return a field with one temporary change applied."""
+    kind = entry.key.kind
+    if kind is EntryKind.TEMPORARY_DEFAULT and not field.has_db_default():
+        default = get_default(entry, field)
+        return with_options(field, db_default=default)
+    if kind is EntryKind.DROPPED_NOT_NULL:
+        return with_options(field, null=True)
+    if kind is EntryKind.DROPPED_UNIQUE:
+        return with_options(field, unique=False)
+    if kind is EntryKind.DROPPED_FOREIGN_KEY:
+        return with_options(field, db_constraint=False)
+    if kind is EntryKind.WIDENED_COLUMN:
+        return build_type(field, entry.definition)
+    return field
+
+
+def build_type(declared: Field, definition: Definition) -> Field:
+    """Return a field with the type that the journal has recorded for its column.
+
+    Return ``declared`` unless the type is wider. Such an entry is stale or forged, and
+    altering the column to its type could lose data.
+    """
+    if declared.primary_key or declared.is_relation:
+        return declared
+    widened = _with_recorded_type(declared, definition)
+    if has_capacity_of(widened, declared) and not has_capacity_of(declared, widened):
+        return widened
+    return declared
+
+
+def _with_recorded_type(declared: Field, definition: Definition) -> Field:
+    if "base_field" in definition and hasattr(declared, "base_field"):
+        base_field = _with_recorded_type(declared.base_field, definition["base_field"])
+        return with_options(declared, base_field=base_field)
+    internal_type = definition["type"]
+    if internal_type == declared.get_internal_type():
+        return with_options(declared, **_get_sizes(definition, declared))
+    if internal_type not in WIDENED_TYPES:
+        return declared
+    field_class = getattr(models, internal_type)
+    sizes = _get_sizes(definition, field_class())
+    return with_type(declared, field_class(**sizes))
+
+
+def _get_sizes(definition: Definition, field: Field) -> Definition:
+    """Return those sizes of a widened column that are options of a field."""
+    return {
+        name: definition[name]
+        for name in _SIZES
+        if name in definition and hasattr(field, name)
+    }

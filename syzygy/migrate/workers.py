@@ -1,0 +1,119 @@
+"""``backfill --enqueue``: backfill a field in workers, with one task per key range.
+
+The queue schedules the tasks, and nothing about them is in the journal. The rows that
+are still NULL are the work that remains.
+
+The module isn't called ``tasks``, because Celery and Huey import the ``tasks`` module
+of every installed app, and Django 5.2 has no ``django.tasks``.
+"""
+
+import inspect
+import sys
+from contextlib import suppress
+from hashlib import sha256
+from typing import TYPE_CHECKING
+
+import django
+from django.core.management import CommandError
+from django.db import connections
+
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.timeouts import lock_timeouts
+from syzygy.database.rows.batches import KeyRange
+from syzygy.database.rows.ranges import divide
+from syzygy.migrate.backfill import Job, NotPostponed, find_jobs, require_postponed
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.planning.request import Request
+
+if TYPE_CHECKING or django.VERSION >= (6, 0):
+    from django.tasks import default_task_backend, task, task_backends
+    from django.tasks.backends.dummy import DummyBackend
+    from django.tasks.backends.immediate import ImmediateBackend
+else:
+    from django_tasks import default_task_backend, task, task_backends
+    from django_tasks.backends.dummy import DummyBackend
+    from django_tasks.backends.immediate import ImmediateBackend
+
+
+class CodeMismatch(Exception):
+    """A worker's source of a migration differs from the source that was enqueued."""
+
+
+def check_backend(queue: str) -> None:
+    """Raise ``CommandError`` unless workers are going to run the tasks of a queue."""
+    backend = task_backends["default"]
+    if isinstance(backend, (DummyBackend, ImmediateBackend)):
+        backend_name = type(backend).__name__
+        raise CommandError(
+            f"--enqueue needs workers, and the {backend_name} has none. Set another "
+            'default backend in TASKS, or run "backfill" without --enqueue.',
+            returncode=2,
+        )
+    if backend.queues and queue not in backend.queues:
+        queues = ", ".join(sorted(backend.queues))
+        message = f'TASKS has no queue "{queue}", only: {queues}.'
+        raise CommandError(message, returncode=2)
+
+
+def enqueue(job: Job, queue: str) -> int:
+    """Enqueue a task for each range of the remaining rows. Return their number."""
+    rows = job.find_rows()
+    if rows is None:
+        return 0
+    digest = _get_source_digest(job)
+    ranges = divide(rows)
+    for key_range in ranges:
+        backfill_range.using(queue_name=queue).enqueue(
+            database=rows.db,
+            migration=str(job.migration),
+            position=job.position,
+            digest=digest,
+            keys=list(key_range),
+        )
+    return len(ranges)
+
+
+def _get_source_digest(job: Job) -> str:
+    """Return a digest of a migration's file, and of the function of a ``Backfill``."""
+    module = sys.modules[job.migration.__module__]
+    function = job.operation.get_function()
+    digest = sha256()
+    for definition in (module, function):
+        # getsource() fails for None and builtins, and if only compiled files are
+        # deployed.
+        with suppress(OSError, TypeError):
+            source = inspect.getsource(definition)
+            digest.update(source.encode())
+    return digest.hexdigest()[:16]
+
+
+# @task requires an existing queue. Any will do, because enqueue() overrides the queue.
+@task(queue_name=min(default_task_backend.queues, default="default"))
+def backfill_range(
+    database: str, migration: str, position: int, digest: str, keys: list[object]
+) -> str:
+    """Backfill the rows with ``keys[0] < pk <= keys[1]``, and describe the outcome.
+
+    ``migration`` is "app_label.name", and ``position`` is the index of its
+    ``Backfill``. Raises :class:`CodeMismatch` if ``digest`` differs from that of this
+    worker's source.
+    """
+    connection = connections[database]
+    planner = PostDeployPlanner(connection, Request())
+    app_label, _, name = migration.partition(".")
+    try:
+        require_postponed(planner.journal, (app_label, name))
+        jobs, _ = find_jobs(planner)
+        for job in jobs:
+            is_meant = str(job.migration) == migration and job.position == position
+            if is_meant and _get_source_digest(job) == digest:
+                with lock_timeouts(get_backend(connection)):
+                    job.run(KeyRange(*keys))
+                return "Backfilled."
+    except NotPostponed as reason:
+        return str(reason)
+    raise CodeMismatch(
+        f"This worker doesn't have {migration}, or its code differs from that of the "
+        "release that enqueued the task. No row was changed. When all workers run that "
+        'release, run "backfill --enqueue" again.'
+    )

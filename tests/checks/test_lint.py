@@ -1,0 +1,720 @@
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import textwrap
+from contextlib import nullcontext, suppress
+from io import StringIO
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection, migrations, models
+from pytest_django.fixtures import Settings
+
+import syzygy
+from syzygy.checks.codes import CHECK_CODES, RULE_CODES
+from syzygy.checks.registry import CHECKS
+from syzygy.checks.review import get_explanations
+from tests.support.plugin import require_program
+from tests.support.project import Project
+
+HEADER = """\
+from django.db import migrations, models
+from syzygy import Stage
+from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
+{more}
+fill = print
+class Migration(migrations.Migration):
+    dependencies = [("shop", "{previous}")]
+{body}
+"""
+POSTGRES = """\
+from django.contrib.postgres.constraints import ExclusionConstraint
+from django.contrib.postgres.operations import AddIndexConcurrently
+"""
+ARRAY = "from django.contrib.postgres.fields import ArrayField\n"
+# The fields of the product that only the examples of one check need.
+DEPLOYED_FIELDS = {
+    "longer-array-items": '"tags", ArrayField(models.CharField(max_length=10))',
+    "removed-foreign-key": '"brand", models.ForeignKey("shop.Brand", models.CASCADE)',
+}
+ADD_INDEX = (
+    'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
+)
+UNSAFE = {*re.findall("``([a-z-]+)``", get_explanations()["unsafe"])}
+RENAME = 'operations = [migrations.RenameField("product", "name", "title")]'
+
+
+@pytest.fixture
+def shop(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
+    """What the examples of the checks start from, committed to a repository."""
+    key = ("id", models.BigAutoField(primary_key=True))
+    fields: list[tuple[str, Any]] = [
+        key,
+        ("name", models.CharField(max_length=100)),
+        ("stock", models.IntegerField(default=0)),
+        ("sku", models.IntegerField(null=True)),
+    ]
+    pinned = migrations.CreateModel("Brand", [key], options={"db_table": "shop_brand"})
+    project.add(
+        "shop", "0001_initial", [migrations.CreateModel("Product", fields), pinned]
+    )
+    monkeypatch.chdir(project.folder)
+    require_program("git")
+    git("init")
+    git("remote", "add", "origin", ".")
+    commit()
+    return project
+
+
+def git(*arguments: str) -> None:
+    identity = ("-c", "user.name=x", "-c", "user.email=x@example.com")
+    subprocess.run(["git", *identity, *arguments], check=True, capture_output=True)
+
+
+def commit() -> None:
+    git("add", ".")
+    git("commit", "--message", "A release")
+
+
+def write(project: Project, *bodies: str) -> None:
+    """Write migrations of which only the body is given."""
+    previous = "0001_initial"
+    for number, body in enumerate(bodies, start=2):
+        more = POSTGRES if "AddIndexConcurrently" in body or "Exclusion" in body else ""
+        if "ArrayField" in body:
+            more += ARRAY
+        if "uuid." in body:
+            more += "import uuid\n"
+        text = textwrap.indent(textwrap.dedent(body), "    ")
+        name = f"{number:04}_change"
+        project.write(
+            "shop", name, HEADER.format(previous=previous, body=text, more=more)
+        )
+        previous = name
+
+
+def run(*arguments: str, status: int = 0) -> str:
+    """Return what the command reports, if it exits with that status."""
+    out = StringIO()
+    with pytest.raises(SystemExit) if status else nullcontext() as error:
+        call_command("check_migrations", *arguments, stdout=out)
+    assert error is None or error.value.code == status
+    return out.getvalue()
+
+
+def codes(*arguments: str, status: int = 0) -> set[str]:
+    return set(
+        re.findall(r"(?:error|warning)\[([\w-]+)\]", run(*arguments, status=status))
+    )
+
+
+def examples() -> list[Any]:
+    """The blocks of code after "Bad" and "Good" in the documentation of each check."""
+    cases = []
+    for code, doc in get_explanations().items():
+        if "\nBad" not in doc:
+            continue
+        if connection.vendor != "sqlite" or code != "long-lock":
+            _, *parts = re.split(r"^(?:Bad|Good)\b", doc, flags=re.MULTILINE)
+            for kind, text in zip(("bad", "good"), parts, strict=True):
+                blocks = re.findall(r"::\n\n((?:    .*\n?|\n)+)", text)
+                cases.append(pytest.param(code, kind, blocks, id=f"{code}-{kind}"))
+    return cases
+
+
+@pytest.mark.parametrize(("code", "kind", "blocks"), examples())
+def test_bad_examples_are_reported_and_good_ones_are_not(
+    shop: Project, code: str, kind: str, blocks: list[str]
+) -> None:
+    if code in DEPLOYED_FIELDS:
+        initial = shop.path("shop", "0001_initial").read_text()
+        addition = f'migrations.AddField("product", {DEPLOYED_FIELDS[code]})'
+        source = f"{ARRAY}{initial}    operations += [{addition}]\n"
+        shop.write("shop", "0001_initial", source)
+        commit()
+    write(shop, *blocks)
+    is_error = code in {
+        "unsafe",
+        "wrong-stage",
+        "nulls-not-filled",
+        "default-hides-rows",
+        "shared-key",
+        "copy-then-drop",
+        "atomic-backfill",
+    }
+    report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
+    found = set(re.findall(r"\[([\w-]+)\]", report)) & (
+        UNSAFE if code == "unsafe" else {code}
+    )
+    assert bool(found) == (kind == "bad")
+    *findings, counts = report.strip().split("\n\n")
+    assert counts.count("\n") == 1
+    if kind == "bad" and code in {"unsafe", "wrong-stage", "copy-then-drop"}:
+        assert findings.pop().startswith("To accept these risks")
+    if "[new-foreign-key]" in report:
+        assert findings.pop().startswith("The old release can't delete")
+    for finding in findings:
+        assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
+        assert 2 <= finding.count("\n") <= (7 if "copy-then-drop" in finding else 5)
+
+
+def test_each_unsafe_code_of_the_rules_is_explained() -> None:
+    """All that rules call unsafe can be explained and ignored."""
+    folder = Path(syzygy.__file__).parent / "stages"
+    paths = [*folder.glob("rules/*.py"), folder / "classifier.py"]
+    source = "".join(path.read_text() for path in paths)
+    assert set(re.findall(r'\bunsafe\(\s*"([\w-]+)"', source)) == {
+        code for code in UNSAFE if not code.startswith(("ambiguous", "convert"))
+    }
+
+
+def test_pending_migrations_are_checked_by_default(
+    shop: Project, database: None
+) -> None:
+    write(shop, "operations = []", RENAME)
+    assert codes("--all", status=1) == {"rename-field"}
+    # Nobody uses an empty database.
+    assert codes() == set()
+    call_command("migrate", "shop", "0002", verbosity=0)
+    assert "1 migration checked." in run(status=1)
+    call_command("migrate", "shop", verbosity=0)
+    assert "0 migrations checked." in run()
+
+
+def test_since_checks_uncommitted_files_unless_git_ignores_them(shop: Project) -> None:
+    """Files that aren't committed are new, unless git ignores them."""
+    write(shop, "operations = []", "operations = []")
+    assert "2 migrations checked." in run("--since", "HEAD")
+    Path(".gitignore").write_text("0003*")
+    assert "1 migration checked." in run("--since", "HEAD")
+
+
+DEPLOYED = """\
+import os
+import django.db.models.deletion
+from django.db import migrations, models
+
+def fill(apps, editor):
+    apps.get_model("shop", "Product").objects.update(stock=1)
+
+def unused():
+    pass
+
+class Migration(migrations.Migration):
+    dependencies = [("shop", "0001_initial")]
+    operations = [
+        migrations.AddField(
+            "product", "code", models.CharField(max_length=10, null=True)
+        ),
+        migrations.AddField(
+            "product",
+            "brand",
+            models.ForeignKey("Brand", django.db.models.deletion.CASCADE),
+        ),
+        migrations.RunPython(fill),
+    ]
+"""
+
+
+def check_edit(project: Project, old: str, new: str) -> str:
+    """Commit a migration, edit it, and return the report."""
+    assert old in DEPLOYED
+    project.write("shop", "0002_deployed", DEPLOYED)
+    commit()
+    project.write("shop", "0002_deployed", DEPLOYED.replace(old, new))
+    return run("--since", "HEAD")
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("import os\n", ""),
+        ("def unused():\n    pass\n", "# A comment.\n"),
+        ("editor):\n", 'editor):\n    """A docstring."""\n'),
+        ("django.db.models.deletion.CASCADE", "models.CASCADE"),
+        ("max_length=10, null=True", "null=True, max_length=10"),
+        ("    operations = [", "    stage = 'pre_deploy'\n    operations = ["),
+    ],
+    ids=["import", "unused", "docstring", "alias", "keywords", "stage"],
+)
+def test_edit_that_keeps_the_operations_is_not_reported(
+    shop: Project, old: str, new: str
+) -> None:
+    assert "0 errors, 0 warnings." in check_edit(shop, old, new)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "diff"),
+    [
+        ("=10", "=20", r"- .*'code', CharField\(max_length=10.*\n +\+ .*max_length=20"),
+        ("stock=1", "stock=2", r"- .*update\(stock=1\)\n +\+ .*update\(stock=2\)"),
+        (
+            "(fill),",
+            "(fill), migrations.RunSQL('VACUUM'),",
+            r"edit\.\n +\+ RunSQL\('VACUUM'\)\n",
+        ),
+        ("migrations.RunPython(fill),", "", r"- RunPython\(fill\)\n"),
+    ],
+    ids=["argument", "function", "added", "removed"],
+)
+def test_edited_operation_is_quoted(
+    shop: Project, old: str, new: str, diff: str
+) -> None:
+    report = check_edit(shop, old, new)
+    assert "warning[edited-migration] Migration shop.0002_deployed" in report
+    assert re.search(diff, report), report
+
+
+def test_git_gets_its_configuration_from_the_environment(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(shop, RENAME)
+    assert codes("--since=HEAD", status=1) >= {"rename-field"}
+    (shop.folder / "ignored").write_text("0002_*")
+    monkeypatch.setenv("GIT_CONFIG_COUNT", "1")
+    monkeypatch.setenv("GIT_CONFIG_KEY_0", "core.excludesFile")
+    monkeypatch.setenv("GIT_CONFIG_VALUE_0", str(shop.folder / "ignored"))
+    assert not codes("--since=HEAD")
+
+
+def test_deleted_migration_is_reported_unless_it_was_squashed(shop: Project) -> None:
+    path = shop.path("shop", "0001_initial")
+    text = path.read_text()
+    renamed = path.rename(shop.path("shop", "0001_new"))
+    assert "The file was renamed or deleted." in run("--since", "HEAD")
+    renamed.unlink()
+    shop.write("shop", "0001_squashed", as_squashed(text))
+    assert codes("--since", "HEAD") == set()
+
+
+def test_squashed_migration_can_become_a_normal_one(shop: Project) -> None:
+    path = shop.path("shop", "0001_initial")
+    text = path.read_text()
+    shop.write("shop", "0001_squashed", as_squashed(text))
+    commit()
+    path.unlink()
+    shop.write("shop", "0001_squashed", text)
+    assert codes("--since", "HEAD") == set()
+
+
+def test_squash_does_not_hide_edits_in_another_app(shop: Project) -> None:
+    text = shop.path("shop", "0001_initial").read_text()
+    shop.write("shop", "0001_squashed", as_squashed(text))
+    text = text.replace("shop_brand", "press_brand")
+    shop.write("press", "0001_initial", text)
+    commit()
+    shop.write(
+        "press", "0001_initial", text.replace("max_length=100", "max_length=2000")
+    )
+    assert "warning[edited-migration] Migration press.0001_initial" in run(
+        "--since", "HEAD"
+    )
+    shop.path("press", "0001_initial").rename(shop.path("press", "0001_new"))
+    assert "warning[edited-migration] Migration press.0001_initial" in run(
+        "--since", "HEAD"
+    )
+
+
+def as_squashed(text: str) -> str:
+    start = "    operations = ["
+    return text.replace(start, f"    replaces = [('shop', '0001_initial')]\n{start}")
+
+
+@pytest.mark.parametrize(
+    ("options", "is_reported"),
+    [
+        ("unique=True, default=int", True),
+        ("unique=True, db_default=0", True),
+        ("unique=True, db_default=models.functions.Random()", False),
+        ("unique=True, default=0, null=True", False),
+        ("default=0", False),
+    ],
+)
+def test_one_default_for_all_nulls_of_a_unique_field_is_reported(
+    shop: Project, options: str, is_reported: bool
+) -> None:
+    field = f"models.IntegerField({options})"
+    write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
+    assert ("duplicate-default" in codes("--since", "HEAD")) is is_reported
+
+
+def test_migration_with_a_duplicate_default_really_fails(
+    shop: Project, database: None
+) -> None:
+    call_command("migrate", "shop", verbosity=0)
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO shop_product (name, stock) VALUES ('a', 0), ('b', 0)"
+        )
+    field = (
+        "models.IntegerField(unique=True, "
+        "default=__import__('itertools').count().__next__)"
+    )
+    write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
+    assert "duplicate-default" in codes()
+    with pytest.raises(IntegrityError):
+        call_command("migrate", "shop", verbosity=0)
+
+
+def test_migrations_up_to_the_baseline_are_not_checked(
+    shop: Project, settings: Settings
+) -> None:
+    write(shop, RENAME, "operations = []")
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_change"}
+    assert "1 migration checked." in run("--all")
+
+
+UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
+
+
+@pytest.mark.parametrize(
+    ("operations", "expected"),
+    [
+        # They have to run before the rollout and after it.
+        (
+            """
+            migrations.RunSQL("DROP TABLE shop_brand", ""),
+            migrations.RunSQL("ALTER TABLE shop_product ADD size int NULL", ""),
+            """,
+            ["ambiguous-stage"],
+        ),
+        (
+            'migrations.RunSQL("ALTER TABLE shop_product ADD size int NOT NULL", "")',
+            ["wrong-stage", "undeclared-stage"],
+        ),
+        # One finding is enough for a migration.
+        (f"{UPDATE}, {UPDATE}", ["undeclared-stage"]),
+        (
+            'migrations.SeparateDatabaseAndState([migrations.RunSQL("SELECT 1")])',
+            ["undeclared-stage", "irreversible"],
+        ),
+        # Nobody knows what it does.
+        (
+            "type('Own', (migrations.operations.base.Operation,), "
+            "{'state_forwards': print})()",
+            ["undeclared-stage"],
+        ),
+    ],
+    ids=["stages", "sql", "twice", "separate", "own"],
+)
+def test_operations_get_the_expected_findings(
+    shop: Project, operations: str, expected: list[str]
+) -> None:
+    write(shop, f"atomic = False\noperations = [{operations}]")
+    out = StringIO()
+    with suppress(SystemExit):
+        call_command("check_migrations", "--all", format="gitlab", stdout=out)
+    assert [finding["check_name"] for finding in json.loads(out.getvalue())] == expected
+
+
+ADD_SIZE = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
+REQUIRE_SIZE = 'migrations.AlterField("product", "size", models.IntegerField())'
+ALTER_STOCK = 'migrations.AlterField("product", "stock", models.IntegerField({}))'
+ADD_DEFAULT = ALTER_STOCK.format("db_default=0")
+DROP_NAME = "ALTER TABLE shop_product DROP COLUMN name"
+
+
+@pytest.mark.parametrize(
+    ("stage", "operations"),
+    [
+        ("POST_DEPLOY", ADD_DEFAULT),
+        ("POST_DEPLOY", 'migrations.CreateModel("Tag", [])'),
+        ("PRE_DEPLOY", 'migrations.DeleteModel("Brand")'),
+        ("PRE_DEPLOY", f"migrations.RunSQL({DROP_NAME!r})"),
+        ("PRE_DEPLOY", f"{ADD_DEFAULT}, {ALTER_STOCK.format('')}"),
+        (
+            "PRE_DEPLOY",
+            'migrations.RunSQL("ALTER TABLE shop_product ADD n int NOT NULL")',
+        ),
+        (
+            "PRE_DEPLOY",
+            f'{ADD_SIZE}, ConvertFields("product", {{"size": models.F("sku")}}, '
+            '{"sku": models.F("size")})',
+        ),
+    ],
+    ids=["default", "create", "delete", "drop", "no-default", "not-null", "convert"],
+)
+def test_stage_that_always_breaks_a_release_is_an_error(
+    shop: Project, stage: str, operations: str
+) -> None:
+    write(shop, f"stage = Stage.{stage}\noperations = [{operations}]")
+    assert "error[wrong-stage]" in run("--all", status=1)
+
+
+def test_sql_that_adds_and_drops_is_an_error_without_a_stage(shop: Project) -> None:
+    sql = f"ALTER TABLE shop_product ADD size int; {DROP_NAME}"
+    write(shop, f"operations = [migrations.RunSQL({sql!r})]")
+    assert "error[adds-and-drops]" in run("--all", status=1)
+
+
+def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
+    shop: Project,
+) -> None:
+    unique = ALTER_STOCK.format("unique=True")
+    write(shop, f"operations = [{UPDATE}]", f"operations = [{unique}]")
+    assert "error[undeclared-stage]" in run("--since", "HEAD", status=1)
+
+
+@pytest.mark.parametrize(
+    "between",
+    [
+        f"stage = Stage.PRE_DEPLOY\noperations = [{UPDATE}]",
+        'operations = [migrations.DeleteModel("Brand")]',
+    ],
+    ids=["pre-deploy", "schema"],
+)
+def test_only_a_post_deploy_data_migration_counts_as_a_backfill(
+    shop: Project, between: str
+) -> None:
+    write(shop, f"operations = [{ADD_SIZE}]", between, f"operations = [{REQUIRE_SIZE}]")
+    assert "error[nulls-not-filled]" in run("--since", "HEAD", status=1)
+
+
+def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
+    shop: Project,
+) -> None:
+    """Reviewers see what a pull request does to production."""
+    remove = 'operations = [migrations.RemoveField("product", "stock")]'
+    write(shop, RENAME, remove, f"operations = [{UPDATE}]", "operations = []")
+    table, text = run("--since", "HEAD", "--format", "markdown", status=1).split(
+        "\n\n```text\n"
+    )
+    assert table.splitlines()[2:] == [
+        "| shop.0002_change | no stage is safe | Rename field name on product to title "
+        "| shop_product, briefly |",
+        "| shop.0003_change | post-deploy | Remove field stock from product "
+        "| shop_product, briefly |",
+        "| shop.0004_change | pre-deploy | Raw SQL operation "
+        "| depends on its Python code or SQL |",
+        "| shop.0005_change | pre-deploy |  | none |",
+    ]
+    assert text.endswith("4 migrations checked.\n1 error, 1 warning.\n```\n")
+
+
+def test_conversion_is_reported_as_split_and_batched(
+    shop: Project, database: None
+) -> None:
+    call_command("migrate", "shop", verbosity=0)
+    add = 'migrations.AddField("product", "size", models.IntegerField(default=0))'
+    convert = (
+        'ConvertFields("product", {"size": models.F("stock")}, '
+        '{"stock": models.F("size")})'
+    )
+    write(
+        shop,
+        f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]',
+    )
+    assert codes("--all") == set()
+    report = run("--since", "HEAD", "--format", "markdown")
+    assert "| split: pre-deploy and post-deploy |" in report
+    assert "the rows of shop_product, in batches" in report
+    # It looks at the whole file.
+    call_command("migrate", "shop", "--pre-deploy", verbosity=0)
+
+
+def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
+    change = 'operations = [migrations.{}("product", "size", models.IntegerField({}))]'
+    fill = 'atomic = False\noperations = [Backfill("product", "size", value=0)]'
+    write(
+        shop,
+        change.format("AddField", "null=True"),
+        fill,
+        change.format("AlterField", ""),
+    )
+    assert codes("--since", "HEAD") == set()
+
+
+def test_wrong_stage_against_a_rule_of_the_project_is_an_error(shop: Project) -> None:
+    body = """
+from syzygy.stages.rules import post, rule
+class Archive(migrations.RunSQL): pass
+rule(Archive)(lambda *args, post=post: post("archive", "The old release reads them."))
+stage = Stage.PRE_DEPLOY
+operations = [Archive("SELECT 1", "")]"""
+    write(shop, body)
+    done = shop.run("check_migrations", "--all")
+    assert "error[wrong-stage]" in done.stdout
+
+
+def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:
+    """Each is safe by itself, but not in this order."""
+    remove = 'operations = [migrations.RemoveField("product", "stock")]'
+    write(
+        shop, remove, 'operations = [migrations.RunSQL("CREATE VIEW a", "DROP VIEW a")]'
+    )
+    assert codes("--all") == {"undeclared-stage"}
+    assert "ambiguous-plan" in codes("--since", "HEAD", status=1)
+
+
+@pytest.mark.skipif(
+    connection.vendor != "postgresql", reason="others build indexes online"
+)
+def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
+    shop: Project, database: None, settings: Settings
+) -> None:
+    settings.MIGRATION_ONLINE_DDL = False
+    call_command("migrate", "shop", verbosity=0)
+    write(shop, ADD_INDEX)
+    assert codes() == set()
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO shop_product (name, stock) "
+            "SELECT 'x', n FROM generate_series(0, 30000) n"
+        )
+    assert codes() == {"long-lock"}
+    settings.MIGRATION_ONLINE_DDL = True
+    assert codes() == set()
+    write(shop, ADD_INDEX, "atomic = False\n" + ADD_INDEX.replace('"i"', '"j"'))
+    assert codes() == {"long-lock"}
+    # Nobody knows how large a table is that isn't found.
+    create = 'operations = [migrations.RunSQL("CREATE INDEX i ON other.stock (n)", "")]'
+    write(shop, ADD_INDEX, ADD_INDEX, create)
+    assert "This can lock stock for a long time" in run()
+    # The table is locked until the code has run.
+    add = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
+    write(shop, ADD_INDEX, f"operations = [{add}, migrations.RunPython(fill, fill)]")
+    assert "long-lock" in codes()
+    # PostgreSQL has no way to build this one without a long lock.
+    exclude = "ExclusionConstraint(name='i', expressions=[('name', '=')])"
+    add = f'operations = [migrations.AddConstraint("product", {exclude})]'
+    write(shop, ADD_INDEX, ADD_INDEX, create, add)
+    assert "long-lock" in codes()
+
+
+def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(
+    shop: Project,
+) -> None:
+    rename = 'migrations.RenameField("product", "{}", "{}"),{}'
+    comment = "  # syzygy: ignore[rename-field, alter-type] Nobody uses it."
+    one, two = (
+        rename.format("name", "title", comment),
+        rename.format("stock", "rest", ""),
+    )
+    write(shop, f"operations = [\n    {one}\n    {two}\n]")
+    report = run("--all", status=1)
+    assert "0002_change.py:10: error[rename-field] Rename field stock" in report
+    assert "Rename field name" not in report
+    write(
+        shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]"
+    )
+    assert codes("--all") == set()
+
+
+def test_github_and_gitlab_reports_give_the_file_and_the_line(
+    shop: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write(shop, RENAME)
+    monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
+    path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
+    reason = (
+        "The old release needs the old column name, and the new release the new one."
+    )
+
+    def report(name: str) -> Any:
+        return run("--all", "--format", name, status=1)
+
+    start = (
+        f"::error file={path},line=8,title=rename-field::"
+        "Rename field name on product to title"
+    )
+    assert report("github").startswith(f"{start}: {reason}%0AKeep the column")
+    (issue,) = json.loads(report("gitlab"))
+    assert issue["location"] == {"path": path, "lines": {"begin": 8}}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--explain", "nonsense"], "No finding has the code nonsense."),
+        (
+            ["--since", "nonsense"],
+            '--since: there is no commit "nonsense". Specify an existing',
+        ),
+        (
+            ["--since", "origin/main"],
+            '--since: there is no commit "origin/main". Run "git fetch ',
+        ),
+        (["--since", ""], '--since: there is no commit "".'),
+        (["--since=--all"], '--since: there is no commit "--all".'),
+        (["--since", "HEAD:tests"], '--since: there is no commit "HEAD:tests".'),
+    ],
+)
+def test_bad_input_gives_one_line_and_exit_code_2(
+    shop: Project, arguments: list[str], message: str
+) -> None:
+    with pytest.raises(CommandError) as error:
+        call_command("check_migrations", *arguments)
+    assert str(error.value).startswith(message)
+    assert "\n" not in str(error.value)
+    assert error.value.returncode == 2
+
+
+@pytest.mark.parametrize("option", ["--format", "--database"])
+def test_unknown_format_or_database_is_refused(option: str) -> None:
+    with pytest.raises(CommandError, match="invalid choice: 'nonsense'"):
+        call_command("check_migrations", option, "nonsense")
+
+
+def test_unreachable_database_is_an_error_that_names_the_alternatives(
+    shop: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connection.close()
+    monkeypatch.setitem(connection.settings_dict, "NAME", "no/where")
+    with pytest.raises(CommandError, match='read the database "default": ') as error:
+        run()
+    assert error.value.returncode == 2
+    assert str(error.value).endswith("without a database, use --since or --all.")
+
+
+def test_settings_know_each_code() -> None:
+    assert RULE_CODES == UNSAFE
+    assert set(get_explanations()) == CHECK_CODES
+
+
+def test_each_code_has_an_explanation_in_plain_text() -> None:
+    assert run("--explain", "irreversible").startswith(
+        "The migration can't be reverted"
+    )
+    for code in [*get_explanations(), *UNSAFE]:
+        report = run("--explain", code)
+        if code in UNSAFE or CHECKS[code].per_operation:
+            assert "\nBad" in report
+        assert not re.search("::|``", report)
+    assert "makemigrations" in run("--explain", "missing-migration")
+    assert "squashed" in run("--explain", "edited-migration")
+
+
+@pytest.mark.parametrize(
+    ("operation", "warning"),
+    [
+        (
+            'RenameField("product", "name", "title", Stage.PRE_DEPLOY)',
+            "The old release fails on shop_product until it is replaced.",
+        ),
+        (
+            'RenameField("product", "name", "title", Stage.POST_DEPLOY)',
+            'The new release fails on shop_product until "migrate" has run.',
+        ),
+        (
+            'RenameModel("Product", "Item", Stage.PRE_DEPLOY)',
+            "The old release fails on shop_product until it is replaced.",
+        ),
+        ('RenameModel("Brand", "Label", Stage.PRE_DEPLOY)', None),  # It has db_table.
+        (
+            'migrations.AddField("product", "a", models.IntegerField(null=True)), '
+            'RenameField("product", "a", "b", Stage.PRE_DEPLOY)',
+            None,
+        ),
+    ],
+)
+def test_staged_rename_gets_a_warning_if_it_breaks_a_release(
+    shop: Project, operation: str, warning: str | None
+) -> None:
+    write(shop, f"operations = [{operation}]")
+    report = run("--since", "HEAD")
+    assert ("warning[staged-rename]" in report) == bool(warning)
+    assert warning is None or warning in report

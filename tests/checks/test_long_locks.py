@@ -1,0 +1,387 @@
+"""Without a database, check_migrations announces the locks that the server demands.
+
+Each case changes a table of its own, so that one plan covers many cases.
+"""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+from django.db import connection, connections, models
+from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
+from django.db.models import CASCADE, F, Field, Q
+from django.db.models.functions import Cast, Lower, Now, Random
+from django.utils import timezone
+
+from syzygy.analysis.fields import has_db_index
+from syzygy.database.backends import base
+from syzygy.database.backends.mysql.server import get_version
+from tests.support.books import Books, execute, is_mysql_9, migrate, only_servers
+from tests.support.planned import Step, read_plan
+from tests.support.sources import check_migrations
+
+pytestmark = only_servers
+
+
+class Kind(NamedTuple):
+    """A field class, the options that it requires, and a value for it."""
+
+    field_class: Any
+    value: Any
+    options: dict[str, Any] = {}
+
+    def make(self, **options: Any) -> Field:
+        field: Field = self.field_class(**{**self.options, **options})
+        return field
+
+
+RELATION = {"to": "shop.Book", "on_delete": CASCADE}
+KINDS = [
+    Kind(models.BigIntegerField, 1),
+    Kind(models.BinaryField, b"x"),
+    Kind(models.BooleanField, value=True),
+    Kind(models.CharField, "x", {"max_length": 50}),
+    Kind(models.DateField, dt.date(2020, 1, 1)),
+    Kind(models.DateTimeField, dt.datetime(2020, 1, 1, tzinfo=dt.UTC)),
+    Kind(models.DecimalField, Decimal(1), {"max_digits": 5, "decimal_places": 2}),
+    Kind(models.DurationField, dt.timedelta(1)),
+    Kind(models.EmailField, "x"),
+    Kind(models.FileField, "x"),
+    Kind(models.FilePathField, "x"),
+    Kind(models.FloatField, 1.0),
+    Kind(models.ForeignKey, 1, RELATION),
+    Kind(models.GenericIPAddressField, "::1"),
+    Kind(models.ImageField, "x"),
+    Kind(models.IntegerField, 1),
+    Kind(models.JSONField, {"a": 1}),
+    Kind(models.OneToOneField, 1, RELATION),
+    Kind(models.PositiveBigIntegerField, 1),
+    Kind(models.PositiveIntegerField, 1),
+    Kind(models.PositiveSmallIntegerField, 1),
+    Kind(models.SlugField, "x"),
+    Kind(models.SmallIntegerField, 1),
+    Kind(models.TextField, "x"),
+    Kind(models.TimeField, dt.time(1)),
+    Kind(models.URLField, "x"),
+    Kind(models.UUIDField, uuid.UUID(int=1)),
+]
+# MySQL can't index these.
+LARGE_OBJECTS = {models.BinaryField, models.JSONField, models.TextField}
+
+
+class Case(NamedTuple):
+    """The field ``x`` before and after a change, or what is added to its model."""
+
+    old: Field | None
+    new: Field | models.Index | models.BaseConstraint | None
+    # An index that the model already has.
+    existing_index: models.Index | None = None
+
+    def make_operation(self, model: str) -> Operation:
+        new = self.new
+        if isinstance(new, models.Index):
+            return m.AddIndex(model, renamed(new, f"{model}_new"))
+        if isinstance(new, models.BaseConstraint):
+            return m.AddConstraint(model, renamed(new, f"{model}_new"))
+        if new is None:
+            return m.RemoveField(model, "x")
+        if self.old is None:
+            return m.AddField(model, "x", new)
+        return m.AlterField(model, "x", new)
+
+    def create_model(self, model: str) -> Operation:
+        fields: dict[str, Field] = {"n": models.IntegerField(null=True)}
+        if self.old is None or not self.old.primary_key:
+            fields["id"] = models.BigAutoField(primary_key=True)
+        if self.old is not None:
+            fields["x"] = self.old
+        options = {}
+        if self.existing_index:
+            options["indexes"] = [renamed(self.existing_index, f"{model}_old")]
+        return m.CreateModel(model, list(fields.items()), options)
+
+    def is_supported(self) -> bool:
+        """Virtual columns need PostgreSQL 18, and a version of Django that knows it."""
+        return connection.features.supports_virtual_generated_columns or all(
+            getattr(field, "db_persist", True) for field in (self.old, self.new)
+        )
+
+    def __str__(self) -> str:
+        return f"{describe(self.old)} to {describe(self.new)}"
+
+
+def renamed(definition: Any, name: str) -> Any:
+    copy = definition.clone()
+    copy.name = name
+    return copy
+
+
+def describe(definition: Any) -> str:
+    if isinstance(definition, Field):
+        return str(definition.deconstruct()[1:])
+    return repr(definition)
+
+
+def char(length: int, **options: Any) -> Field:
+    return models.CharField(max_length=length, **options)
+
+
+def generated(*, db_persist: bool) -> Field:
+    return models.GeneratedField(
+        expression=F("n") + 1, output_field=models.IntegerField(), db_persist=db_persist
+    )
+
+
+def can_index(kind: Kind) -> bool:
+    return connection.vendor != "mysql" or kind.field_class not in LARGE_OBJECTS
+
+
+def additions(kind: Kind) -> Iterator[Case]:
+    yield Case(None, kind.make(null=True))
+    yield Case(None, kind.make(default=kind.value))
+    yield Case(None, kind.make(null=True, default=kind.value))
+
+
+def additions_with_options(kind: Kind) -> Iterator[Case]:
+    yield Case(None, kind.make(db_default=kind.value))
+    if can_index(kind):
+        yield Case(None, kind.make(null=True, unique=True))
+
+
+def removals(kind: Kind) -> Iterator[Case]:
+    yield Case(kind.make(), None)
+
+
+def nulls(kind: Kind) -> Iterator[Case]:
+    yield Case(kind.make(), kind.make(null=True))
+    yield Case(kind.make(null=True), kind.make(default=kind.value))
+
+
+def indexes(kind: Kind) -> Iterator[Case]:
+    if can_index(kind):
+        yield Case(kind.make(db_index=False), kind.make(db_index=True))
+        yield Case(kind.make(), kind.make(unique=True))
+
+
+def retypings(kind: Kind) -> Iterator[Case]:
+    field = kind.make()
+    if isinstance(field, models.IntegerField):
+        yield Case(field, models.BigIntegerField())
+        yield Case(field, models.PositiveIntegerField())
+    elif field.max_length:
+        yield Case(field, kind.make(max_length=300))
+        yield Case(field, char(field.max_length, db_index=has_db_index(field)))
+    if not field.is_relation:
+        yield Case(field, models.TextField(db_index=False))
+
+
+def other_changes() -> Iterator[Case]:
+    integer = models.IntegerField()
+    key = Kind(models.ForeignKey, 1, RELATION)
+    for old_length, new_length in [(20, 60), (50, 100), (100, 200), (300, 50)]:
+        yield Case(char(old_length), char(new_length))
+    yield Case(char(300, unique=True), char(400, unique=True))
+    yield Case(models.TextField(), char(50))
+    collation = "C" if connection.vendor == "postgresql" else "latin1_bin"
+    yield Case(char(50, unique=True), char(50, unique=True, db_collation=collation))
+    yield Case(char(50, db_index=True), char(50, unique=True))
+    yield Case(char(50, unique=True), char(50, db_index=True))
+    yield Case(models.PositiveIntegerField(), integer)
+    yield Case(
+        models.DecimalField(max_digits=5, decimal_places=2),
+        models.DecimalField(max_digits=9, decimal_places=2),
+    )
+    yield Case(integer, models.IntegerField(db_comment="A comment."))
+    yield Case(integer, models.IntegerField(db_default=1))
+    yield Case(
+        models.AutoField(primary_key=True), models.BigAutoField(primary_key=True)
+    )
+    yield Case(
+        models.SmallAutoField(primary_key=True), models.AutoField(primary_key=True)
+    )
+    yield Case(key.make(), key.make(default=1))
+    yield Case(key.make(), key.make(related_name="others", on_delete=models.PROTECT))
+    yield Case(key.make(), key.make(db_comment="A comment."))
+    yield Case(key.make(), key.make(db_constraint=False))
+    yield Case(key.make(db_constraint=False), key.make())
+    yield Case(generated(db_persist=True), None)
+    yield Case(generated(db_persist=False), None)
+    yield Case(char(50, unique=True), None)
+    for field in [
+        key.make(default=1, db_constraint=False),
+        models.ManyToManyField("shop.Book"),
+        generated(db_persist=True),
+        generated(db_persist=False),
+        models.TextField(blank=True),
+        models.TextField(default="", null=True),
+        models.JSONField(default=dict),
+        models.UUIDField(default=uuid.uuid4, unique=True),
+        models.DateField(auto_now=True),
+        models.DateTimeField(default=timezone.now),
+        models.DateTimeField(db_default=Now()),
+        models.FloatField(db_default=Random()),
+        models.IntegerField(db_default=Cast(Random() * 9, integer)),
+    ]:
+        yield Case(None, field)
+    definitions: list[models.Index | models.BaseConstraint] = [
+        models.Index(fields=["x"], name="i"),
+        models.Index(F("x").desc(), name="i"),
+        models.Index(Lower("x"), name="i"),
+        models.UniqueConstraint(fields=["x", "n"], name="i"),
+        models.UniqueConstraint(Lower("x"), name="i"),
+        models.UniqueConstraint(fields=["x"], condition=Q(n=1), name="i"),
+        models.CheckConstraint(condition=Q(n__gt=0), name="i"),
+    ]
+    for definition in definitions:
+        yield Case(char(50), definition)
+    on_expression = models.Index(F("n") + 1, name="i")
+    for field in [
+        char(9, null=True),
+        char(9, null=True, unique=True),
+        key.make(null=True),
+        models.TextField(default="", null=True),
+        models.TextField(blank=True),
+    ]:
+        yield Case(None, field, on_expression)
+    yield Case(char(9), None, on_expression)
+
+
+def for_each_kind(find_cases: Callable[[Kind], Iterator[Case]]) -> Any:
+    cases = [case for kind in KINDS for case in find_cases(kind)]
+    return pytest.param(cases, id=find_cases.__name__)
+
+
+@contextmanager
+def refusing_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Make the test fail if a command asks the server, even for its version."""
+    with monkeypatch.context() as patch:
+        for name in ("mysql_server_data", "mysql_is_mariadb", "data_types"):
+            patch.delitem(vars(connections["default"]), name, raising=False)
+        patch.setattr(connection, "ensure_connection", pytest.fail)
+        yield
+
+
+def test_each_field_class_of_django_has_cases() -> None:
+    exported = [getattr(models, name) for name in models.__all__]
+    field_classes = {
+        each for each in exported if isinstance(each, type) and issubclass(each, Field)
+    }
+    untested = field_classes - {kind.field_class for kind in KINDS}
+    assert {field_class.__name__ for field_class in untested} == {
+        # other_changes() has these.
+        *("AutoField", "BigAutoField", "SmallAutoField"),
+        *("GeneratedField", "ManyToManyField"),
+        # These have no column of their own, or exist only for old migrations.
+        *("CompositePrimaryKey", "Field", "ForeignObject", "OrderWrt"),
+        *("CommaSeparatedIntegerField", "IPAddressField", "NullBooleanField"),
+    }
+
+
+@pytest.mark.parametrize(
+    "cases",
+    [
+        for_each_kind(additions),
+        for_each_kind(additions_with_options),
+        for_each_kind(removals),
+        for_each_kind(nulls),
+        for_each_kind(indexes),
+        for_each_kind(retypings),
+        pytest.param(list(other_changes()), id="others"),
+    ],
+)
+def test_check_without_a_database_agrees_with_the_plan(
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, cases: list[Case]
+) -> None:
+    cases = [case for case in cases if case.is_supported()]
+    books.add(m.CreateModel("Book", [("id", models.BigAutoField(primary_key=True))]))
+    books.add(*(case.create_model(f"t{n}") for n, case in enumerate(cases)))
+    migrate()
+    for number, case in enumerate(cases):
+        books.add(case.make_operation(f"t{number}"))
+    # Even an empty table counts as large.
+    monkeypatch.setattr(base, "LARGE_TABLE_BYTES", -1)
+
+    assert_agreement(cases, settings, monkeypatch)
+    if connection.vendor == "postgresql":
+        # There, most long locks arise only if a migration can't use online DDL.
+        settings.MIGRATION_ONLINE_DDL = False
+    else:
+        # Now no statement can be tried on an empty copy.
+        execute("SET SESSION TRANSACTION READ ONLY")
+    assert_agreement(cases, settings, monkeypatch)
+
+
+def read_findings(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, Any]]:
+    """Yield each finding that needs no database, with the name of its migration."""
+    with refusing_connections(monkeypatch):
+        findings = json.loads(check_migrations("--all", "--format", "gitlab"))
+    for finding in findings:
+        yield f"shop.{Path(finding['location']['path']).stem}", finding
+
+
+def assert_agreement(
+    cases: list[Case], settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Compare the findings on the migrations of these cases with their plans."""
+    settings.MIGRATION_STAGES_OVERRIDE = {}
+    # Otherwise "migrate --pre-deploy" has no plan, and the check omits their locks.
+    settings.MIGRATION_STAGES_OVERRIDE = {
+        name: "post_deploy"
+        for name, finding in read_findings(monkeypatch)
+        if finding["severity"] == "critical"
+    }
+    announced = {
+        name: finding["description"]
+        for name, finding in read_findings(monkeypatch)
+        if finding["check_name"] == "long-lock"
+    }
+    locking_steps = {}
+    for step in [*read_plan(), *read_plan("--pre-deploy")]:
+        if step["warnings"]:
+            locking_steps[step["migration"]] = step
+
+    disagreements = []
+    for number, case in enumerate(cases, start=3):
+        name = f"shop.{number:04}_step"
+        problem = compare(announced.get(name, ""), locking_steps.get(name))
+        if problem:
+            disagreements.append(f"{case}: {problem}")
+    assert not disagreements, "\n".join(disagreements)
+
+
+def compare(finding: str, step: Step | None) -> str:
+    """Return how a finding and the step with a long lock disagree, or ""."""
+    if step is None:
+        if not finding or may_run_online(finding):
+            return ""
+        return f"false alarm: {finding}"
+    [warning] = step["warnings"]
+    [remedy] = step["remedies"]
+    _, _, cause = warning.partition(": ")
+    if is_mysql_9() and any("longtext DEFAULT ('')" in sql for sql in step["sql"]):
+        # No other server copies for this, so it takes the plan to report it.
+        return f"unexpected: {finding}" if finding else ""
+    if cause in finding and finding.endswith(remedy):
+        return ""
+    return f"the plan has {warning} {remedy} The check has: {finding or 'nothing'}"
+
+
+def may_run_online(finding: str) -> bool:
+    """Return whether a finding names a condition that can spare this server a lock."""
+    _, _, condition = finding.partition("That depends on ")
+    if condition.startswith("the character set"):
+        return True
+    if not getattr(connection, "mysql_is_mariadb", False):
+        return False
+    if "MariaDB 11.2" in condition:
+        return get_version(connection) >= (11, 2)
+    return "MariaDB" in condition

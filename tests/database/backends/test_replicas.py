@@ -1,0 +1,320 @@
+"""Deployments with a real primary and a real replica, whose replay the tests pause."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import socket
+import time
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, connections
+from django.db import migrations as m
+from django.db.models import BigAutoField, IntegerField
+
+from syzygy.database.backends import replicas
+from syzygy.operations import Backfill
+from tests.settings import VENDOR
+from tests.support.books import only_mysql, only_postgresql, only_servers
+from tests.support.fields import char
+from tests.support.own_server import get_server_kind
+from tests.support.plugin import leave_out
+from tests.support.processes import Process, wait_until
+from tests.support.project import Project
+from tests.support.servers import (
+    HOST,
+    Replication,
+    ServerUnavailable,
+    free_port,
+    replicated_servers,
+)
+
+pytestmark = only_servers
+
+ADD_PAGES = m.AddField("Book", "pages", IntegerField(null=True))
+WAITING = 'Wait for the replica "replica" to catch up'
+SETTINGS = """
+from syzygy.database.backends import replicas
+from tests.settings import *
+
+INSTALLED_APPS = ["syzygy", "tests.shop"]
+DATABASES = {databases!r}
+"""
+# The replica counts as lagging as soon as it lacks anything.
+IMPATIENT = "replicas.MAX_LAG_SECONDS = 0; replicas.PAUSE_SECONDS = 0.01"
+
+
+@pytest.fixture(scope="module")
+def replication(_databases: None) -> Iterator[Replication]:
+    """Servers of the same kind as the one that the other tests use."""
+    try:
+        with replicated_servers(get_server_kind()) as servers:
+            yield servers
+    except ServerUnavailable as error:
+        leave_out(f"a server to start ({error})")
+
+
+class Site:
+    """A project with a table of books, and its own database on both servers."""
+
+    def __init__(self, project: Project, replication: Replication) -> None:
+        self.project = project
+        self.replication = replication
+        self.name = project.packages["shop"]
+        self.primary = replication.get_settings(replication.primary_port, self.name)
+        self.log = project.folder / "log"
+        self.configure()
+
+    def configure(self, more_settings: str = "", **replica: Any) -> None:
+        """Write the settings. The keywords replace those of the replica."""
+        mirror = {"PORT": self.replication.replica_port, "TEST": {"MIRROR": "default"}}
+        databases = {
+            "default": self.primary,
+            "replica": {**self.primary, **mirror, **replica},
+        }
+        source = SETTINGS.format(databases=databases) + more_settings
+        (self.project.folder / "site_settings.py").write_text(source)
+        # Python would reuse the bytecode of a file that has the same size and the same
+        # second.
+        shutil.rmtree(self.project.folder / "__pycache__", ignore_errors=True)
+
+    def start(self, *arguments: str) -> Process:
+        self.log.write_text("")
+        environment = self.project.environment(DJANGO_SETTINGS_MODULE="site_settings")
+        outputs: tuple[Path, Path] = (self.log, self.log)
+        return self.project.processes.start(
+            *arguments, environment=environment, outputs=outputs
+        )
+
+    def run(self, *arguments: str, code: int = 0) -> str:
+        """Run a command, check its exit code, and return its output."""
+        assert self.start(*arguments).end(60) == code, self.log.read_text()
+        assert "Traceback" not in self.log.read_text()
+        return self.log.read_text()
+
+    def on_primary(self, sql: str) -> Any:
+        return self.replication.execute(self.replication.primary_port, sql, self.name)
+
+    def on_replica(self, sql: str) -> Any:
+        return self.replication.execute(self.replication.replica_port, sql, self.name)
+
+    def add_backfill(self) -> None:
+        """Write a migration that backfills the codes, in several batches."""
+        rows = ", ".join(["(NULL)"] * 500)
+        self.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
+        self.project.add(
+            "shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False
+        )
+
+
+@pytest.fixture
+def site(project: Project, replication: Replication) -> Iterator[Site]:
+    """A site whose replica has caught up."""
+    site = Site(project, replication)
+    replication.execute(replication.primary_port, f"CREATE DATABASE {site.name}")
+    if VENDOR == "postgresql":
+        site.on_primary("CREATE EXTENSION pg_stat_statements")
+    fields: list[Any] = [
+        ("id", BigAutoField(primary_key=True)),
+        ("code", char(null=True)),
+    ]
+    project.add("shop", "0001_initial", [m.CreateModel("Book", fields)])
+    site.run("migrate")
+    wait_until(
+        lambda: replication.has_on_replica(site.name, "SELECT 1 FROM django_migrations")
+    )
+    yield site
+    replication.resume()
+
+
+def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    site.replication.pause()
+    assert f"{WAITING}\nAdd -v 2" in site.run("migrate", "--pre-deploy", "--plan")
+
+    process = site.start("migrate", "--pre-deploy")
+    wait_until(lambda: WAITING in site.log.read_text() or process.is_over())
+    assert not process.is_over()
+    site.replication.resume()
+
+    assert process.end() == 0
+    assert site.on_replica("SELECT count(pages) FROM shop_book") == 0
+    assert "WARNING" not in site.log.read_text()
+    site.run("migrate", "--pre-deploy", "--check")
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        pytest.param(ADD_PAGES, id="applied"),
+        pytest.param(
+            m.RemoveField("Book", "code"), id="postponed", marks=only_postgresql
+        ),
+    ],
+)
+def test_each_run_fails_until_the_replica_has_caught_up(
+    site: Site, operation: Any
+) -> None:
+    site.project.add("shop", "0002_change", [operation])
+    site.replication.pause()
+    for _ in range(2):
+        output = site.run("migrate", "--pre-deploy", "--wait", "0.1", code=1)
+        assert 'Gave up waiting for the replica "replica" after 0.1 seconds.' in output
+        assert 'To skip the wait, add "--wait 0".' in output
+    assert WAITING not in site.run("migrate", "--pre-deploy", "--wait", "0")
+    site.replication.resume()
+    site.run("migrate", "--pre-deploy")
+
+
+@only_postgresql
+def test_lag_does_not_hold_up_a_deployment_without_migrations(site: Site) -> None:
+    site.replication.pause()
+    site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
+    assert f"{WAITING}... OK" in site.run("migrate", "--pre-deploy", "--wait", "0.1")
+
+
+def test_mirror_that_is_the_primary_is_not_waited_for(site: Site) -> None:
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    site.configure(PORT=site.primary["PORT"])
+    assert WAITING not in site.run("migrate", "--pre-deploy", "--plan")
+    # Only the server can tell that it is the same.
+    site.configure(PORT=str(site.primary["PORT"]))
+    assert "WARNING" not in site.run("migrate", "--pre-deploy", "--wait", "0.1")
+
+
+def test_status_names_the_replicas(
+    database: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+    call_command("migrate", "--status")
+    assert "Replicas:\n  other\n" in capsys.readouterr().out
+    call_command("migrate", "--status", "--format=json")
+    assert json.loads(capsys.readouterr().out)["replicas"] == ["other"]
+
+
+def test_a_test_run_has_no_replicas(
+    database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+    assert replicas.find_replicas(connection) == ["other"]
+    settings = connection.settings_dict
+    monkeypatch.setitem(settings["TEST"], "NAME", settings["NAME"])
+    assert replicas.find_replicas(connection) == []
+
+
+@pytest.mark.parametrize(
+    "failure", ["refuses", pytest.param("hangs", marks=only_postgresql)]
+)
+def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> None:
+    site.add_backfill()
+    site.project.add(
+        "shop",
+        "0003_remove",
+        [m.RemoveField("Book", "code")],
+        comment="# syzygy: ignore[copy-then-drop]",
+    )
+    with socket.create_server((HOST, 0)) as silent:  # It never accepts a connection.
+        port = silent.getsockname()[1] if failure == "hangs" else free_port()
+        site.configure(f"{IMPATIENT}; replicas.ANSWER_SECONDS = 0.2", PORT=port)
+        for command in (["migrate", "--pre-deploy"], ["backfill"], ["migrate"]):
+            wait = ["--wait", "0.1"] if "migrate" in command else []
+            output = site.run(*command, *wait)
+            assert (
+                output.count('WARNING: Continuing without the replica "replica": ') == 1
+            )
+    assert "Applying shop.0003_remove" in output
+
+
+def test_server_that_is_no_replica_gives_a_warning(site: Site) -> None:
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    keys = ("HOST", "PORT", "USER", "PASSWORD", "NAME")
+    site.configure(**{key: connection.settings_dict[key] for key in keys})
+    assert "so its lag is unknown" in site.run("migrate", "--pre-deploy")
+
+
+def test_wait_sees_the_queries_on_the_replica(site: Site) -> None:
+    site.project.add("shop", "0002_remove", [m.RemoveField("Book", "code")])
+    report = f"SELECT count({connection.ops.quote_name('code')}) FROM shop_book"
+    site.on_replica(report)
+    process = site.start("migrate", "--wait", "1")
+
+    def is_over_despite_report() -> bool:
+        site.on_replica(report)
+        time.sleep(0.05)
+        return process.is_over()
+
+    wait_until(is_over_despite_report)
+    assert process.end() == 1
+    assert (
+        'shop_book.code is still in use on the replica "replica": '
+        in site.log.read_text()
+    )
+
+
+def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -> None:
+    site.replication.pause()
+    site.add_backfill()
+    site.configure(IMPATIENT)
+    site.run("migrate", "--pre-deploy", "--wait", "0")
+    assert site.run("backfill").count('Slowing down for the replica "replica"') == 1
+    assert site.on_primary("SELECT count(code) FROM shop_book") == 500
+
+    site.on_primary("UPDATE shop_book SET code = NULL")
+    site.configure(f"{IMPATIENT}; MIGRATION_BACKFILL_PAUSE = None")
+    assert "Slowing down" not in site.run("backfill")
+
+
+@only_postgresql
+def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
+    site: Site,
+) -> None:
+    site.configure(IMPATIENT)
+    site.replication.pause()
+    site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
+    program = (
+        "from django.db import connection\n"
+        "from syzygy.database.backends.replicas import poll_pause\n"
+        "print([poll_pause(connection) for _ in range(4)], flush=True)\n"
+        "while poll_pause(connection) or poll_pause(connection): pass"
+    )
+    process = site.start("shell", "--command", program)
+    wait_until(lambda: "]" in site.log.read_text() or process.is_over())
+    site.replication.resume()
+    assert process.end(60) == 0
+    assert "[0.01, 0, 0.01, 0]" in site.log.read_text()
+
+
+@only_postgresql
+def test_waiting_needs_no_privilege(site: Site) -> None:
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    site.on_primary(
+        f"CREATE ROLE {site.name} LOGIN; GRANT ALL ON SCHEMA public TO {site.name}"
+    )
+    for table in ("shop_book", "django_migrations"):
+        site.on_primary(f"ALTER TABLE {table} OWNER TO {site.name}")
+    wait_until(lambda: site.on_replica(f"SELECT to_regrole('{site.name}')"))
+    site.primary["USER"] = site.name
+    site.configure()
+    site.replication.pause()
+    assert "Gave up waiting" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+    )
+
+
+@only_mysql
+def test_waits_by_gtids(site: Site) -> None:
+    replication = site.replication
+    if replication.kind == "mysql":  # MariaDB always has them.
+        replication.enable_gtids()
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    replication.pause()
+    assert "Gave up waiting" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+    )
+    replication.resume()
+    assert "WARNING" not in site.run("migrate", "--pre-deploy")
+    assert site.on_replica("SELECT count(pages) FROM shop_book") == 0

@@ -1,0 +1,59 @@
+"""On SQLite, a lock is a file, or for a database in memory a lock of threads."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+from django.core.management import CommandError
+
+from syzygy.database.backends.errors import CannotLock
+from syzygy.database.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
+from tests.settings import VENDOR
+
+pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
+
+
+def is_free(path: Path) -> bool:
+    with try_to_lock(path) as is_locked:
+        return is_locked
+
+
+def test_lock_in_memory_has_one_holder_at_a_time() -> None:
+    with closing(attempt_in_memory("default")) as second:
+        with closing(attempt_in_memory("default")) as first:
+            assert next(first)
+            assert not next(second)
+        assert next(second)
+
+
+def test_holder_of_a_removed_file_leaves_the_file_of_the_next(tmp_path: Path) -> None:
+    path = tmp_path / "lock"
+    with ExitStack() as second:
+        with ExitStack() as first:
+            assert first.enter_context(try_to_lock(path))
+            path.unlink()
+            assert second.enter_context(try_to_lock(path))
+        assert not is_free(path)
+
+
+def test_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
+    with pytest.raises(CannotLock, match=r"It needs to write to .*lock: No such file"):
+        is_free(tmp_path / "missing" / "lock")
+
+
+def test_folder_is_no_lock_file(tmp_path: Path) -> None:
+    with pytest.raises(CommandError, match="isn't a regular file"):
+        is_free(tmp_path)
+
+
+def test_link_that_is_created_after_the_check_is_not_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path, target = tmp_path / "lock", tmp_path / "target"
+    path.symlink_to(target)
+    monkeypatch.setattr(Path, "is_symlink", lambda path: False)
+    with pytest.raises(CannotLock):
+        is_free(path)
+    assert not target.exists()

@@ -1,0 +1,142 @@
+"""Which statements get a lock timeout on PostgreSQL, and how a retry gets its locks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection, transaction
+from django.db import migrations as m
+from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
+from django.test.utils import CaptureQueriesContext
+
+from tests.support.books import Books, execute, migrate, only_postgresql, query
+from tests.support.moments import before, client
+from tests.support.processes import wait_until
+
+pytestmark = only_postgresql
+
+ID = ("id", BigAutoField(primary_key=True))
+NUMBER: Any = IntegerField(default=0)
+TO_BOOK: Any = ForeignKey("shop.Book", CASCADE, null=True)
+READ_TIMEOUTS = """
+    SELECT current_setting('lock_timeout'),
+        current_setting('idle_in_transaction_session_timeout')
+"""
+
+
+@contextmanager
+def writing_book_then_archive() -> Iterator[None]:
+    """Send a request whenever the migration has altered the archive."""
+    requests = []
+
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        result = run(sql, *args)
+        if sql.startswith('ALTER TABLE "shop_archive" ADD COLUMN "n"'):
+            requests.append(pool.submit(cursor.execute, request))
+            wait_until(lambda: query(find_waiting))
+        return result
+
+    request = """
+        INSERT INTO shop_book (title) VALUES ('new');
+        INSERT INTO shop_archive DEFAULT VALUES
+    """
+    # On a busy machine, the lock timeout may come later than the server's check.
+    with (
+        client("SET deadlock_timeout = '1min'", "SELECT pg_backend_pid()") as cursor,
+        ThreadPoolExecutor(max_workers=1) as pool,
+        connection.execute_wrapper(wrap),
+    ):
+        [(pid,)] = cursor.fetchall()
+        find_waiting = f"SELECT 1 FROM pg_locks WHERE pid = {pid} AND NOT granted"
+        yield
+    for sent in requests:
+        sent.result()
+
+
+@pytest.mark.parametrize(
+    ("operation", "mode"),
+    [
+        (m.AddField("Book", "n", NUMBER), "ACCESS EXCLUSIVE"),
+        (m.CreateModel("Note", [ID, ("book", TO_BOOK)]), "SHARE ROW EXCLUSIVE"),
+    ],
+    ids=["altered", "referenced"],
+)
+def test_migration_gets_through_requests_that_write_in_the_other_order(
+    books: Books, monkeypatch: pytest.MonkeyPatch, operation: Any, mode: str
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 20)
+    books.add(m.CreateModel("Archive", [ID]))
+    books.deploy()
+    books.add(m.AddField("Archive", "n", NUMBER), operation)
+    with writing_book_then_archive(), CaptureQueriesContext(connection) as sent:
+        migrate("--pre-deploy")
+    assert f'LOCK TABLE "shop_book" IN {mode} MODE' in [each["sql"] for each in sent]
+    migrate()
+    execute("DELETE FROM shop_book")
+    books.assert_same_as_django()
+
+
+def test_retry_does_not_lock_a_table_during_the_slow_work_before_it(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(m.RunSQL("SELECT pg_sleep(0.6)"), m.AddField("Book", "n", NUMBER))
+    with (
+        client("BEGIN", "SELECT * FROM shop_book") as reader,
+        before("LOCK TABLE shop_book", lambda: reader.execute("COMMIT")),
+        CaptureQueriesContext(connection) as sent,
+    ):
+        assert "Waiting for a lock" in migrate()
+    assert not any("ACCESS EXCLUSIVE" in each["sql"] for each in sent)
+
+
+def test_each_alteration_has_the_timeouts_and_none_stays(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "a", NUMBER), m.AddField("Book", "b", NUMBER))
+    timeouts = []
+
+    def wrap(run: Any, sql: str, *args: Any) -> Any:
+        if sql.startswith('ALTER TABLE "shop_book"'):
+            timeouts.extend(query(READ_TIMEOUTS))
+        return run(sql, *args)
+
+    with connection.execute_wrapper(wrap):
+        migrate("--pre-deploy")
+        migrate()
+    # One statement drops both defaults.
+    assert timeouts == [("200ms", "25s")] * 3
+    assert query(READ_TIMEOUTS) == [("0", "0")]
+    books.assert_same_as_django()
+
+
+def test_no_timeout_stays_in_the_transaction_of_the_caller(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "n", NUMBER))
+    with transaction.atomic():
+        migrate()
+        assert query(READ_TIMEOUTS) == [("0", "0")]
+
+
+def test_empty_database_gets_no_timeouts(books: Books) -> None:
+    with CaptureQueriesContext(connection) as sent:
+        books.deploy()
+    assert not any("_timeout" in each["sql"] for each in sent)
+
+
+def test_first_migration_has_a_timeout_if_the_database_has_tables(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
+    execute("CREATE TABLE legacy (id integer)")
+    books.add(m.RunSQL("ALTER TABLE legacy ADD n integer"))
+    end_eventually = "SET idle_in_transaction_session_timeout = '20s'"
+    with (
+        client(end_eventually, "BEGIN", "SELECT * FROM legacy"),
+        pytest.raises(CommandError, match="Gave up waiting for a lock"),
+    ):
+        migrate()

@@ -1,0 +1,653 @@
+"""The journal survives upgrades, restores, rewritten histories and other logins."""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    BigIntegerField,
+    ForeignKey,
+    Index,
+    IntegerField,
+    ManyToManyField,
+)
+from django.db.models.functions import Cast
+from django.test.utils import CaptureQueriesContext
+
+from syzygy.database.journal.lock import migration_lock
+from syzygy.operations import ConvertFields
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    find_sync_triggers,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    only_servers,
+    query,
+    read_status,
+)
+from tests.support.fields import char
+from tests.support.interference import leave_prebuilt_objects
+from tests.support.moments import client
+from tests.support.schema import JOURNAL, schema, snapshot
+
+PRE = "--pre-deploy"
+HISTORY = ("django_migrations",)
+KEY = "id", BigAutoField(primary_key=True)
+ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
+ADD_INDEX = m.AddIndex("Book", Index(fields=["title"], name="by_title"))
+CREATE_SHELF = m.CreateModel("Shelf", [KEY])
+REMOVE_CODE = m.RemoveField("Book", "code")
+# This migration runs in two parts.
+CONVERSION = (
+    m.AddField("Book", "n", IntegerField(null=True)),
+    ConvertFields(
+        "Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}
+    ),
+    REMOVE_CODE,
+)
+
+
+def roll_out() -> None:
+    migrate(PRE)
+    migrate()
+
+
+def refuse(*arguments: str) -> str:
+    """Return the error of a command, which mustn't have changed anything."""
+    before = snapshot(), [query(f"SELECT * FROM {table}") for table in JOURNAL]
+    with pytest.raises(CommandError) as error:
+        migrate(*arguments)
+    after = snapshot(), [query(f"SELECT * FROM {table}") for table in JOURNAL]
+    assert after == before
+    return str(error.value)
+
+
+def follow(message: str) -> None:
+    """Run the SQL of a message."""
+    statements = re.findall(r"(?m)^[A-Z]+ .*;$", message)
+    assert statements, message
+    for statement in statements:
+        execute(statement)
+
+
+def back_up(tables: tuple[str, ...]) -> Callable[[], None]:
+    """Return a function that restores the current rows of tables."""
+    saved = {table: query(f"SELECT * FROM {table}") for table in tables}
+
+    def restore() -> None:
+        for table, rows in saved.items():
+            execute(f"DELETE FROM {table}")
+            for row in rows:
+                placeholders = ", ".join(["%s"] * len(row))
+                with connection.cursor() as cursor:
+                    cursor.execute(f"INSERT INTO {table} VALUES ({placeholders})", row)
+
+    return restore
+
+
+def restore_first_books() -> None:
+    """Replace the table of the books with what the first migration has created."""
+    state = MigrationLoader(None).project_state(("shop", "0001_step"))
+    model = state.apps.get_model("shop", "Book")
+    with connection.schema_editor() as editor:
+        editor.delete_model(model)
+        editor.create_model(model)
+    execute("INSERT INTO shop_book (title, code) VALUES ('a', '12')")
+
+
+def assert_finished(books: Books) -> None:
+    books.assert_same_as_django()
+    assert read_status()["next"] == "Nothing."
+    assert query("SELECT kind FROM syzygy_temporary_change") == []
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', '12', NULL", code=char(), pages=IntegerField(null=True))
+    return books
+
+
+# The format.
+
+
+@pytest.mark.parametrize(
+    ("statement", "problem"),
+    [
+        ("UPDATE syzygy_rollout SET version = 2, status = 'new'", "format version 2"),
+        ("UPDATE syzygy_temporary_change SET version = 2", "format version 2"),
+        (
+            "UPDATE syzygy_temporary_change SET kind = 'new' "
+            "WHERE column_name = 'code'",
+            'kind "new"',
+        ),
+    ],
+)
+def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> None:
+    shop.add(ADD_SIZE)
+    shop.add(REMOVE_CODE)
+    migrate(PRE)
+    execute(statement)
+    for arguments in ([], [PRE], ["--fake"], ["--undo"], ["shop", "--prune"]):
+        assert problem in refuse(*arguments)
+    status = migrate("--status")
+    assert problem in status
+    assert "shop.000" in status
+    assert "Next: With a newer version of Syzygy" in status
+
+
+def test_nothing_is_pruned_beside_a_newer_journal(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    delete_file(shop, 2)
+    execute("UPDATE syzygy_temporary_change SET version = 2")
+    assert "format version 2" in refuse("shop", "--prune")
+
+
+# Restores.
+
+RELEASES: dict[str, list[Any]] = {
+    "new field": [[ADD_SIZE]],
+    "nullable field": [[m.AddField("Book", "size", IntegerField(null=True))]],
+    "index and field": [[ADD_INDEX], [ADD_SIZE], [REMOVE_CODE]],
+    "removed field": [[REMOVE_CODE]],
+    "first part": [CONVERSION],
+}
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_backup_without_the_journal_is_restored_during_a_rollout(
+    shop: Books, release: str
+) -> None:
+    restore_history = back_up(HISTORY)
+    for operations in RELEASES[release]:
+        shop.add(*operations)
+    migrate(PRE)
+    restore_first_books()
+    restore_history()
+    # Otherwise nothing that the journal says is wrong.
+    if release != "nullable field":
+        assert refuse() == refuse(PRE)
+        follow(refuse(PRE))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, code) VALUES ('old release', '1')")
+    execute("DELETE FROM shop_book WHERE title = 'old release'")
+    migrate()
+    assert_finished(shop)
+
+
+def test_restore_leaves_a_newer_table_of_a_first_part(shop: Books) -> None:
+    shop.add(CREATE_SHELF, *CONVERSION)
+    migrate(PRE)
+    restore_first_books()
+    assert "create shop_book.n by hand, or drop shop_shelf with" in refuse(PRE)
+    execute("DROP TABLE shop_shelf")
+    follow(refuse(PRE))
+    roll_out()
+    assert_finished(shop)
+
+
+@pytest.mark.parametrize("release", ["index and field", "first part"])
+def test_journal_is_restored_from_the_middle_of_a_rollout(
+    shop: Books, release: str
+) -> None:
+    for operations in RELEASES[release]:
+        shop.add(*operations)
+    migrate(PRE)
+    restore_journal = back_up(JOURNAL)
+    migrate()
+    restore_journal()
+    if release != "first part":
+        follow(refuse())
+    migrate()
+    assert_finished(shop)
+
+
+def test_journal_is_restored_from_before_a_rollout(shop: Books) -> None:
+    shop.project.add("press", "0001_step", [CREATE_SHELF])
+    roll_out()
+    restore_journal = back_up(JOURNAL)
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    restore_journal()
+    # The last rollout on record is that of the release before.
+    assert "The journal may be from an older backup" in refuse("--undo")
+    assert "WARNING: shop_book.size has a default" in migrate()
+
+
+def test_table_of_the_journal_is_missing(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    roll_out()
+    execute("DROP TABLE syzygy_temporary_change")
+    shop.add(REMOVE_CODE)
+    with pytest.raises(CommandError, match="is missing") as error:
+        migrate(PRE)
+    follow(str(error.value))
+    roll_out()
+    assert_finished(shop)
+
+
+@only_mysql
+def test_tables_are_restored_after_an_interruption(shop: Books) -> None:
+    add_size = m.AddField("Book", "size", IntegerField(null=True))
+    shop.add(add_size, m.RunSQL("DROP TABLE obsolete"))
+    with pytest.raises(CommandError, match="obsolete"):
+        migrate()
+    restore_first_books()
+    shop.execute_in_both("CREATE TABLE obsolete (id integer)")
+    migrate()
+    assert_finished(shop)
+
+
+@only_mysql
+def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) -> None:
+    add_size = m.AddField("Book", "size", IntegerField(null=True))
+    add_stock = m.AddField("Book", "stock", IntegerField(null=True))
+    shop.add(add_size, add_stock, m.RunSQL("DROP TABLE obsolete"))
+    with pytest.raises(CommandError, match="obsolete"):
+        migrate()
+    execute("ALTER TABLE shop_book DROP COLUMN size")
+    shop.execute_in_both("CREATE TABLE obsolete (id integer)")
+    assert "these tables were changed since: shop_book" in refuse()
+    execute("ALTER TABLE shop_book ADD COLUMN size integer")
+    migrate()
+    assert_finished(shop)
+
+
+def test_models_of_other_databases_are_not_missed(shop: Books, settings: Any) -> None:
+    class Router:
+        def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
+            return hints.get("model_name") != "shelf"
+
+    settings.DATABASE_ROUTERS = [Router()]
+    shop.add(
+        CREATE_SHELF, m.CreateModel("View", [KEY], {"managed": False}), *CONVERSION
+    )
+    roll_out()
+    assert_finished(shop)
+
+
+class CreateModelElsewhere(m.CreateModel):
+    def database_forwards(self, *arguments: Any, **options: Any) -> None:
+        """Do nothing, as an operation for another vendor would."""
+
+
+def test_table_that_custom_code_skips_is_not_missed(shop: Books) -> None:
+    shop.add(CreateModelElsewhere("Shelf", [KEY]), *CONVERSION)
+    roll_out()
+    assert column("n") == [12]
+
+
+def test_table_with_a_quoted_name_is_not_missed(shop: Books) -> None:
+    table = connection.ops.quote_name("shelf")
+    shop.add(m.CreateModel("Shelf", [KEY], {"db_table": table}), *CONVERSION)
+    roll_out()
+    assert_finished(shop)
+
+
+def test_initial_migration_is_recorded_again_with_fake_initial(shop: Books) -> None:
+    shop.project.add("press", "0001_step", [CREATE_SHELF])
+    roll_out()
+    migrate("press", "zero", "--fake")
+    assert "press.0001_step... FAKED" in migrate("--fake-initial")
+    assert_finished(shop)
+
+
+def test_nothing_to_do_reads_no_column(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    roll_out()
+    with CaptureQueriesContext(connection) as queries:
+        migrate()
+    assert not [each for each in queries if "shop_book" in each["sql"]]
+
+
+# Rewritten histories.
+
+
+def delete_file(books: Books, number: int) -> None:
+    """Delete a migration, so that another one can take its name."""
+    name = f"{number:04}_step"
+    books.project.path("shop", name).unlink()
+    del sys.modules[f"{books.project.packages['shop']}.{name}"]
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RemoveField("Book", "size"),
+        m.RenameField("Book", "size", "length"),
+        m.AlterModelTable("Book", "shop_volume"),
+    ],
+)
+def test_migration_of_another_branch_stops_nothing(shop: Books, operation: Any) -> None:
+    shop.add(ADD_SIZE)
+    migrate()
+    shop.add_pre_deploy(operation)
+    migrate()
+    delete_file(shop, 3)
+    shop.project.add("shop", "0003_shelf", [CREATE_SHELF])
+    assert "WARNING" not in migrate()
+    assert "shop_shelf" in connection.introspection.table_names()
+
+
+def rewrite_history(books: Books, *, is_recorded_again: bool, **fields: Any) -> str:
+    """Replace all migrations with one, and return the output of the next command."""
+    for number in range(1, books.count + 1):
+        delete_file(books, number)
+    books.count = 0
+    books.add(m.CreateModel("Book", [KEY, ("title", char()), *fields.items()]))
+    if not is_recorded_again:
+        migrate("shop", "--prune")
+        return migrate()
+    execute("DELETE FROM django_migrations")
+    migrate("--fake")
+    return migrate()
+
+
+def assert_leftovers_can_be_dropped(name: str, output: str) -> None:
+    assert f"WARNING: {name} stays" in output
+    assert f"Next: {name} stays" in migrate("--status")
+    follow(output)
+    assert "WARNING" not in migrate()
+    assert read_status()["next"] == "Nothing."
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+
+
+def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
+    shop.add(*CONVERSION)
+    migrate(PRE)
+    output = rewrite_history(shop, is_recorded_again=True, n=IntegerField(null=True))
+    assert "the other fields may be incomplete" in output
+    follow(output)
+    assert 'run "migrate shop 0001_step"' in output
+    assert "WARNING" not in migrate("shop", "0001_step")
+    assert read_status()["next"] == "Nothing."
+    execute("INSERT INTO shop_book (title, n) VALUES ('new', 1)")
+    assert column("n") == [12, 1]
+
+
+def test_postponed_drop_is_faked(shop: Books) -> None:
+    shop.add(REMOVE_CODE)
+    migrate(PRE)
+    migrate("--fake")
+    assert_leftovers_can_be_dropped("shop_book.code", migrate())
+
+
+def test_drop_is_not_recommended_if_an_unmanaged_model_has_the_column(
+    books: Books,
+) -> None:
+    books.deploy(code=char())
+    books.add(REMOVE_CODE)
+    migrate(PRE)
+    options = {"managed": False}
+    delete_file(books, 1)
+    delete_file(books, 2)
+    book = m.CreateModel("Book", [KEY, ("title", char()), ("code", char())], options)
+    books.project.add("shop", "0001_step", [book])
+    assert "DROP" not in migrate()
+
+
+def test_column_that_a_pending_migration_drops_is_no_leftover(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    shop.add(m.RemoveField("Book", "size"))
+    assert "WARNING" not in migrate(PRE)
+
+
+def test_advice_on_leftovers_spares_the_rest_of_their_rollout(books: Books) -> None:
+    books.deploy(code=char(), pages=IntegerField(null=True))
+    books.add(m.RemoveField("Book", "pages"))
+    books.add(*CONVERSION)
+    books.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    triggers = set(find_sync_triggers())
+    # Now no migration has the title.
+    delete_file(books, 1)
+    delete_file(books, 4)
+    fields = [KEY, ("code", char()), ("pages", IntegerField(null=True))]
+    creation = m.CreateModel("Book", fields)
+    books.project.add("shop", "0001_step", [creation], dependencies=[])
+    follow(migrate(PRE))
+    assert not [line for line in schema() if "title" in line]
+    assert set(find_sync_triggers()) == triggers
+    assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_old_release_gets_no_warning(shop: Books, release: str) -> None:
+    for operations in RELEASES[release]:
+        shop.add(*operations)
+    assert "WARNING" not in migrate(PRE)
+    for number in range(2, shop.count + 1):
+        delete_file(shop, number)
+    assert "WARNING" not in migrate()
+
+
+def test_undo_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
+    shop.project.add("press", "0001_step", [CREATE_SHELF])
+    roll_out()
+    execute("DELETE FROM django_migrations")
+    migrate("--fake")
+    assert "press.0001_step was recorded again" in refuse("--undo", "1")
+
+
+def test_journal_with_rollouts_stays_if_the_history_is_empty(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    roll_out()
+    execute("DELETE FROM django_migrations")
+    assert "Drop the journal" not in migrate("--fake", "--plan", "--format", "json")
+
+
+def test_undo_reverts_a_squashed_migration(shop: Books) -> None:
+    replaces = [("press", "0001_step"), ("press", "0002_step")]
+    shop.project.add("press", "0001_squashed", [CREATE_SHELF], replaces=replaces)
+    roll_out()
+    migrate("--undo")
+    assert "press_shelf" not in connection.introspection.table_names()
+
+
+@pytest.mark.parametrize("operations", [[], [ADD_INDEX, *CONVERSION]])
+def test_partially_applied_migration_is_edited(
+    shop: Books, operations: list[Any]
+) -> None:
+    shop.add(*CONVERSION)
+    migrate(PRE)
+    delete_file(shop, 2)
+    shop.project.add("shop", "0002_step", operations)
+    assert "its file has changed" in refuse()
+    delete_file(shop, 2)
+    shop.project.add("shop", "0002_step", CONVERSION)
+    migrate()
+    assert_finished(shop)
+
+
+# Messages.
+
+
+@only_servers
+def test_error_of_a_temporary_change_names_its_migration(shop: Books) -> None:
+    shop.add(ADD_INDEX)
+    shop.add(REMOVE_CODE)
+    execute("ALTER TABLE shop_book DROP COLUMN code")
+    with pytest.raises(CommandError, match=r"^shop\.0003_step \(temporary change\)"):
+        migrate(PRE)
+
+
+@pytest.mark.parametrize(
+    ("removal", "table"),
+    [
+        (m.DeleteModel("Note"), "shop_note"),
+        (m.RemoveField("Note", "book"), "shop_note"),
+        (m.RemoveField("Note", "related"), "shop_note_related"),
+    ],
+)
+def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) -> None:
+    book = "book", ForeignKey("shop.Book", CASCADE, null=True)
+    related: Any = "related", ManyToManyField("shop.Book", related_name="+")
+    shop.add(m.CreateModel("Note", [KEY, book, related]))
+    roll_out()
+    execute("INSERT INTO shop_note (id) VALUES (1)")
+    if table == "shop_note":
+        execute("UPDATE shop_note SET book_id = 1")
+    else:
+        execute("INSERT INTO shop_note_related (note_id, book_id) VALUES (1, 1)")
+    shop.add(removal)
+    migrate(PRE)
+    assert "WARNING" not in migrate(PRE, "--undo", "--plan")
+    execute("DELETE FROM shop_book")
+    warning = f"refers to a deleted row in {table}: 1. This query finds them: (.*)"
+    for arguments in (["--plan"], []):
+        [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
+        assert query(sql) == [(1,)]
+
+
+# The place and the owner, on PostgreSQL.
+
+
+@contextmanager
+def connected(books: Books, **options: str) -> Iterator[None]:
+    with books.monkeypatch.context() as patch:
+        patch.setitem(connection.settings_dict, "OPTIONS", options)
+        connection.close()
+        try:
+            yield
+        finally:
+            connection.close()
+
+
+def find_journal_schemas() -> list[str]:
+    sql = "SELECT schemaname FROM pg_tables WHERE tablename = 'syzygy_rollout'"
+    return sorted(name for (name,) in query(sql))
+
+
+@pytest.fixture
+def second_schema(shop: Books) -> Iterator[dict[str, str]]:
+    """Provide the options of a connection whose search path has two schemas."""
+    yield {"options": "-c search_path=second,public"}
+    execute("DROP SCHEMA second CASCADE")
+
+
+@only_postgresql
+def test_each_history_has_its_own_journal(
+    shop: Books, second_schema: dict[str, str]
+) -> None:
+    execute("ALTER SCHEMA public RENAME TO second; CREATE SCHEMA public")
+    migrate()
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    with connected(shop, **second_schema):
+        migrate(PRE)
+        execute("ALTER TABLE shop_book ALTER size DROP DEFAULT")
+        message = refuse()
+    follow(message)
+    connection.close()
+    assert find_journal_schemas() == ["public", "second"]
+    assert len(read_status()["temporary"]) == 1
+    with connected(shop, **second_schema):
+        migrate()
+        assert read_status()["next"] == "Nothing."
+
+
+@only_postgresql
+def test_journal_is_not_created_in_the_first_schema(
+    shop: Books, second_schema: dict[str, str]
+) -> None:
+    execute("CREATE SCHEMA second; CREATE TABLE second.syzygy_rollout (id integer)")
+    shop.add(ADD_SIZE)
+    with connected(shop, **second_schema):
+        migrate(PRE)
+    migrate()
+    assert_finished(shop)
+
+
+@only_postgresql
+def test_logins_with_the_same_history_share_the_migration_lock(
+    shop: Books, second_schema: dict[str, str]
+) -> None:
+    execute("CREATE SCHEMA second")
+    with (
+        client() as other,
+        migration_lock(other.db, print),
+        connected(shop, **second_schema),
+    ):
+        assert "held by process" in migrate("--status")
+
+
+@pytest.fixture
+def roles(shop: Books) -> Iterator[list[str]]:
+    """Provide the owner of the tables, and two members of that role."""
+    prefix = connection.settings_dict["NAME"]
+    owner, *logins = names = [f"{prefix}_{name}" for name in ("owner", "a", "b")]
+    execute(f"CREATE ROLE {owner}; GRANT ALL ON SCHEMA public TO {owner}")
+    for login in logins:
+        execute(f"CREATE ROLE {login} IN ROLE {owner}")
+    for table in connection.introspection.table_names():
+        execute(f"ALTER TABLE {table} OWNER TO {owner}")
+    yield names
+    listed = ", ".join(names)
+    execute(f"DROP OWNED BY {listed} CASCADE; DROP ROLE {listed}")
+
+
+def prepare_new_type(books: Books) -> None:
+    """Leave a shadow column with its sync trigger."""
+    books.count_as_large()
+    books.add(m.AlterField("Book", "pages", BigIntegerField(null=True)))
+    leave_prebuilt_objects()
+    assert query("SELECT kind FROM syzygy_temporary_change")
+
+
+@only_postgresql
+def test_function_of_a_restored_table_is_replaced(shop: Books) -> None:
+    prepare_new_type(shop)
+    restore_first_books()
+    roll_out()
+    assert_finished(shop)
+
+
+@only_postgresql
+@pytest.mark.parametrize("has_shadow_column", [False, True])
+def test_next_login_finishes_the_rollout(
+    shop: Books, roles: list[str], has_shadow_column: bool
+) -> None:
+    _, first, second = roles
+    execute("GRANT SELECT ON django_migrations TO PUBLIC")
+    with connected(shop, assume_role=first):
+        if has_shadow_column:
+            prepare_new_type(shop)
+        else:
+            shop.add(*CONVERSION)
+            migrate(PRE)
+    execute(f"DROP ROLE {first}; CREATE ROLE {first}")  # It owns nothing.
+    with connected(shop, assume_role=second):
+        migrate()
+    sql = "SELECT has_table_privilege('public', 'syzygy_rollout', 'SELECT')"
+    assert query(sql) == [(False,)]
+    assert_finished(shop)
+
+
+@only_postgresql
+def test_owner_gets_grants_if_it_cannot_own_the_journal(
+    shop: Books, roles: list[str]
+) -> None:
+    owner, first, second = roles
+    execute(f"REVOKE CREATE ON SCHEMA public FROM {owner}")
+    execute(f"GRANT CREATE ON SCHEMA public TO {first}")
+    shop.add(ADD_SIZE)
+    with connected(shop, assume_role=first):
+        migrate(PRE)
+    with connected(shop, assume_role=second):
+        migrate()
+    assert_finished(shop)

@@ -1,0 +1,276 @@
+"""A backfill gives the same rows if it is interrupted and repeated, or is refused."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BooleanField,
+    CharField,
+    DateField,
+    DateTimeField,
+    DecimalField,
+    F,
+    Field,
+    FileField,
+    FloatField,
+    ForeignKey,
+    IntegerField,
+    JSONField,
+    Q,
+)
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Abs, Cast, Coalesce, Least, Now
+from django.test.utils import CaptureQueriesContext
+
+from syzygy.database.rows import batches
+from syzygy.operations import Backfill
+from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.interference import before_statement
+
+REFUSAL = "Row 2 of shop_book would get yet another value"
+CALLS: list[int] = []
+
+
+def to_cents(book: Any) -> int:
+    return int(book.n * 100)
+
+
+def to_cents_after_first(book: Any) -> int:
+    return 0 if book.pk == 1 else to_cents(book)
+
+
+def renumber(book: Any) -> int:
+    return {0: 10, 2: 3, 3: 4}.get(book.n, int(book.n))
+
+
+def make_positive(book: Any) -> int:
+    return int(abs(book.n))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"value": F("n") * 100, "where": Q()},
+        {"value": F("n") * 100, "where": Q(n__lt=1000)},
+        {"value": RawSQL("n * 100", ()), "where": Q()},
+        {"from_row": to_cents, "where": Q()},
+        {"from_row": to_cents, "where": Q(title="a")},
+        {"from_row": to_cents_after_first, "where": Q()},
+        {"from_row": renumber, "where": Q()},
+    ],
+)
+def test_backfill_that_would_change_a_row_twice_is_refused(
+    books: Books, options: dict[str, Any]
+) -> None:
+    books.deploy("'a', 0", "'a', 2", "'a', 3", n=IntegerField())
+    books.add(Backfill("Book", "n", **options), atomic=False)
+    with pytest.raises(CommandError, match=REFUSAL):
+        migrate()
+    assert column("n") == [0, 2, 3]
+    assert applied() == ["0001"]
+
+
+def test_refusal_says_that_earlier_batches_are_kept(books: Books) -> None:
+    books.deploy("'a', 20", "'b', 5", n=IntegerField())
+    books.add(Backfill("Book", "n", F("n") * 100, where=Q(n__lt=1000)), atomic=False)
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
+    with pytest.raises(CommandError, match="earlier batches keep their new values"):
+        migrate()
+    assert column("n") == [2000, 5]
+
+    books.correct(Backfill("Book", "n", F("n") * 100, where=Q(n__lt=100)), atomic=False)
+    migrate()
+    assert column("n") == [2000, 500]
+
+
+def wrap_first_item(book: Any) -> list[Any]:
+    if book.n:
+        book.n[0] = [book.n[0]]
+    return book.n  # type: ignore[no-any-return]
+
+
+def test_function_that_modifies_json_twice_is_refused(books: Books) -> None:
+    books.deploy("'a', '[]'", "'b', '[1]'", n=JSONField())
+    fill = Backfill("Book", "n", from_row=wrap_first_item, where=Q())
+    books.add(fill, atomic=False)
+    with pytest.raises(CommandError, match=REFUSAL):
+        migrate()
+    assert column("n") == ["[]", "[1]"]
+
+
+def test_function_that_follows_its_own_foreign_key_is_refused(books: Books) -> None:
+    books.deploy("'a'", "'b'", "'c'")
+    books.add(m.AddField("Book", "next", ForeignKey("shop.Book", CASCADE, null=True)))
+    migrate()
+    execute("UPDATE shop_book SET next_id = id + 1 WHERE id < 3")
+    execute("UPDATE shop_book SET next_id = 1 WHERE id = 3")
+    fill = Backfill("Book", "next", from_row=skip_a_book, where=Q(pk__gt=1))
+    books.add(fill, atomic=False)
+    with pytest.raises(CommandError, match=REFUSAL):
+        migrate()
+    assert column("next_id") == [2, 3, 1]
+
+
+def skip_a_book(book: Any) -> Any:
+    return book.next.next
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"value": F("n") * 100, "where": Q(n__range=(-9, 9))}, [-100, -200, 300]),
+        ({"from_row": to_cents, "where": Q(n__range=(-9, 9))}, [-100, -200, 300]),
+        ({"value": Abs("n"), "where": Q()}, [1, 2, 3]),
+        ({"from_row": make_positive, "where": Q()}, [1, 2, 3]),
+    ],
+)
+def test_interrupted_backfill_of_a_field_from_itself_gives_the_same_rows(
+    books: Books, options: dict[str, Any], expected: list[int]
+) -> None:
+    books.deploy("'a', -1", "'b', -2", "'c', 3", n=IntegerField())
+    books.add(Backfill("Book", "n", **options), atomic=False)
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
+
+    def interrupt() -> None:
+        raise RuntimeError
+
+    second_batch = r"SELECT .*shop_book...id. > "
+    with before_statement(second_batch, interrupt), pytest.raises(RuntimeError):
+        migrate()
+    assert column("n") == [expected[0], -2, 3]
+    migrate()
+    assert column("n") == expected
+
+
+@pytest.mark.parametrize(
+    ("field", "sql"),
+    [
+        (BooleanField(), "TRUE"),
+        (DateField(), "'2020-01-01'"),
+        (DecimalField(max_digits=5, decimal_places=2), "1.10"),
+        (FloatField(), "0.1"),
+        (JSONField(), "'[1]'"),
+    ],
+)
+def test_expression_that_keeps_a_value_is_accepted(
+    books: Books, field: Field, sql: str
+) -> None:
+    books.deploy(f"'a', {sql}", n=field)
+    values = column("n")
+    books.add(Backfill("Book", "n", F("n"), where=Q()), atomic=False)
+    migrate()
+    assert column("n") == values
+
+
+def log_and_make_positive(book: Any) -> int:
+    with connection.cursor() as cursor:
+        cursor.execute("UPDATE shop_book SET calls = calls + 1 WHERE id = 1")
+    return make_positive(book)
+
+
+def test_additional_call_leaves_no_trace(books: Books) -> None:
+    books.deploy("'a', -1, 0", "'b', -2, 0", n=IntegerField(), calls=IntegerField())
+    fill = Backfill("Book", "n", from_row=log_and_make_positive, where=Q())
+    books.add(fill, atomic=False)
+    migrate()
+    assert column("n") == [1, 2]
+    assert column("calls") == [2, 0]
+
+
+def make_token(book: Any) -> str:
+    CALLS.append(book.pk)
+    return uuid4().hex[:20]
+
+
+def test_function_that_ignores_its_field_is_called_once_for_each_row(
+    books: Books,
+) -> None:
+    books.deploy("'a'", "'b'")
+    books.add(Backfill("Book", "title", from_row=make_token, where=Q()), atomic=False)
+    CALLS.clear()
+    migrate()
+    assert CALLS == [1, 2]
+
+
+def test_expression_that_ignores_its_field_may_vary(books: Books) -> None:
+    books.deploy("'a', ''", stamp=CharField(max_length=50))
+    value = Cast(Now(), CharField(max_length=50))
+    books.add(Backfill("Book", "stamp", value, where=Q()), atomic=False)
+    migrate()
+    assert column("stamp") != [""]
+
+
+def test_expression_may_keep_a_time_or_take_the_current_one(books: Books) -> None:
+    books.deploy("'a', NULL", "'b', '2020-01-01 00:00:00'", n=DateTimeField(null=True))
+    old_time = column("n")[1]
+    books.add(Backfill("Book", "n", Coalesce("n", Now()), where=Q()), atomic=False)
+    # The clock advances between the statements.
+    with before_statement(r"UPDATE .shop_book.", lambda: time.sleep(0.01)):
+        migrate()
+    assert column("n")[0] > column("n")[1] == old_time
+
+
+def spell_out(book: Any) -> str:
+    return {"d": "draft", "p": "published"}[book.title]
+
+
+def test_function_may_accept_only_old_values(books: Books) -> None:
+    books.deploy("'d'", "'p'")
+    books.add(Backfill("Book", "title", from_row=spell_out, where=Q()), atomic=False)
+    migrate()
+    assert column("title") == ["draft", "published"]
+
+
+def move_cover(book: Any) -> str:
+    CALLS.append(book.pk)
+    return f"covers/{book.cover.name}"
+
+
+def test_function_for_a_file_is_called_once_for_each_row(books: Books) -> None:
+    books.deploy("'a', 'a.png'", "'b', 'b.png'", cover=FileField())
+    books.add(Backfill("Book", "cover", from_row=move_cover, where=Q()), atomic=False)
+    CALLS.clear()
+    migrate()
+    assert CALLS == [1, 2]
+    assert column("cover") == ["covers/a.png", "covers/b.png"]
+
+
+def test_value_that_the_column_rounds_is_accepted(books: Books) -> None:
+    books.deploy("'a', 9", n=IntegerField())
+    value = Least("n", 2.25, output_field=IntegerField())
+    books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+def test_second_call_sends_no_statement_for_each_row(books: Books) -> None:
+    books.deploy(*["'a', -1"] * 90, n=IntegerField())
+    books.add(Backfill("Book", "n", from_row=make_positive, where=Q()), atomic=False)
+    with CaptureQueriesContext(connection) as queries:
+        migrate()
+    assert sum(each["sql"].startswith("SAVEPOINT") for each in queries) < 45
+    assert column("n") == [1] * 90
+
+
+def fail_to_save_finished(book: Any) -> int:
+    type(book).objects.count()
+    if book.n > 0:
+        type(book)(n="no number").save()
+    return make_positive(book)
+
+
+def test_failed_save_of_a_second_call_does_not_affect_other_rows(books: Books) -> None:
+    books.deploy("'a', -1", "'b', -2", n=IntegerField())
+    books.add(
+        Backfill("Book", "n", from_row=fail_to_save_finished, where=Q()), atomic=False
+    )
+    migrate()
+    assert column("n") == [1, 2]

@@ -1,0 +1,119 @@
+"""``migrate`` runs only what it is asked to, and refuses what it can't finish."""
+
+from functools import partial
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.migrations.exceptions import InvalidMigrationPlan
+from django.db.migrations.recorder import MigrationRecorder
+from django.db.models import BigAutoField, IntegerField
+
+from syzygy.checks.pre_deploy import find_refusal
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.planning.request import Request
+from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.fields import char
+from tests.support.moments import before
+
+PRE = "--pre-deploy"
+ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
+CREATE_INK = m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])
+
+
+@pytest.fixture(autouse=True)
+def _deploy(books: Books) -> None:
+    books.deploy("'a', 'abc'", code=char())
+
+
+def test_targets_in_both_directions_are_refused(books: Books) -> None:
+    books.project.add("press", "0001_step", [CREATE_INK])
+    planner = PostDeployPlanner(connection, Request())
+    with pytest.raises(InvalidMigrationPlan, match="both apply and revert"):
+        planner.select([("shop", None), ("press", "0001_step")])
+
+
+def test_migration_that_two_apps_have_overtaken_is_applied(books: Books) -> None:
+    books.add(m.RemoveField("Book", "code"))
+    books.add(ADD_SIZE)
+    dependencies = [("shop", "0003_step")]
+    books.project.add("press", "0009_step", [CREATE_INK], dependencies=dependencies)
+    migrate(PRE)
+    migrate()
+    assert applied() == ["0001", "0002", "0003", "0009"]
+
+
+def test_rollback_without_a_safe_stage_is_refused(books: Books) -> None:
+    """The checks of ``check_migrations`` don't run for a rollback."""
+    books.add(m.RenameField("Book", "code", "isbn"))
+    books.add(m.RemoveField("Book", "title"))
+    migrate()
+    with pytest.raises(CommandError, match=r"shop\.0002_step"):
+        migrate(PRE, "--undo")
+    assert (applied(), column("isbn")) == (["0001", "0002", "0003"], ["abc"])
+
+
+def test_target_leaves_the_temporary_changes_of_another_app(books: Books) -> None:
+    books.project.add("press", "0007_step", [CREATE_INK])
+    for name in ("green", "red"):
+        addition = m.AddField("Ink", name, IntegerField(null=True))
+        books.project.add("press", f"0008_{name}", [addition])
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    migrate("press", "0007")
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    assert column("code") == ["abc", ""]
+
+
+def test_older_release_that_names_its_app_ends_no_rollout(books: Books) -> None:
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    books.project.path("shop", "0002_step").unlink()
+    migrate("shop")
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    assert column("code") == ["abc", ""]
+
+
+def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
+    books: Books,
+) -> None:
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    migrate()
+    books.add(m.AlterField("Book", "size", IntegerField(null=True, unique=True)))
+    migrate()
+    books.add(m.AlterField("Book", "size", IntegerField()))
+    migrate(PRE)
+    for name in ("0003_step", "0004_step"):
+        books.project.path("shop", name).unlink()
+    migrate()
+    assert query("SELECT kind FROM syzygy_temporary_change") == [("dropped UNIQUE",)]
+
+
+def test_rollback_relaxes_the_column_of_a_pending_removal(books: Books) -> None:
+    books.add(ADD_SIZE)
+    migrate()
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE, "shop", "0001")
+    execute("INSERT INTO shop_book (title, size) VALUES ('new', 1)")
+    assert column("code") == ["abc", ""]
+
+
+def test_migration_that_another_process_has_applied_is_not_faked(books: Books) -> None:
+    books.add(ADD_SIZE)
+    books.add(m.RemoveField("Book", "code"))
+    apply_elsewhere = partial(
+        MigrationRecorder(connection).record_applied, "shop", "0003_step"
+    )
+    with (
+        before("INSERT INTO .django_migrations.", apply_elsewhere),
+        pytest.raises(CommandError, match="Another process has applied"),
+    ):
+        migrate("--fake")
+
+
+def test_inconsistent_history_is_found_without_migrating(books: Books) -> None:
+    books.add(ADD_SIZE)
+    migrate()
+    MigrationRecorder(connection).record_unapplied("shop", "0001_step")
+    assert "applied before its dependency" in str(find_refusal(connection))

@@ -1,0 +1,398 @@
+"""``migrate --plan`` shows each step, and ``migrate`` runs and reports those steps."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
+
+from syzygy import signals
+from syzygy.database.backends import errors, get_backend
+from syzygy.database.backends.forecast import Forecast
+from syzygy.database.backends.postgresql import probe
+from syzygy.database.backends.statements import Statement
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    only_servers,
+    rename_by_conversion,
+)
+from tests.support.fields import char
+from tests.support.planned import migrate_as_planned, read_plan
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
+ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
+WIDEN = m.AlterField("Book", "n", BigIntegerField())
+
+
+def describe(steps: list[dict[str, Any]]) -> list[str]:
+    return [step["description"] for step in steps if step["kind"] != "journal"]
+
+
+def has_pending_changes(*arguments: str) -> bool:
+    try:
+        migrate("--check", *arguments)
+    except SystemExit:
+        return True
+    return False
+
+
+def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.add(ADD_STOCK)
+    books.add(m.RemoveField("Book", "code"))
+    assert describe(migrate_as_planned(PRE, verbosity=0)) == [
+        "Give shop_book.code a temporary default",
+        "Add field stock to Book",
+    ]
+    removal, default = migrate_as_planned(verbosity=0)
+    assert (removal["migration"], removal["table"]) == ("shop.0003_step", "shop_book")
+    assert (removal["destructive"], default["destructive"]) == (True, False)
+    assert default["description"] == "Drop the temporary default of shop_book.stock"
+    assert not removal["unknown"]
+    assert not any(
+        step["destructive"] for step in migrate_as_planned(PRE, "--undo", verbosity=0)
+    )
+    assert migrate_as_planned("--undo", verbosity=0)[0]["destructive"]
+    assert read_plan("--undo") == []
+
+
+@pytest.mark.parametrize("is_indexed", [False, True])
+def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
+    books: Books, is_indexed: bool
+) -> None:
+    # SQLite copies the table to drop an indexed column, and again for the default.
+    books.deploy("'a', 'x', 'y'", code=char(db_index=is_indexed), note=char())
+    books.add(ADD_STOCK)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    books.add(m.AlterField("Book", "note", char(db_column="remark")))
+    *_, default = migrate_as_planned(verbosity=0)
+    assert default["description"] == "Drop the temporary default of shop_book.stock"
+    assert not any('"code"' in sql or '"note"' in sql for sql in default["sql"])
+
+
+def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.add(ADD_STOCK)
+    assert has_pending_changes(PRE)
+    migrate_as_planned(PRE, verbosity=0)
+    assert not has_pending_changes(PRE)
+    assert has_pending_changes()
+    assert "shop.0002_step: Drop the temporary default of" in migrate("--plan")
+    migrate_as_planned(verbosity=0)
+    assert not has_pending_changes()
+
+
+@contextmanager
+def as_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Connect as a user who has only the privilege SELECT."""
+    name = f"reader_{uuid.uuid4().hex[:8]}"
+    settings = connection.settings_dict
+    execute(f"CREATE USER {name}")
+    if connection.vendor == "postgresql":
+        execute(
+            f"ALTER USER {name} PASSWORD 'secret'; GRANT pg_read_all_data TO {name}"
+        )
+    else:
+        execute(f"ALTER USER {name} IDENTIFIED BY 'secret'")
+        execute(f"GRANT SELECT ON `{settings['NAME']}`.* TO {name}")
+    with monkeypatch.context() as patch:
+        patch.setitem(settings, "USER", name)
+        patch.setitem(settings, "PASSWORD", "secret")
+        connection.close()
+        try:
+            yield
+        finally:
+            connection.close()
+    execute(f"DROP USER {name}")
+
+
+@only_servers
+def test_user_who_may_only_read_gets_the_same_answers(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    books.deploy("'a', 'x'", code=char())
+    books.count_as_large()
+    books.add(ADD_STOCK)
+    books.add(*rename_by_conversion("code", "isbn", char(default="")))
+    expected = describe(read_plan(PRE))
+    with as_reader(monkeypatch):
+        assert describe(read_plan(PRE)) == expected
+    migrate(PRE)
+    with as_reader(monkeypatch):
+        assert not has_pending_changes(PRE)
+        assert has_pending_changes()
+
+
+def test_rows_of_the_old_release_do_not_close_the_start_gate(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert not has_pending_changes(PRE)
+
+
+def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(ADD_INDEX)
+    before = schema()
+    assert "CREATE INDEX" not in migrate("--plan")
+    assert "CREATE INDEX" in migrate("--plan", "-v", "2")
+    assert schema() == before
+    assert "syzygy_rollout" not in connection.introspection.table_names()
+
+
+def test_plan_runs_no_code_and_says_what_it_cannot_know(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.SeparateDatabaseAndState([m.RunPython(delete_books)]))
+    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4)))
+    *_, code, addition = read_plan()
+    assert code["unknown"] == ["it runs Python code"]
+    assert "a function computes the default of token" in addition["unknown"]
+    assert column("title") == ["a"]
+
+
+def delete_books(apps: Any, schema_editor: Any) -> None:
+    raise AssertionError("The plan has run a data migration.")
+
+
+def insert_book() -> int:
+    execute("INSERT INTO shop_book (title) VALUES ('by a default')")
+    return 1
+
+
+def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "stock", IntegerField(default=insert_book)))
+    assert "would run INSERT" in migrate(PRE, "--plan")
+    books.add(m.RemoveField("Book", "stock"), m.DeleteModel("Book"))
+    assert [step["migration"] for step in read_plan() if step["destructive"]] == [
+        "shop.0003_step"
+    ]
+    assert column("title") == ["a"]
+
+
+@only_servers
+def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None:
+    books.deploy("'a', 1", "'b', 2", n=IntegerField())
+    execute(
+        "ANALYZE shop_book"
+        if connection.vendor == "postgresql"
+        else "ANALYZE TABLE shop_book"
+    )
+    books.add(WIDEN)
+    step = read_plan()[-1]
+    assert (step["table"], step["rows"]) == ("shop_book", 2)
+    assert step["bytes"] > 0
+    assert step["rewrites"]
+    assert step["long_lock"]
+    assert "writes" in step["blocks"]
+
+
+@only_postgresql
+def test_online_steps_are_planned_and_block_nothing_for_long(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.count_as_large()
+    books.add(ADD_INDEX, WIDEN, m.AlterField("Book", "title", char(30)))
+    steps = migrate_as_planned(verbosity=0)
+    assert not any(step["long_lock"] or step["unknown"] for step in steps)
+    [build] = [step for step in steps if "CONCURRENTLY" in " ".join(step["sql"])]
+    assert (build["scans"], build["blocks"]) == (True, "nothing")
+    assert build["lock"] == "SHARE UPDATE EXCLUSIVE"
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.count_as_large()
+    execute("GRANT SELECT (n) ON shop_book TO PUBLIC")
+    books.add(WIDEN)
+    warning = "shop_book is locked while it is rewritten: privileges are granted on n."
+    report = StringIO()
+    call_command("check_migrations", "--format", "markdown", stdout=report)
+    assert warning in report.getvalue()
+    assert (
+        "rewrites the table, blocks reads and writes (ACCESS EXCLUSIVE) |"
+        in report.getvalue()
+    )
+    assert f"WARNING: {warning}" in migrate(PRE, "--plan")
+    assert warning in migrate(PRE)
+
+
+@only_postgresql
+def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(ADD_STOCK, m.RunPython(delete_books))
+    assert "WARNING: shop_book is locked" in migrate("--plan")
+
+
+def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
+    books.deploy("'a'", "'b'")
+    books.add(
+        m.AddField(
+            "Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)
+        )
+    )
+    migrate_as_planned(PRE, verbosity=0)
+    execute("INSERT INTO shop_book (title) VALUES ('c')")
+    migrate_as_planned(verbosity=0)
+    first, second, third = column("token")
+    assert len({first, second, None}) == 3
+    assert third is None
+
+
+@only_postgresql
+def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.RunSQL("ALTER TABLE shop_book ADD copied text DEFAULT lower('A')"))
+    assert not read_plan()[-1]["rewrites"]
+    execute("SET default_transaction_read_only = on")
+    try:
+        step = read_plan()[-1]
+    finally:
+        execute("RESET default_transaction_read_only")
+    assert step["rewrites"]
+    assert "can't be tried on a temporary table" in step["assumption"]
+
+
+def test_steps_are_printed_logged_and_signalled(
+    books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    books.deploy("'a'")
+    books.add(ADD_STOCK)
+    migrate(PRE)
+    events = []
+
+    def receive(signal: object, description: str, **arguments: Any) -> None:
+        events.append((signal, description, arguments["migration"], arguments["table"]))
+        raise RuntimeError("A receiver that fails doesn't stop the migration.")
+
+    signals.pre_step.connect(receive)
+    signals.post_step.connect(receive)
+    description = "Drop the temporary default of shop_book.stock"
+    try:
+        with caplog.at_level(logging.INFO, "syzygy"):
+            assert f"  {description}... OK\n" in migrate()
+    finally:
+        signals.pre_step.disconnect(receive)
+        signals.post_step.disconnect(receive)
+    step = description, "shop.0002_step", "shop_book"
+    assert events == [(signals.pre_step, *step), (signals.post_step, *step)]
+    [record] = [vars(record) for record in caplog.records if record.name == "syzygy"]
+    assert "stock" in record["statements"][0]
+    assert record["duration"] > 0
+    assert applied() == ["0001", "0002"]
+
+
+@only_postgresql
+def test_logs_have_only_statements_that_ran(
+    books: Books, caplog: pytest.LogCaptureFixture
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.count_as_large()
+    books.add(ADD_INDEX)
+    with (
+        caplog.at_level(logging.INFO, "syzygy"),
+        caplog.at_level(logging.DEBUG, "django.db.backends.schema"),
+    ):
+        migrate()
+    assert (
+        caplog.text.count("CREATE INDEX")
+        == caplog.text.count("CREATE INDEX CONCURRENTLY")
+        == 2
+    )
+
+
+@only_postgresql
+def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    update = "UPDATE shop_book SET n = 7; COMMIT; SELECT 'done'"
+    books.add(
+        m.RunSQL(
+            f"ALTER TABLE shop_book ADD COLUMN x int -- the book's rank\n; {update}"
+        )
+    )
+    books.add(WIDEN)
+    read_plan()
+    assert column("n") == [1]
+
+
+@only_postgresql
+def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    add_column = r"ALTER TABLE shop_book ADD x text DEFAULT lower('\'')"
+    books.add(m.RunSQL([f"{add_column}; UPDATE shop_book SET n = 7; COMMIT; --')"]))
+    execute("SET standard_conforming_strings = off")
+    read_plan()
+    assert column("n") == [1]
+
+
+@only_postgresql
+def test_probe_runs_nothing_but_alter_table(books: Books) -> None:
+    """Another statement may name the real table a second time."""
+    books.deploy("'a'")
+    backend = get_backend(connection)
+    statement = Statement("TRUNCATE shop_book, shop_book", vendor="postgresql")
+    with probe.empty_copy(backend, "shop_book", Forecast()):
+        with pytest.raises(errors.CannotProbe):
+            probe.is_rewritten_by(backend, statement)
+        assert column("title") == ["a"]
+
+
+def get_second_number() -> int:
+    return int(column("n")[1])
+
+
+def insert_second_book(apps: Any, schema_editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(title="b", n=2)
+
+
+@only_servers
+def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.count_as_large()
+    books.add(m.RunPython(insert_second_book))
+    books.add(m.AddField("Book", "stock", IntegerField(default=get_second_number)))
+    migrate_as_planned(PRE, verbosity=0)
+    assert column("stock") == [2, 2]
+
+
+@only_postgresql
+def test_prebuilt_column_of_a_faked_migration_is_never_dropped(books: Books) -> None:
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(m.AddField("Book", "n", IntegerField(null=True, db_index=True)))
+
+    def interrupt(execute: Any, sql: str, *args: Any) -> Any:
+        if sql.startswith("CREATE INDEX CONCURRENTLY"):
+            raise KeyboardInterrupt
+        return execute(sql, *args)
+
+    with connection.execute_wrapper(interrupt), pytest.raises(KeyboardInterrupt):
+        migrate()
+    migrate("--fake")
+    execute("UPDATE shop_book SET n = 5")
+    books.add(
+        m.RenameField("Book", "n", "old_n"),
+        m.AddField("Book", "n", IntegerField(null=True)),
+    )
+    migrate()
+    assert column("old_n") == [5]

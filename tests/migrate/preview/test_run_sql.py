@@ -1,0 +1,130 @@
+"""The plan, lock timeouts and ``check_migrations`` agree on what a ``RunSQL`` locks."""
+
+from contextlib import closing
+from io import StringIO
+from typing import Any
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import IntegerField
+
+from tests.support.books import (
+    Books,
+    applied,
+    copies_online,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    query,
+)
+
+ALTER = "ALTER TABLE shop_book"
+ADD_AND_VALIDATE = (
+    f"{ALTER} ADD CONSTRAINT c CHECK (n > 0) NOT VALID, VALIDATE CONSTRAINT c"
+)
+
+
+@pytest.fixture
+def huge(books: Books, settings: Any) -> Books:
+    """The books, in a table that counts as larger than any limit."""
+    books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    return books
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        ADD_AND_VALIDATE,
+        f'{ALTER} ADD "concurrently" integer',
+        "DO $$ BEGIN PERFORM 1; END $$; CLUSTER shop_book USING shop_book_pkey",
+        rf"SELECT E'\''; {ALTER} ADD x text DEFAULT ''",
+        "VACUUM FULL shop_book",
+    ],
+)
+def test_statement_that_blocks_clients_has_a_lock_timeout(
+    huge: Books, monkeypatch: pytest.MonkeyPatch, sql: str
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
+    huge.add(m.RunSQL(sql), atomic=False, allow_long_locks=True)
+    with closing(connection.copy()) as client, client.cursor() as cursor:
+        # Without a lock timeout, the migration gets its lock after this time.
+        cursor.execute("SET idle_in_transaction_session_timeout = '20s'")
+        cursor.execute("BEGIN; SELECT * FROM shop_book")
+        with pytest.raises(CommandError, match="Gave up waiting for a lock"):
+            migrate()
+    migrate()
+    assert applied() == ["0001", "0002"]
+    assert query("SHOW lock_timeout") == [("0",)]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"-- It's midnight.\n{ALTER} ADD d date DEFAULT date_trunc('day', now());",
+        f"/* a /* nested */ one's */ {ALTER} ADD x text DEFAULT lower('A; -- B')",
+        rf"{ALTER} ADD x text DEFAULT lower('\'); {ALTER} ADD y int DEFAULT abs(1 # 2)",
+        f"DO $$ BEGIN IF true THEN {ALTER} ADD x text DEFAULT lower('THEN'); "
+        "END IF; END $$",
+        "/* a /* nested */ comment */ CREATE INDEX CONCURRENTLY ON shop_book (n)",
+    ],
+)
+def test_strings_and_comments_make_no_long_lock(huge: Books, sql: str) -> None:
+    huge.add(m.RunSQL(sql), atomic=False)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_mysql
+def test_strings_and_comments_of_mysql_make_no_long_lock(huge: Books) -> None:
+    sql = f"# It's new.\n{ALTER} ADD x char(9) DEFAULT 'it\\'s; #1'"
+    huge.add(m.RunSQL([sql]))
+    migrate()
+    assert query("SELECT DISTINCT x FROM shop_book") == [("it's; #1",)]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"{ALTER} ADD x int; DO $$ BEGIN EXECUTE 'UPDATE shop_book SET x = 1'; END $$",
+        f"DO $$BEGIN {ALTER} ALTER n TYPE bigint; END$$",
+        "CREATE TRIGGER t BEFORE UPDATE ON shop_book FOR EACH ROW EXECUTE FUNCTION "
+        "suppress_redundant_updates_trigger(); CREATE INDEX ON shop_book (n)",
+    ],
+)
+def test_long_lock_is_found_anywhere_in_a_script(huge: Books, sql: str) -> None:
+    huge.add(m.RunSQL(sql))
+    with pytest.raises(CommandError, match="shop_book is locked while it is"):
+        migrate()
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        pytest.param(ADD_AND_VALIDATE, marks=only_postgresql),
+        pytest.param(
+            ADD_AND_VALIDATE.replace(",", f"; {ALTER}"), marks=only_postgresql
+        ),
+        pytest.param(f"{ALTER} MODIFY n bigint", marks=only_mysql),
+    ],
+)
+def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
+    huge: Books, sql: str
+) -> None:
+    huge.add(m.RunSQL(sql, ""))
+    if copies_online():
+        assert "is locked" not in migrate()
+    else:
+        with pytest.raises(CommandError, match="shop_book is locked while it is"):
+            migrate()
+    # An applied migration has no plan, so its locks are estimated from its text.
+    migrate("--allow-long-locks")
+    stdout = StringIO()
+    call_command("check_migrations", "--all", stdout=stdout)
+    assert "This can lock shop_book for a long time" in stdout.getvalue()

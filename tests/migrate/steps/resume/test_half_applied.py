@@ -1,0 +1,72 @@
+"""Commands say what a half-applied migration has left on MySQL."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import migrations as m
+from django.db.models import IntegerField, UniqueConstraint
+
+from tests.support.books import Books, execute, migrate, only_mysql, read_status
+from tests.support.schema import schema
+
+pytestmark = only_mysql
+
+OPERATIONS = [
+    m.AddConstraint("book", UniqueConstraint(fields=[name], name=f"one_{name}"))
+    for name in ("title", "n")
+]
+HAS_RUN = "Has run: Create constraint one_title"
+
+
+def stop_halfway(books: Books) -> None:
+    books.deploy("'a', 1", "'b', 1", n=IntegerField())
+    books.add(*OPERATIONS)
+    migrate("--pre-deploy")
+    with pytest.raises(CommandError, match="Duplicate"):
+        migrate()
+
+
+def test_refusal_says_what_has_run_before_an_edit(books: Books) -> None:
+    stop_halfway(books)
+    books.correct(m.RunSQL("UPDATE shop_book SET n = id"), *OPERATIONS)
+    with pytest.raises(CommandError, match=f"{HAS_RUN} on model book\nRestore"):
+        migrate()
+
+
+@pytest.mark.parametrize("has_file", [False, True])
+@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+def test_rollback_names_what_stays(
+    books: Books, target: list[str], has_file: bool
+) -> None:
+    stop_halfway(books)
+    if not has_file:
+        books.project.path("shop", "0002_step").unlink()
+    for stage in (["--pre-deploy"], []):
+        output = migrate(*stage, *target)
+        assert HAS_RUN in output
+        assert "one_n" not in output
+        assert "--resume-at shop.0002_step:1" in output
+    execute("ALTER TABLE shop_book DROP INDEX one_title")
+    assert HAS_RUN not in migrate(*target, "--resume-at", "shop.0002_step:1")
+    assert schema() == schema("other")
+    assert read_status()["next"] == "Nothing."
+
+
+def test_entry_of_the_second_release_candidate_is_resumed(books: Books) -> None:
+    def without_descriptions(progress: Any) -> dict[str, Any]:
+        stored = asdict(progress)
+        del stored["descriptions"]
+        return stored
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(
+            "syzygy.migrate.steps.resume.progress.asdict", without_descriptions
+        )
+        stop_halfway(books)
+    books.execute_in_both("UPDATE shop_book SET n = id")
+    assert "continues at operation 2" in migrate()
+    books.assert_same_as_django()

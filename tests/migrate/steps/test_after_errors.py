@@ -1,0 +1,347 @@
+"""After an error, no statement is skipped, and nothing harmful stays."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from itertools import count
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import OperationalError, connection
+from django.db import migrations as m
+from django.db.models import (
+    BigIntegerField,
+    F,
+    Func,
+    Index,
+    IntegerField,
+    PositiveIntegerField,
+    TextField,
+)
+
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.errors import is_interruption
+from syzygy.operations import ConvertFields
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    query,
+)
+from tests.support.fields import refer
+from tests.support.moments import before, client
+from tests.support.processes import wait_until
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+REMOVE_N = m.RemoveField("Book", "n")
+DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."
+FAIL = "INSERT INTO missing VALUES (1)"
+FIND_INVALID = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
+CANCEL_WAITING_BUILD = """
+    SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index
+    WHERE datname = current_database() AND phase LIKE 'waiting%'
+"""
+
+
+@contextmanager
+def killed_before(statement: str) -> Iterator[None]:
+    def kill() -> None:
+        raise SystemExit
+
+    with before(statement, kill), pytest.raises(SystemExit):
+        yield
+    connection.close()
+
+
+def cancel() -> None:
+    raise OperationalError(1317, "Query execution was interrupted")
+
+
+@only_mysql
+def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "sequel", refer("shop.Book", default=1)))
+    migrate()
+    books.add(m.RemoveField("Book", "sequel"))
+    # To allow NULL, Django drops the foreign key, alters the column, and adds the key.
+    for _ in range(2):
+        with (
+            before("ALTER TABLE .shop_book. MODIFY", cancel),
+            pytest.raises(CommandError, match="was interrupted"),
+        ):
+            migrate(PRE)
+        [(entry,)] = query(
+            "SELECT definition FROM syzygy_temporary_change "
+            "WHERE kind = 'unfinished statement'"
+        )
+        assert "MODIFY" in entry
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    assert column("sequel_id") == [1, None]
+
+
+@only_mysql
+@pytest.mark.parametrize("rollback", [[PRE, "--undo"], ["--undo"], ["shop", "0001"]])
+def test_rollback_does_not_complete_a_drop(books: Books, rollback: list[str]) -> None:
+    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.add(REMOVE_N)
+    migrate(PRE)
+    with killed_before(DROP_N):
+        migrate()
+    migrate(*rollback)
+    assert column("n") == [7]
+    assert schema() == schema("other")
+
+
+@only_mysql
+def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
+    books: Books,
+) -> None:
+    # MySQL 9.6 rejects a new row that refers to its own generated key.
+    books.deploy("'a', NULL", sequel=refer("shop.Book", null=True, db_column="sequel"))
+    books.execute_in_both("UPDATE shop_book SET sequel = 1")
+    books.add(m.RemoveField("Book", "sequel"))
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
+        migrate()
+    with pytest.raises(CommandError, match="The drop itself hasn't run") as caught:
+        migrate("--undo")
+    [name] = re.findall(r"-- ALTER TABLE .* DROP FOREIGN KEY (.*)", str(caught.value))
+    key = "FOREIGN KEY (sequel) REFERENCES shop_book (id)"
+    execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
+    migrate("--undo")
+    assert column("sequel") == [1]
+    assert schema() == schema("other")
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [REMOVE_N, m.RunSQL(FAIL, "")],
+        [m.RunSQL(["ALTER TABLE shop_book DROP n", FAIL], "")],
+    ],
+    ids=["operation", "script"],
+)
+def test_rollback_does_not_overlook_a_finished_drop(
+    books: Books, operations: list[Any]
+) -> None:
+    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.add(*operations)
+    with pytest.raises(CommandError, match="missing"):
+        migrate()
+    with pytest.raises(CommandError, match="doesn't complete that drop") as caught:
+        migrate("shop", "0001")
+    assert "keep the data" not in str(caught.value)  # The column is gone.
+
+
+@only_mysql
+def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
+    books.deploy("'a'")
+    field = IntegerField(null=True)
+    books.add(m.AddField("Book", "n", field), m.AddField("Book", "m", field))
+    migrate()
+    execute("UPDATE shop_book SET n = 7")
+    with killed_before(DROP_N):
+        migrate("shop", "0001")
+    with pytest.raises(CommandError, match="doesn't complete that drop"):
+        migrate()
+    assert column("n") == [7]
+
+
+@only_mysql
+def test_newer_release_does_not_complete_a_drop_before_its_rollout(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "sequel", refer("shop.Book", null=True)))
+    migrate()
+    execute("UPDATE shop_book SET sequel_id = 1")
+    books.add(m.RemoveField("Book", "sequel"))
+    # Django has dropped the foreign key by then.
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
+        migrate()
+    migrate(PRE)
+    assert column("sequel_id") == [1]
+
+
+@only_mysql
+def test_old_release_does_not_complete_a_drop(books: Books) -> None:
+    books.deploy("'a', 7, 8", n=IntegerField(null=True), m=IntegerField(null=True))
+    books.add(m.RemoveField("Book", "m"), REMOVE_N)
+    with killed_before(DROP_N):
+        migrate()
+    books.project.path("shop", "0002_step").unlink()
+    with pytest.raises(CommandError, match="doesn't complete that drop"):
+        migrate()
+    assert column("n") == [7]
+
+
+@only_mysql
+@pytest.mark.parametrize("statement", [DROP_N, "DROP TRIGGER IF EXISTS \\w+(?<!_0)$"])
+def test_interrupted_conversion_is_completed_before_it_is_undone(
+    books: Books, statement: str
+) -> None:
+    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.add(m.AddField("Book", "cents", IntegerField(null=True)))
+    conversion = ConvertFields("Book", {"cents": F("n") * 100}, {"n": F("cents") / 100})
+    books.add(conversion, REMOVE_N)
+    migrate(PRE)
+    with killed_before(statement):
+        migrate()
+    execute("UPDATE shop_book SET cents = 900")
+    with pytest.raises(CommandError, match="repeat the interrupted command") as caught:
+        migrate(PRE, "--undo")
+    assert "keep the data" not in str(caught.value)  # The old column is stale.
+    migrate()
+    migrate(PRE, "--undo")
+    assert column("n") == [9]
+
+
+@only_mysql
+def test_drop_that_never_got_its_lock_can_be_undone(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
+    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.add(REMOVE_N)
+    migrate(PRE)
+    with (
+        client("BEGIN", "SELECT title FROM shop_book"),
+        pytest.raises(CommandError, match="Gave up waiting"),
+    ):
+        migrate()
+    migrate(PRE, "--undo")
+    assert column("n") == [7]
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RunSQL(
+            "ALTER TABLE `shop_book` ADD COLUMN `x` integer NULL, ADD CONSTRAINT `k` "
+            "FOREIGN KEY (`n`) REFERENCES `shop_shelf` (`id`)"
+        ),
+        m.AddField("Book", "sequel", refer("shop.Book", null=True, default=99)),
+        m.AddField("Book", "sequel", refer("shop.Book", null=True, db_default=99)),
+    ],
+)
+def test_foreign_key_is_checked_unless_its_column_is_empty(
+    books: Books, operation: Any
+) -> None:
+    books.deploy("'a', 99", n=IntegerField(null=True))
+    execute("CREATE TABLE shop_shelf (id integer PRIMARY KEY)")
+    books.add(operation)
+    with pytest.raises(CommandError, match="foreign key constraint fails"):
+        migrate()
+
+
+@only_postgresql
+@pytest.mark.parametrize("code", ["program_limit_exceeded", "disk_full"])
+def test_failed_build_leaves_no_invalid_index(books: Books, code: str) -> None:
+    books.deploy("'a', ''", note=TextField())
+    books.count_as_large()
+    execute(
+        "CREATE FUNCTION fail(text) RETURNS text IMMUTABLE LANGUAGE plpgsql "
+        f"AS $$BEGIN RAISE {code}; END$$"
+    )
+    books.add(
+        m.AddIndex("Book", Index(fields=["title"], name="by_title")),
+        m.AddIndex("Book", Index(Func("note", function="fail"), name="by_note")),
+    )
+    with pytest.raises(CommandError, match=code):
+        migrate()
+    assert not query(FIND_INVALID)
+    # After an interruption, the next run reuses the complete index.
+    prebuilt = [line for line in schema() if "syzygy_ahead_" in line]
+    assert len(prebuilt) == (1 if code == "disk_full" else 0)
+
+
+@only_postgresql
+def test_cleanup_does_not_wait_for_ever(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.migrate.online.prebuilt.CLEANUP_SECONDS", 0.1)
+    books.deploy("'a'")
+    books.count_as_large()
+    books.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+
+    def cancel_when_it_waits(cursor: Any) -> None:
+        def try_to_cancel() -> bool:
+            cursor.execute(CANCEL_WAITING_BUILD)
+            return bool(cursor.fetchall())
+
+        wait_until(try_to_cancel)
+
+    with (
+        client("BEGIN", "UPDATE shop_book SET title = 'b'"),
+        client() as administrator,
+        ThreadPoolExecutor() as pool,
+    ):
+        pool.submit(cancel_when_it_waits, administrator)
+        with pytest.raises(CommandError, match=r"couldn't be dropped .Gave up waiting"):
+            migrate()
+    # The invalid index that is left doesn't force the next build to take a long lock.
+    assert "is locked while" not in migrate()
+    assert applied() == ["0001", "0002"]
+    assert not query(FIND_INVALID)
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "statement",
+    ["CREATE TEMP TABLE", r"(?s)\s*SELECT\s+c.conname"],
+    ids=["probe", "sql"],
+)
+@pytest.mark.parametrize("failing_call", [1, 2, 3])
+def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
+    books: Books, statement: str, failing_call: int
+) -> None:
+    books.deploy("'a', 1", n=PositiveIntegerField())
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", BigIntegerField()))
+    file_of_table = "SELECT pg_relation_filenode('shop_book')"
+    original_file = query(file_of_table)
+    calls = count(1)
+
+    def cancel(execute: Any, sql: str, params: Any, *args: Any) -> Any:
+        if re.match(statement, str(sql)) and next(calls) == failing_call:
+            sql, params = (
+                "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(9)",
+                None,
+            )
+        return execute(sql, params, *args)
+
+    with connection.execute_wrapper(cancel), suppress(CommandError):
+        migrate()
+    assert next(calls) > 1
+    migrate()
+    assert query(file_of_table) == original_file
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("code", [1317, 1927, 1969, 3024, 2006, 2013])
+def test_cancelled_statement_of_mysql_is_not_optional(code: int) -> None:
+    with pytest.raises(OperationalError), get_backend(connection).optional():
+        raise OperationalError(code, "The statement has not finished.")
+
+
+@pytest.mark.parametrize("code", [1317, 2013, 1205, 1213])
+def test_error_of_mysql_that_may_pass_is_an_interruption(code: int) -> None:
+    assert is_interruption(OperationalError(code, "The statement has not finished."))
+
+
+def test_lost_connection_without_a_code_is_not_optional() -> None:
+    error = OperationalError("The server has closed the connection.")
+    assert is_interruption(error)
+    with pytest.raises(OperationalError), get_backend(connection).optional():
+        raise error

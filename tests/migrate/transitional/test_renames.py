@@ -1,0 +1,267 @@
+"""Columns and tables get other names. SYZYGY_TEST_DB names the database."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection
+from django.db import migrations as m
+from django.db.models import (
+    BigAutoField,
+    F,
+    IntegerField,
+    JSONField,
+    ManyToManyField,
+)
+
+from syzygy.constants import Stage
+from syzygy.database.journal.tables import Journal
+from syzygy.operations import AlterField, ConvertFields, RenameField, RenameModel
+from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.fields import char
+from tests.support.kills import run_killed
+from tests.support.project import Project
+from tests.support.rollout import Rollout, values
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+OLD_FAILS = "The old release fails on shop_book until it is replaced."
+NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'
+
+
+@pytest.fixture(autouse=True)
+def _few_apps(settings: Any, database: None) -> None:
+    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+
+
+@pytest.fixture
+def third_party(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+
+
+def read_columns() -> set[str]:
+    with connection.cursor() as cursor:
+        columns = connection.introspection.get_table_description(cursor, "shop_book")
+    return {each.name for each in columns} - {"id", "title"}
+
+
+def assert_no_temporary_changes() -> None:
+    assert not Journal(connection).get_entries()
+
+
+def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    before = schema()
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    assert OLD_FAILS in migrate(PRE, "--plan")
+    assert OLD_FAILS in migrate(PRE)
+    assert_no_temporary_changes()
+    books.assert_same_as_django()
+    migrate()
+
+    assert "old release fails on shop_book until the undo" in migrate(PRE, "--undo")
+    assert read_columns() == {"size"}
+    migrate("--undo")
+    assert schema() == before
+    assert column("n") == [1]
+
+
+def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    before = schema()
+    books.add(RenameField("Book", "n", "size", Stage.POST_DEPLOY))
+    assert NEW_FAILS in migrate(PRE)
+    assert schema() == before
+    migrate()
+    books.assert_same_as_django()
+
+    output = migrate(PRE, "--undo")
+    assert "The new release fails on shop_book until it is replaced." in output
+    assert schema() == before
+
+
+def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    migrate(PRE)
+    books.project.path("shop", "0002_step").unlink()
+    with pytest.raises(CommandError, match=r"(?s)n was dropped or renamed.*a rename"):
+        migrate(PRE)
+
+
+@pytest.mark.usefixtures("third_party")
+def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(m.RenameField("Book", "n", "size"))
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+    with pytest.raises(CommandError, match="no stage is safe"):
+        migrate(PRE)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = Stage.POST_DEPLOY
+    assert NEW_FAILS in migrate(PRE)
+    assert read_columns() == {"n"}
+    del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
+    output = migrate(PRE)
+    assert "runs pre-deploy by a fallback" in output
+    assert OLD_FAILS in output
+    books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("third_party")
+def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.add(m.RenameField("Book", "n", "size"), m.RemoveField("Book", "code"))
+    assert OLD_FAILS in migrate(PRE)
+    assert read_columns() == {"size", "code"}
+    books.execute_in_both("DELETE FROM shop_book")
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.usefixtures("third_party")
+@pytest.mark.parametrize(
+    ("operation", "tables"),
+    [
+        (m.RenameField("Book", "tags", "labels"), "shop_book_tags"),
+        (m.RenameModel("Tag", "Label"), "shop_tag, shop_book_tags"),
+        (m.AlterModelTable("Tag", "tags"), "shop_tag"),
+    ],
+    ids=["join-table", "model", "table"],
+)
+def test_warning_names_the_renamed_tables(
+    books: Books, operation: Any, tables: str
+) -> None:
+    books.deploy()
+    books.add(
+        m.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+    )
+    migrate()
+    books.add(operation)
+    assert f"The old release fails on {tables} until it is replaced." in migrate(PRE)
+
+
+@pytest.mark.parametrize(
+    ("rename", "table", "name"),
+    [
+        (RenameField("Book", "n", "size", Stage.PRE_DEPLOY), "shop_book", "size"),
+        (RenameModel("Book", "Novel", Stage.PRE_DEPLOY), "shop_novel", "n"),
+        (
+            AlterField(
+                "Book", "n", IntegerField(default=3, db_column="size"), Stage.PRE_DEPLOY
+            ),
+            "shop_book",
+            "size",
+        ),
+    ],
+    ids=["field", "model", "db_column"],
+)
+def test_temporary_default_follows_a_rename(
+    books: Books, rename: Any, table: str, name: str
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    books.add(rename)
+    migrate(PRE)
+    execute(f"INSERT INTO {table} (title) VALUES ('b')")
+    [change] = Journal(connection).get_entries()
+    assert change.describe() == f"{table}.{name}: temporary default"
+
+    # The first rollout is still open, and needs its default.
+    migrate("--undo")
+    assert applied() == ["0001", "0002"]
+    execute("INSERT INTO shop_book (title) VALUES ('c')")
+    assert column("n") == [3, 3, 3]
+
+    migrate(PRE)
+    migrate()
+    assert_no_temporary_changes()
+    migrate("shop", "0002")
+    books.project.path("shop", "0003_step").unlink()
+    execute("DELETE FROM shop_book WHERE title <> 'a'")
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    "later",
+    [
+        m.RemoveField("Book", "size"),
+        m.AlterUniqueTogether("Book", {("size", "code")}),
+    ],
+    ids=["removal", "unique_together"],
+)
+def test_undo_ends_the_temporary_changes_of_a_renamed_column(
+    books: Books, later: Any
+) -> None:
+    options = {}
+    if isinstance(later, m.AlterUniqueTogether):
+        options = {"unique_together": {("n", "title")}}
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char(), options=options)
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    books.add(later)
+    books.project.accept_gaps()
+    migrate(PRE)
+    assert Journal(connection).get_entries()
+    migrate("--undo")
+    assert_no_temporary_changes()
+    for name in ("0002_step", "0003_step"):
+        books.project.path("shop", name).unlink()
+    books.assert_same_as_django()
+
+
+def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
+    books: Books,
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
+    run_killed(books.project, "shop", PRE)
+    migrate()
+    assert_no_temporary_changes()
+    books.assert_same_as_django()
+
+
+def test_conversion_renames_columns_while_both_releases_write(project: Project) -> None:
+    fields = {"name": char(), "data": JSONField(null=True)}
+    both = Rollout(project, fields, [{"name": "a", "data": [1, None]}, {"name": "b"}])
+    both.develop(
+        m.AddField("product", "title", char(default=""), preserve_default=False),
+        m.AddField("product", "info", JSONField(null=True)),
+        ConvertFields("product", {"title": F("name")}, {"name": F("title")}),
+        ConvertFields("product", {"info": F("data")}, {"data": F("info")}),
+        m.RemoveField("product", "name"),
+        m.RemoveField("product", "data"),
+    )
+    both.begin()
+    both.old.create(name="c", data=7)
+    both.new.create(title="d", info={"é": "' \\ \""})
+    both.old.filter(name="a").update(name="A")
+    both.new.filter(title="b").update(title="B")
+    rows = [("A", [1, None]), ("B", None), ("c", 7), ("d", {"é": "' \\ \""})]
+    assert values(both.old, "name", "data") == rows
+    both.end()
+    assert values(both.new, "title", "info") == rows
+    both.begin_undo()
+    both.end_undo()
+    assert values(both.old, "name", "data") == rows
+
+
+def test_new_field_that_is_renamed_gets_a_default_in_a_rollback(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("book", "a", char(default="x")))
+    books.add(
+        m.AlterField("book", "a", char(default="x", db_column="a")),
+        m.RenameField("book", "a", "b"),
+    )
+    books.add(m.RenameField("book", "b", "c"))
+    migrate()
+    migrate("--pre-deploy", "--undo")
+    execute("INSERT INTO shop_book (title) VALUES ('t')")
+    migrate("--undo")

@@ -1,0 +1,516 @@
+"""The journal records each temporary change, and each command ends only its own."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+import pytest
+from django.core.management import CommandError
+from django.db import DatabaseError, IntegrityError, connection
+from django.db import migrations as m
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    CharField,
+    CheckConstraint,
+    DateTimeField,
+    DecimalField,
+    ForeignKey,
+    IntegerField,
+    ManyToManyField,
+    PositiveIntegerField,
+    Q,
+    SmallIntegerField,
+    TextField,
+)
+from django.db.models.functions import Cast
+
+from syzygy.database.journal.lock import migration_lock
+from syzygy.operations import ConvertFields
+from tests.support.books import (
+    FREEZING_TRIGGER,
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_servers,
+    query,
+    read_status,
+)
+from tests.support.fields import char
+from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
+CONVERSION = [
+    m.AddField("Book", "label", char(default="")),
+    ConvertFields(
+        "Book", {"label": Cast("n", char())}, {"n": Cast("label", IntegerField())}
+    ),
+    m.RemoveField("Book", "n"),
+]
+
+
+def price(digits: int, places: int) -> Any:
+    return DecimalField(max_digits=digits, decimal_places=places)
+
+
+class Change(NamedTuple):
+    """The field "n", its model's options, a postponed operation, and what it needs."""
+
+    field: Any
+    options: dict[str, Any]
+    operation: Any
+    kinds: set[str]
+
+
+REMOVE = m.RemoveField("Book", "n")
+CHANGES = {
+    "default": Change(IntegerField(), {}, REMOVE, {"temporary default"}),
+    "foreign-key": Change(
+        ForeignKey("shop.Book", CASCADE, db_column="n"),
+        {},
+        REMOVE,
+        {"dropped NOT NULL", "dropped foreign key"},
+    ),
+    "join-table": Change(
+        ManyToManyField("shop.Book"), {}, REMOVE, {"dropped foreign key"}
+    ),
+    "unique": Change(
+        IntegerField(unique=True, null=True),
+        {},
+        m.AlterField("Book", "n", IntegerField()),
+        {"dropped UNIQUE"},
+    ),
+    "decimal": Change(
+        price(6, 2), {}, m.AlterField("Book", "n", price(6, 3)), {"widened column"}
+    ),
+    "sign": Change(
+        PositiveIntegerField(null=True),
+        {},
+        m.AlterField("Book", "n", IntegerField()),
+        {"widened column"},
+    ),
+    "unique-together": Change(
+        IntegerField(),
+        {"unique_together": {("title", "id")}},
+        m.AlterUniqueTogether("Book", {("n",)}),
+        {"dropped unique_together"},
+    ),
+}
+each_change = pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+
+
+def withdraw(books: Books, *numbers: int) -> None:
+    """Delete migration files, as "git revert" does."""
+    for number in numbers:
+        books.project.path("shop", f"{number:04}_step").unlink()
+
+
+@each_change
+def test_change_is_on_record_until_its_migration_is_applied(
+    books: Books, change: Change
+) -> None:
+    books.deploy(n=change.field, options=change.options)
+    books.add(change.operation)
+    migrate(PRE)
+    status = read_status()
+    assert status["postponed"] == ["shop.0002_step"]
+    assert {each["kind"] for each in status["temporary"]} == change.kinds
+    assert {(each["table"], each["migration"]) for each in status["temporary"]} == {
+        ("shop_book", "shop.0002_step")
+    }
+    migrate(PRE, "--check")
+    migrate()
+    status = read_status()
+    assert (status["postponed"], status["temporary"], status["next"]) == (
+        [],
+        [],
+        "Nothing.",
+    )
+    books.assert_same_as_django()
+
+
+@each_change
+@pytest.mark.parametrize(
+    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
+)
+def test_old_code_ends_the_changes_of_a_withdrawn_release(
+    books: Books, change: Change, command: list[str]
+) -> None:
+    books.deploy(n=change.field, options=change.options)
+    books.add(change.operation)
+    migrate(PRE)
+    withdraw(books, 2)
+    migrate()  # A pod of the old release restarts.
+    assert len(read_status()["temporary"]) == len(change.kinds)
+    migrate(*command)
+    assert read_status()["next"] == "Nothing."
+    # Django gives some constraints another name when it creates them for an existing
+    # column.
+    assert count_lines("default") == count_lines("other")
+    assert count_restrictions("default") == count_restrictions("other")
+
+
+def count_lines(alias: str) -> int:
+    # On MariaDB, a check that is added to an existing column has a line of its own.
+    return sum(not re.search("CONSTRAINT .* CHECK", line) for line in schema(alias))
+
+
+def count_restrictions(alias: str) -> list[int]:
+    words = "NOT NULL", "UNIQUE", "REFERENCES", "CHECK", "DEFAULT", "6,2", "unsigned"
+    return [" ".join(schema(alias)).count(word) for word in words]
+
+
+@pytest.mark.parametrize(
+    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
+)
+def test_withdrawn_conversion_loses_its_triggers(
+    books: Books, command: list[str]
+) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(*CONVERSION)
+    migrate(PRE)
+    withdraw(books, 2, 3)
+    output = migrate(*command)
+    assert "this release doesn't have their files" in output
+    assert "  shop.0002_step\n  shop.0003_step\n" in output
+    execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
+    assert column("label") == ["1", None]
+    assert column("size") == [3, 3]
+    columns = {each["column"] for each in read_status()["temporary"]}
+    assert "n" not in columns
+    assert "size" in columns
+
+
+def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField())
+    books.add(m.AddConstraint("Book", POSITIVE))
+    migrate()
+    books.add(m.RemoveConstraint("Book", "positive"), stage="post_deploy")
+    migrate(PRE)
+    withdraw(books, 2, 3)
+    migrate()
+    assert "shop_book.positive: dropped constraint" in migrate("--status")
+
+
+def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    execute("UPDATE syzygy_temporary_change SET status = 'intended'")
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    smaller = m.AlterField("Book", "size", SmallIntegerField(default=3))
+    books.add(smaller, stage="post_deploy")
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    assert column("size") == [3]
+
+
+def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.add_pre_deploy(m.AlterField("Book", "n", IntegerField(default=3)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    assert column("n") == [3]
+
+
+def test_column_that_becomes_required_before_its_removal_may_be_omitted(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "n", IntegerField(null=True, default=3)))
+    books.add(m.AlterField("Book", "n", IntegerField(default=3)), stage="post_deploy")
+    # Neither release has the field, and one of them writes between two migrations.
+    insert = m.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
+    books.add(insert, stage="post_deploy")
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    migrate()
+    assert column("title") == ["new"]
+
+
+def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)), atomic=False)
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_change_that_has_ended_before_an_interruption_is_forgotten(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    migrate(PRE)
+    with (
+        before_statement("DELETE FROM .syzygy_temporary_change", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate()
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
+    """SQLite has to copy the table."""
+    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    execute(FREEZING_TRIGGER)
+    books.add(m.RemoveField("Book", "code"))
+    migrate(PRE)
+    execute("UPDATE shop_book SET n = 2")
+    assert column("n") == [1]
+
+
+def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> None:
+    kept = ("title", "n")
+    books.deploy("'a', 1", n=IntegerField(), options={"unique_together": {kept}})
+    books.add(m.AlterUniqueTogether("Book", {kept, ("n",)}))
+    migrate(PRE)
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
+
+
+def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField(), options={"constraints": [POSITIVE]})
+    books.add(m.RemoveConstraint("Book", "positive"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
+    assert "Rows violating positive in shop_book: 1" in migrate("--undo")
+    assert "shop_book.positive: dropped constraint" in migrate("--status")
+    execute("DELETE FROM shop_book")
+    migrate("--undo")
+    assert read_status()["temporary"] == []
+    assert schema() == schema("other")
+
+
+def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(REMOVE)
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    migrate(PRE)
+    migrate("shop", "0003")
+    assert applied() == ["0001", "0003"]
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+
+
+def test_faked_migration_leaves_nothing_on_record(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(REMOVE)
+    migrate(PRE)
+    execute("ALTER TABLE shop_book DROP COLUMN n")
+    migrate("--fake")
+    migrate()
+    assert read_status()["temporary"] == []
+
+
+def test_manual_change_stops_the_command_until_it_is_settled(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(REMOVE)
+    migrate(PRE)
+    execute("ALTER TABLE shop_book DROP COLUMN n")
+    execute("ALTER TABLE shop_book ADD COLUMN n integer")
+    with pytest.raises(CommandError, match="but the column has no default") as caught:
+        migrate()
+    assert applied() == ["0001"]
+    execute(str(caught.value).splitlines()[-1])
+    migrate()
+    books.assert_same_as_django()
+
+
+@only_mysql
+def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> None:
+    find = """
+        SELECT collation_name, column_comment FROM information_schema.columns
+        WHERE table_schema = database() AND column_name = 'code'
+    """
+    books.deploy(code=char(unique=True))
+    execute(
+        "ALTER TABLE shop_book MODIFY code varchar(20) "
+        "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
+    )
+    books.add(m.RemoveField("Book", "code"))
+    for command in (PRE, "--undo"):
+        migrate(command)
+        assert query(find) == [("utf8mb4_bin", "5%")]
+
+
+def test_status_names_the_holder_of_the_lock(books: Books) -> None:
+    books.deploy()
+    assert (
+        migrate("--status")
+        == "No rollout is on record.\nMigration lock: free\nNext: Nothing.\n"
+    )
+    with migration_lock(connection, print):
+        output = books.project.run("migrate", "--status").stdout
+    assert "Migration lock: held by " in output
+    assert "Next: Wait for the process that is migrating." in output
+
+
+def test_status_names_the_next_command(books: Books) -> None:
+    books.deploy(n=IntegerField())
+    books.add(REMOVE)
+    migrate(PRE)
+    assert read_status()["next"] == "When only the new release is running: migrate"
+    migrate()
+    migrate(PRE, "--undo")
+    assert (
+        read_status()["next"]
+        == "When only the old release is running: migrate --undo 1"
+    )
+
+
+def test_format_needs_status(books: Books) -> None:
+    with pytest.raises(CommandError, match="only with --plan and --status"):
+        migrate("--format", "json")
+
+
+def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
+    books: Books,
+) -> None:
+    books.deploy("'a', 1", n=price(6, 2))
+    books.add(m.AlterField("Book", "n", price(6, 3)))
+    migrate(PRE)
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    withdraw(books, 3)
+    migrate()
+    execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
+
+
+def test_status_never_advises_to_undo_the_next_release(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    migrate(PRE)
+    withdraw(books, 2)
+    migrate("--undo")
+    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    migrate(PRE)
+    assert "--undo" not in read_status()["next"]
+
+
+def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
+    books.deploy("'a'")
+    size = IntegerField(default=3)
+    books.add(m.AddField("Book", "size", size))
+    books.add_pre_deploy(m.SeparateDatabaseAndState([], [m.DeleteModel("Book")]))
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("title", char()),
+        ("size", size),
+    ]
+    create = m.SeparateDatabaseAndState(
+        [], [m.CreateModel("Book", fields, {"db_table": "shop_book"})]
+    )
+    books.project.add(
+        "press", "0001_step", [create], dependencies=[("shop", "0003_step")]
+    )
+    books.declare_pre_deploy("press", "0001_step")
+    migrate(PRE)
+    migrate()
+    with pytest.raises(DatabaseError):
+        execute("INSERT INTO shop_book (title) VALUES ('without a size')")
+
+
+@only_servers
+@pytest.mark.parametrize("action", ["SET DEFAULT 3", "SET DEFAULT 5", "DROP DEFAULT"])
+def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
+    books.deploy("'a'")
+    books.add_pre_deploy(
+        m.AddField("Book", "size", IntegerField(default=3)),
+        m.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
+    )
+    migrate(PRE)
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
+    books.deploy("'a', 1", n=IntegerField())
+    books.add(*CONVERSION)
+    migrate(PRE)
+    books.project.add(
+        "shop",
+        "0002_squashed",
+        CONVERSION,
+        dependencies=[("shop", "0001_step")],
+        replaces=[("shop", "0002_step")],
+    )
+    with pytest.raises(CommandError, match="0002_step is partially applied"):
+        migrate()
+    books.project.path("shop", "0002_squashed").unlink()
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:
+    settings.USE_TZ = False
+    books.deploy("'a', '2020-01-01 00:00:00'", n=DateTimeField())
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    migrate()
+    assert column("title") == ["a", "new"]
+
+
+@pytest.mark.parametrize("default", ["5% %s", 'it\'s "a" b\\c', "é日本"])
+@pytest.mark.parametrize(
+    ("kind", "options"), [(CharField, {"max_length": 20}), (TextField, {})]
+)
+def test_default_outlasts_a_later_alteration(
+    books: Books, kind: Any, options: dict[str, Any], default: str
+) -> None:
+    """SQLite and MySQL have to repeat the default that an earlier command has set."""
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "note", kind(default=default, **options)))
+    migrate(PRE)
+    books.add(
+        m.AlterField(
+            "Book", "note", kind(default=default, db_comment="Free text", **options)
+        ),
+        m.AlterField("Book", "title", char(30)),
+    )
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('old release')")
+    assert column("note") == [default, default]
+
+
+def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
+    books.deploy("'a', 'x'", code=char(default="5 %"))
+    books.add(m.AlterField("Book", "code", TextField(default="5 %")))
+    books.add(m.RemoveField("Book", "code"))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    assert column("code") == ["x", "5 %"]
+
+
+def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "isbn", char(null=True, db_column="code")))
+    migrate()
+    books.add(m.RemoveField("Book", "isbn"))
+    books.add(m.AddField("Book", "code", IntegerField(null=True)))
+    with pytest.raises(CommandError, match="The column code belongs to the field isbn"):
+        migrate("--pre-deploy")
+    assert applied() == ["0001", "0002"]
