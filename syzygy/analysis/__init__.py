@@ -5,4 +5,6 @@ says what it does to a table, and ``dynamic_code.py`` whether its code can be re
 ``fields.py``, ``column_types.py``, ``constraints.py`` and ``restrictions.py`` look up
 and compare the parts of a model, and ``field_copies.py`` varies a field. ``graph.py``
 looks up migrations.
+
+``sql/`` reads the text of SQL, and ``states/`` decides which models an operation sees.
 """

@@ -1,11 +1,29 @@
-"""The checks of ``check_migrations``: find what breaks a release or locks a table.
+"""Find what breaks a release or locks a table, before a migration runs.
 
-Begin with ``checks/``, which has the checks on an operation. ``edited.py`` and
-``missing.py`` check files, and ``gaps.py`` and ``foreign_keys.py`` a whole rollout. All
-are listed by ``registry.py``. ``review.py`` selects the migrations, with the help of
-``git.py``, ``linter.py`` runs the checks on them, and ``formats.py`` prints the
-findings. Django's system checks are in ``syzygy/checks.py``.
+Three commands use the same findings, which ``rollout.py`` collects for a schedule:
 
-``copies.py`` finds a copy of what is dropped, ``splits.py`` advises on mixed
-migrations, and ``risks.py`` has the warnings of ``migrate --pre-deploy``.
+``system.py``
+    ``manage.py check``, which also validates the settings.
+``review.py``
+    ``check_migrations``. ``git.py`` selects the files of a pull request, ``locks.py``
+    asks the plan about their locks, and ``formats.py`` prints the report.
+``pre_deploy.py``
+    What ``migrate --pre-deploy`` refuses, and what it warns of.
+
+Begin with ``per_operation/``, which has the checks on one operation, and ``linter.py``,
+which runs them on what ``operation.py`` describes. ``registry.py`` and ``codes.py``
+list all checks. ``findings.py`` has their result, and ``source.py`` reads ignore
+comments.
+
+About files
+    ``edited.py`` and ``missing.py``. ``saves.py`` finds a ``save()`` in their code.
+About a whole rollout
+    ``copies.py`` finds a copy of what is dropped, and ``third_party.py`` refuses it in
+    files that the project can't edit. ``gaps.py`` and ``shared_keys.py`` are about
+    constraints, and ``foreign_keys.py`` about new keys. ``problems.py`` reports the
+    errors of the stage classifier, and ``risks.py`` what a project has accepted.
+Advice
+    ``splits.py`` for a mixed migration, and ``accepting.py`` for accepting an error.
+
+``django.setup()`` imports this file, so it imports nothing.
 """

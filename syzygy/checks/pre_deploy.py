@@ -1,8 +1,8 @@
 """What ``migrate --pre-deploy`` refuses and warns of, before its first step.
 
 It refuses a rollout with all its problems at once. These are the errors of the checks,
-and whatever ``planning/guards/refusals.py`` and ``preview/long_locks.py`` would refuse
-after those are corrected.
+and whatever ``migrate/planning/guards/refusals.py`` and
+``migrate/preview/long_locks.py`` would refuse after those are corrected.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -68,8 +68,8 @@ def _find_errors(found: RolloutFindings) -> list[Finding]:
     """Return the errors of the checks for which the command is refused.
 
     The problems of the schedule are refused as well. An error that a declared stage
-    overrules is printed, as one of the risks in :func:`_describe_warnings`. Left out are
-    the warnings of the checks, and the errors that the planner's guards raise anyway.
+    overrules is printed, as a risk in :func:`_describe_warnings`. Left out are the
+    warnings of the checks, and the errors that the planner's guards raise anyway.
     """
     errors = [
         finding

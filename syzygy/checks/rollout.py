@@ -1,7 +1,7 @@
 """All findings of a schedule, for each command that judges migrations.
 
-``review.py``, ``deployment/problems.py`` and ``checks.py`` get them from
-:func:`examine`. Each of these says which findings it refuses, prints or leaves out.
+``review.py``, ``pre_deploy.py`` and ``system.py`` get them from :func:`examine`. Each
+of these says which findings it refuses, prints or leaves out.
 """
 
 from collections.abc import Sequence

@@ -1,9 +1,21 @@
-"""Runs the steps that ``planning`` yields, and tells how far a deployment has come.
+"""The work of the ``migrate`` command: plan the steps, and run them.
 
-Begin with ``executor.py``, which runs each step of ``migrate``. ``problems.py`` may
-refuse the command first, ``reporting.py`` and ``progress.py`` show the steps, and
-``recording.py`` keeps the record of the rollout. ``status.py`` is ``migrate --status``.
+Begin with ``planning/planner.py``, which yields the steps, and ``executor.py``, which
+runs each of them. Each folder imports only from those below it:
 
-``backfill.py`` selects the work of the ``backfill`` command, and ``workers.py`` hands
-that work to a task queue.
+``preview/``
+    ``--plan``: lists the steps with their SQL and their locks.
+``planning/``
+    Which steps a command has, also for ``--undo``. Its ``guards/`` refuse a command.
+``online/``
+    How a step avoids a long lock.
+``steps/``
+    One step: collecting its SQL, running it, and resuming it on MySQL.
+``transitional/``
+    The temporary changes that let both releases use the database.
+
+``reporting.py`` and ``progress.py`` show the running steps. ``recording.py`` keeps the
+record of the rollout, and ``reversals.py`` that of an unfinished rollback.
+``status.py`` is ``migrate --status``. ``backfill.py`` selects the work of the
+``backfill`` command, and ``workers.py`` hands that work to a task queue.
 """

@@ -596,7 +596,7 @@ def _explain_conflict(
         f'"{pre_deploy.operation.describe()}" {requirement}; '
         f'"{post_deploy.operation.describe()}" has to run after the rollout.'
     )
-    # For a file that the project can edit, lint/splits.py has the details.
+    # For a file that the project can edit, checks/splits.py has the details.
     fix = "Split the migration, so that each stage has a file of its own."
     if migration.replaces:
         fix = "Squash the migrations that it replaces only after they are deployed."

@@ -6,18 +6,23 @@ private names, but it can't see the following.
 
 Patches in other modules:
 
-- ``checks.py`` takes a check out of ``registry.registered_checks``.
+- ``checks/system.py`` takes a check out of ``registry.registered_checks``.
 - ``autodetector/detector.py`` replaces the questioner's ``defaults`` and its
   ``ask_unique_callable_default_addition()``.
-- ``backends/mysql/backend.py`` turns off ``features.supports_tuple_lookups``.
-- ``steps/resume/tracking.py`` replaces a schema editor's ``execute()``.
-- ``steps/`` and ``states/binding.py`` replace methods on copies of operations.
-- ``analysis/field_copies.py`` and ``operations.py`` set the ``__class__`` of fields.
-  The former also sets their ``creation_counter``, and attributes of ``remote_field``.
+- ``database/backends/mysql/backend.py`` turns off ``features.supports_tuple_lookups``.
+- ``migrate/steps/resume/tracking.py`` replaces a schema editor's ``execute()``.
+- ``migrate/steps/`` and ``analysis/states/binding.py`` replace methods on copies of
+  operations.
+- ``analysis/field_copies.py`` sets the ``__class__`` of fields, their
+  ``creation_counter``, and attributes of ``remote_field``. It clears their cached
+  ``related_model``.
 - ``autodetector/renames.py`` changes ``old_field_keys`` and ``remote_field.model``.
-- ``states/`` sets a state's ``apps`` and ``is_delayed``, and a model's ``_meta.apps``.
-- ``backends/postgresql/editor.py`` changes the ``parts`` of a deferred ``Statement``.
-- ``backends/sqlite/editor.py`` adds fields to a model class while its table is copied.
+- ``analysis/states/`` sets a state's ``apps`` and ``is_delayed``, and a model's
+  ``_meta.apps``.
+- ``database/backends/postgresql/editor.py`` changes the ``parts`` of a deferred
+  ``Statement``.
+- ``database/backends/sqlite/editor.py`` adds fields to a model class while its table is
+  copied.
 - ``rehearsal/services.py`` replaces the methods and the ``_location`` of the storages
   that exist, and the ``_storage_callable`` of fields. It clears the cache of
   ``get_finder()``.
@@ -27,17 +32,18 @@ Patches in other modules:
 
 Undocumented details that other modules rely on:
 
-- The schema editor's ``sql_*`` templates and their placeholders: ``backends/`` replaces
-  some, and ``online/`` recognizes statements by them. Also its ``deferred_sql``,
-  ``collected_sql``, ``atomic_migration``, and the form of the names that it generates.
+- The schema editor's ``sql_*`` templates and their placeholders: ``database/backends/``
+  replaces some, and ``migrate/online/`` recognizes statements by them. Also its
+  ``deferred_sql``, ``collected_sql``, ``atomic_migration``, and the form of the names
+  that it generates.
 - The texts "Apply all migrations" and "No migrations to apply.", in ``migrate.py``.
 - The local variables ``migration``, ``operation`` and ``self``, in
   ``utils/diagnosis.py``, and the local pool of django-tenants, in ``tenants/``.
 - An operation's ``_constructor_args``, in ``stages/references.py``.
 - The attributes of ``ProjectState``, ``ModelState`` and ``StateApps``, such as
   ``_relations``, ``all_models``, ``bulk_update()`` and the cached ``apps``, in
-  ``states/``.
-- ``Query``, ``UpdateQuery`` and their compilers, mostly in ``rows/``.
+  ``analysis/states/``.
+- ``Query``, ``UpdateQuery`` and their compilers, mostly in ``database/rows/``.
 - A connection's ``execute_wrappers``, ``in_atomic_block``, ``needs_rollback`` and
   ``copy()``, and the driver's own ``connection``.
 - The methods and attributes of the autodetector, executor, graph, loader, recorder and

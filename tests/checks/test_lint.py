@@ -4,7 +4,7 @@ import json
 import re
 import subprocess
 import textwrap
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -100,9 +100,12 @@ def write(project: Project, *bodies: str) -> None:
 def run(*arguments: str, status: int = 0) -> str:
     """Return what the command reports, if it exits with that status."""
     out = StringIO()
-    with pytest.raises(SystemExit) if status else nullcontext() as error:
+    actual_status: object = 0
+    try:
         call_command("check_migrations", *arguments, stdout=out)
-    assert error is None or error.value.code == status
+    except SystemExit as error:
+        actual_status = error.code
+    assert actual_status == status, out.getvalue()
     return out.getvalue()
 
 
@@ -126,6 +129,18 @@ def examples() -> list[Any]:
     return cases
 
 
+# The checks whose bad example fails the command. The others only warn.
+ERROR_CODES = {
+    "atomic-backfill",
+    "copy-then-drop",
+    "default-hides-rows",
+    "nulls-not-filled",
+    "shared-key",
+    "unsafe",
+    "wrong-stage",
+}
+
+
 @pytest.mark.parametrize(("code", "kind", "blocks"), examples())
 def test_bad_examples_are_reported_and_good_ones_are_not(
     shop: Project, code: str, kind: str, blocks: list[str]
@@ -137,20 +152,12 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         shop.write("shop", "0001_initial", source)
         commit()
     write(shop, *blocks)
-    is_error = code in {
-        "unsafe",
-        "wrong-stage",
-        "nulls-not-filled",
-        "default-hides-rows",
-        "shared-key",
-        "copy-then-drop",
-        "atomic-backfill",
-    }
+    is_error = code in ERROR_CODES
     report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
     found = set(re.findall(r"\[([\w-]+)\]", report)) & (
         UNSAFE if code == "unsafe" else {code}
     )
-    assert bool(found) == (kind == "bad")
+    assert bool(found) == (kind == "bad"), report
     *findings, counts = report.strip().split("\n\n")
     assert counts.count("\n") == 1
     if kind == "bad" and code in {"unsafe", "wrong-stage", "copy-then-drop"}:
@@ -159,7 +166,8 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         assert findings.pop().startswith("The old release can't delete")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
-        assert 2 <= finding.count("\n") <= (7 if "copy-then-drop" in finding else 5)
+        longest = 7 if "copy-then-drop" in finding else 5
+        assert 2 <= finding.count("\n") <= longest, report
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:

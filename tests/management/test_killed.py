@@ -109,7 +109,7 @@ KINDS = [
     m.DeleteModel("Note"),
 ]
 # On MySQL, only the user knows how far these have come.
-# See tests/steps/resume/test_kills.py.
+# See tests/migrate/steps/resume/test_kills.py.
 CODE = [
     m.RunPython(add_row, m.RunPython.noop),
     m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),

@@ -94,7 +94,7 @@ def insert(**values: Any) -> None:
 
 
 def without_steps(plan: str) -> list[str]:
-    """Return a plan's lines about migrations. preview/test_plan.py tests the others."""
+    """Return a plan's lines about migrations. test_plan.py tests the others."""
     details, _, _ = plan.partition("Add -v 2")
     return re.sub(r"Steps:\n(  .*\n)+", "", details).splitlines()
 

@@ -1,8 +1,8 @@
 """Backfills: they set a field or a column of existing rows, in batches.
 
 After an interruption, call the same function again. No position is stored: it processes
-the rows that meet the conditions then. :mod:`~syzygy.database.rows.batches` divides the rows,
-and takes their locks.
+the rows that meet the conditions then. :mod:`~syzygy.database.rows.batches` divides the
+rows, and takes their locks.
 """
 
 import re

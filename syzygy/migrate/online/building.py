@@ -1,7 +1,7 @@
 """The steps that create one prebuilt object on PostgreSQL, without a long lock.
 
-The steps skip the work that an earlier run has done. :mod:`~syzygy.migrate.online.planner`
-decides which objects a migration needs.
+The steps skip the work that an earlier run has done.
+:mod:`~syzygy.migrate.online.planner` decides which objects a migration needs.
 """
 
 from dataclasses import replace

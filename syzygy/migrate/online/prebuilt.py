@@ -275,7 +275,7 @@ def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
         return []
     quoted_table = backend.quote(table)
     if kind is not EntryKind.PREBUILT_COLUMN:
-        # journal/validation.py has made sure that this is a temporary name.
+        # database/journal/validation.py has made sure that this is a temporary name.
         objects = online.find_objects(backend, quoted_table, name)
         return [prebuilt.drop_sql for prebuilt in objects]
     if not online.find_column_mark(backend, table, name):

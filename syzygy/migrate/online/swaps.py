@@ -1,6 +1,7 @@
 """The steps between adding a shadow column and swapping it with its column.
 
-:mod:`~syzygy.database.backends.postgresql.shadow_columns` explains the method, and has its SQL.
+:mod:`~syzygy.database.backends.postgresql.shadow_columns` explains the method, and has
+its SQL.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,9 @@
 """Turns a ``migrate`` command into steps. Only the ``run`` of a step changes anything.
 
 Begin with ``Planner.steps()`` in ``planner.py``. It is a generator: ``migrate`` runs
-each step before it asks for the next one, and ``preview/`` takes the same steps, and
-runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do differently.
+each step before it asks for the next one, and ``migrate/preview/`` takes the same
+steps, and runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do
+differently.
 
 Which migrations run
     ``request.py``, ``selection.py`` and ``undo.py``.

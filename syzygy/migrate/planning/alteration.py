@@ -319,7 +319,7 @@ class AlterationPlanner:
         """Return the SQL for the isolation level that the migration begins by setting.
 
         PostgreSQL can't change the level after Syzygy's first query, but it accepts a
-        repetition. A conversion keeps its own level. See ``steps/running.py``.
+        repetition. A conversion keeps its own level. See ``migrate/steps/running.py``.
         """
         migration = self.alteration.migration
         descriptions = describe(migration.operations, migration.app_label)

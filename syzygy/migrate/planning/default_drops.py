@@ -1,7 +1,8 @@
 """The steps that drop all temporary defaults of a table with one statement.
 
-Such a step needs no entry of ``steps/resume/``, because the server runs a statement
-completely or not at all. After an interruption, the catalog shows which it was.
+Such a step needs no entry of ``migrate/steps/resume/``, because the server runs a
+statement completely or not at all. After an interruption, the catalog shows which it
+was.
 """
 
 from collections import defaultdict

@@ -18,7 +18,7 @@ from syzygy.migrate.transitional.translation import TemporaryChanges
 class Alteration:
     """A migration whose operations are already adapted to the database.
 
-    ``planning/alteration.py`` plans its steps, and ``running.py`` runs it.
+    ``migrate/planning/alteration.py`` plans its steps, and ``running.py`` runs it.
     """
 
     description: str

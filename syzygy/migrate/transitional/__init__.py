@@ -4,5 +4,6 @@ Between ``migrate --pre-deploy`` and ``migrate`` the database is less strict tha
 models. Begin with ``strategies/``, which says what each kind of operation needs, and
 then read ``schema.py``, which has the resulting *transitional schema* as a
 ``ProjectState``. The other modules translate between that state, the journal and the
-catalog. Nothing here changes a table: ``planning/temporary.py`` has those steps.
+catalog. Nothing here changes a table: ``migrate/planning/temporary.py`` has those
+steps.
 """

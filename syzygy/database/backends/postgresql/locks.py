@@ -1,4 +1,4 @@
-"""Refines the rules of ``sql/locks.py`` with what a PostgreSQL server knows."""
+"""Refines the rules of ``analysis/sql/locks.py`` with what the server knows."""
 
 from dataclasses import replace
 

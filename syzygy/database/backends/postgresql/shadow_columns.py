@@ -9,8 +9,8 @@ has to confirm that each index and constraint of the column has its copy.
 
 An empty copy of the table tells what PostgreSQL makes of Django's statements: whether
 it rewrites the table, and which indexes, constraints and defaults the column has
-afterwards. :mod:`~syzygy.database.backends.postgresql.allowlist` decides which tables may get a
-shadow column.
+afterwards. :mod:`~syzygy.database.backends.postgresql.allowlist` decides which tables
+may get a shadow column.
 
 The names of tables and columns in this module are quoted.
 """

@@ -2,7 +2,7 @@
 
 None of them reads the catalog of all tenants, as Django's introspection does to find
 one table. The names of the journal's tables and columns are those of
-``journal/tables.py``.
+``database/journal/tables.py``.
 """
 
 from typing import NamedTuple

@@ -5,10 +5,10 @@ planners call them in the order of this module, most of them through a ``check_`
 function.
 
 Two kinds of refusals need more than a planner, and are made further up:
-``deployment/problems.py`` refuses the errors of ``check_migrations``, and
-``preview/long_locks.py`` refuses long locks. ``steps/resume/`` has those about
-interrupted migrations. Wrong options are rejected where they are read: in the command,
-and in ``undo.py``.
+``checks/pre_deploy.py`` refuses the errors of ``check_migrations``, and
+``migrate/preview/long_locks.py`` refuses long locks. ``migrate/steps/resume/`` has
+those about interrupted migrations. Wrong options are rejected where they are read: in
+the command, and in ``undo.py``.
 """
 
 from collections.abc import Iterator, Sequence
@@ -348,7 +348,7 @@ def refuse_incompatible_operations(
 ) -> None:
     """Refuse the operations for which no temporary change supports both releases.
 
-    The ``validate()`` methods in ``transitional/strategies/`` have the reasons.
+    The ``validate()`` methods in ``migrate/transitional/strategies/`` have the reasons.
     """
     try:
         strategies.validate(rollout)

@@ -28,6 +28,8 @@ from syzygy.stages.split import get_graph_key, get_whole_key
 from syzygy.utils.output import format_migration
 
 _DIGEST_LENGTH = 32
+# This only looks like the name of a module. Databases have records that are signed with
+# it, so another value would keep an interrupted migration from being resumed.
 _SALT = "syzygy.steps.resume.progress"
 _TEMPORARY = "alter a temporary change"
 

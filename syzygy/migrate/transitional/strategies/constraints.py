@@ -1,7 +1,7 @@
 """``AddConstraint``, ``RemoveConstraint`` and ``AlterUniqueTogether``.
 
 The transitional schema only has the constraints that both releases declare, and those
-that ``planning/replaced_constraints.py`` keeps.
+that ``migrate/planning/replaced_constraints.py`` keeps.
 """
 
 from django.db.migrations import operations as ops

@@ -3,8 +3,8 @@
 ``migrate --pre-deploy`` tries to convert all rows, adds the new fields, creates the
 sync triggers, and backfills. ``migrate`` lets the server confirm that the new fields
 contain the data, and drops the triggers and the old fields. A rollback adds and
-backfills the old fields, and drops the new fields. :mod:`syzygy.migrate.planning.conversions`
-has the surrounding steps.
+backfills the old fields, and drops the new fields.
+:mod:`syzygy.migrate.planning.conversions` has the surrounding steps.
 """
 
 from collections.abc import Container, Iterable

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
+from django.core.signing import Signer
 from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.migrations.operations.base import Operation
@@ -837,6 +838,13 @@ def test_signature_is_valid_only_for_its_migration(books: Books, name: str) -> N
     with suppress(CommandError):
         migrate("shop", "0001")
     assert not any("by_field" in line for line in schema())
+
+
+def test_signature_has_the_salt_of_earlier_versions(books: Books) -> None:
+    books.add(create_link(200, "url"))
+    cancel_at("CREATE INDEX")
+    signer = Signer(salt="syzygy.steps.resume.progress")
+    assert signer.unsign(read_entry()["signature"])
 
 
 @pytest.mark.parametrize("is_reverted", [False, True])
