@@ -1,0 +1,60 @@
+"""The SQL, the journal rows and the paths on the page "How it works" are real."""
+
+from __future__ import annotations
+
+import re
+
+from django.db import migrations as m
+from django.db.models import BigAutoField, CharField
+
+from syzygy.journal.records import Status
+from tests.support import ROOT
+from tests.support.books import Books, migrate, only_postgresql, query
+from tests.support.example_shop import find_blocks
+
+PAGE = (ROOT / "docs" / "how-it-works.rst").read_text()
+
+
+def deploy(*options: str) -> list[str]:
+    """Run a stage, and return the statements on the table that its plan has."""
+    plan = migrate(*options, "--plan", "--verbosity=2")
+    migrate(*options)
+    return re.findall(r'ALTER TABLE "shop_customer".*', plan)
+
+
+@only_postgresql
+def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
+    project = books.project
+    fields = [
+        ("id", BigAutoField(primary_key=True)),
+        ("phone", CharField(max_length=20)),
+    ]
+    project.add("shop", "0001_initial", [m.CreateModel("Customer", fields)])
+    migrate()
+    addition = m.AddField("customer", "language", CharField(max_length=5, default="en"))
+    removal = m.RemoveField("customer", "phone")
+    project.add("shop", "0002_customer_language", [addition])
+    project.add("shop", "0003_remove_customer_phone", [removal])
+    before, after = (text.splitlines() for _, _, text in find_blocks(PAGE))
+    lines = re.findall(r"^(?:migration  |000\d_).*", PAGE, re.MULTILINE)
+    columns, *rows = (tuple(re.split("  +", line)) for line in lines)
+    entries = f"SELECT {', '.join(columns)} FROM syzygy_temporary_change ORDER BY id"
+
+    assert deploy("--pre-deploy") == before
+    assert query(entries) == rows
+    assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
+    assert deploy() == after
+    assert query(entries) == []
+    assert query("SELECT status FROM syzygy_rollout") == [("complete",)]
+
+
+def test_files_of_the_features_exist() -> None:
+    _, _, table = PAGE.partition("* - Feature")
+    paths = re.findall(r"``([\w/]+(?:/|\.py))``", table)
+    assert paths
+    assert [path for path in paths if not (ROOT / "syzygy" / path).exists()] == []
+
+
+def test_diagram_has_each_status() -> None:
+    diagram = (ROOT / "docs" / "statuses.svg").read_text()
+    assert [each for each in Status if f">{each.value}<" not in diagram] == []
