@@ -59,7 +59,7 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
                     patch.object(field, "_storage_callable", lambda: scratch)
                 )
         # The finders of static files have ordinary storages. New finders get real ones.
-        get_finder.cache_clear()
+        get_finder.cache_clear()  # type: ignore[attr-defined]
         yield
 
 

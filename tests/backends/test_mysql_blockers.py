@@ -165,7 +165,7 @@ def test_binary_data_of_another_session_is_harmless(is_recorded: bool) -> None:
     if not is_recorded:
         execute(DISABLE)
     # As UTF-8, these bytes are a surrogate, which only the server accepts.
-    sql = b"UPDATE shop_book SET title = hex(_binary'\xed\xa0\x80')"
+    sql: Any = b"UPDATE shop_book SET title = hex(_binary'\xed\xa0\x80')"
     with (
         ThreadPoolExecutor() as threads,
         client("BEGIN") as writer,
