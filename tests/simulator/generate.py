@@ -428,10 +428,11 @@ class Team:
     def invent_revised_field(self) -> list[PullRequest]:
         """Return a pull request that adds a field, and one that alters the field."""
         name = "revised"
+        # Only regressions.jsonl has a BooleanField. On PostgreSQL, reverting its new
+        # type stops with an error, because the temporary default can't be cast back.
         addition = self.random.choice(
             [
                 changes.AddRelation("Product", name, Kind.FOREIGN_KEY, to="Brand"),
-                changes.AddField("Product", name, Kind.BOOLEAN, Initial.DEFAULT),
                 changes.AddField("Product", name, Kind.DATETIME, Initial.NULL),
             ]
         )
