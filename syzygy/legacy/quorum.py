@@ -12,7 +12,7 @@ from django.dispatch import receiver
 
 from syzygy import conf
 from syzygy.exceptions import QuorumDissolved
-from syzygy.quorum.backends.tickets import QuorumBase
+from syzygy.quorum.backends.tickets import QuorumBase as QuorumBase  # noqa: PLC0414
 
 QuorumDisolved = QuorumDissolved  # As 1.x spelled it.
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from django.db import migrations as m
 from django.db.models import BigAutoField, CharField
 
-from syzygy.journal.records import Status
+from syzygy.database.journal.records import Status
 from tests.support import ROOT
 from tests.support.books import Books, migrate, only_postgresql, query
 from tests.support.example_shop import find_blocks
@@ -25,7 +26,7 @@ def deploy(*options: str) -> list[str]:
 @only_postgresql
 def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
     project = books.project
-    fields = [
+    fields: list[Any] = [
         ("id", BigAutoField(primary_key=True)),
         ("phone", CharField(max_length=20)),
     ]
