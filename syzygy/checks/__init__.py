@@ -11,9 +11,9 @@ Three commands use the same findings, which ``rollout.py`` collects for a schedu
     What ``migrate --pre-deploy`` refuses, and what it warns of.
 
 Begin with ``per_operation/``, which has the checks on one operation, and ``linter.py``,
-which runs them on what ``operation.py`` describes. ``registry.py`` and ``codes.py``
-list all checks. ``findings.py`` has their result, and ``source.py`` reads ignore
-comments.
+which calls each check with a ``LintedOperation`` from ``operation.py``. ``registry.py``
+and ``codes.py`` list all checks. ``findings.py`` has their result, and ``source.py``
+reads ignore comments.
 
 About files
     ``edited.py`` and ``missing.py``. ``saves.py`` finds a ``save()`` in their code.

@@ -1,7 +1,8 @@
 """The API of Syzygy 1.x, in one package. Version 3.0 removes the deprecated names.
 
 The modules that had these names get their ``__getattr__`` from :func:`make_getattr`.
-Those that aren't deprecated hide it from type checkers, which would accept any name.
+The modules that are still in use hide their ``__getattr__`` from type checkers, which
+would otherwise accept any attribute.
 """
 
 import warnings

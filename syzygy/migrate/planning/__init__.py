@@ -1,4 +1,4 @@
-"""Turns a ``migrate`` command into steps. Only the ``run`` of a step changes anything.
+"""Turns a ``migrate`` command into steps. Only running a step changes a table.
 
 Begin with ``Planner.steps()`` in ``planner.py``. It is a generator: ``migrate`` runs
 each step before it asks for the next one, and ``migrate/preview/`` takes the same

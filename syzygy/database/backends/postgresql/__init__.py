@@ -6,4 +6,8 @@ constraint, and ``partitions.py`` applies it to partitioned tables. A type chang
 statement locks, for which ``probe.py`` tries the statement on an empty table.
 ``predictions.py`` predicts the lock from the fields alone, and ``probe_fallback.py``
 decides if the statement can't be tried. ``advisory_locks.py`` has the migration lock.
+
+``timeouts.py`` sets the lock timeout, finds who holds a lock, and cancels an
+autovacuum. ``editor.py`` extends Django's schema editor, ``triggers.py`` has the sync
+triggers, and ``statistics.py`` reads ``pg_stat_statements``.
 """
