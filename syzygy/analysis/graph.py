@@ -47,9 +47,13 @@ def find_exempt_migrations(loader: MigrationLoader) -> set[MigrationKey]:
     migrations: a database that is in use has usually applied the migrations that they
     replace. ``stages/squashed.py`` is about the others.
     """
-    graph = loader.graph
-    squashed = set(graph.nodes).intersection(loader.replacements)
-    return squashed.union(get_ancestry(graph, _find_baseline_nodes(loader)))
+    squashed = set(loader.graph.nodes).intersection(loader.replacements)
+    return squashed | find_baseline(loader)
+
+
+def find_baseline(loader: MigrationLoader) -> set[MigrationKey]:
+    """Return the migrations of a loader's graph up to ``MIGRATION_STAGES_BASELINE``."""
+    return set(get_ancestry(loader.graph, _find_baseline_nodes(loader)))
 
 
 def _find_baseline_nodes(loader: MigrationLoader) -> set[MigrationKey]:

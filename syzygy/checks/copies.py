@@ -72,7 +72,7 @@ class CopyAndDrop:
 
     @property
     def is_drop_first(self) -> bool:
-        """Whether Django runs the drop first, because no dependency orders the two."""
+        """Whether the drop comes first in Django's order."""
         return self.drop in self.copy.earlier
 
     def describe(self) -> str:
@@ -134,17 +134,31 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
         for use in _find_uses(subject, drop, later)
         if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
     ]
-    mentioning = [use for use in uses if not use.obstacle]
-    return mentioning or [use for use in uses if not _is_being_installed(use.subject)]
+    uses = [use for use in uses if _is_plausible(use, subject)]
+    return [use for use in uses if not use.obstacle] or uses
+
+
+def _is_plausible(use: Use, dropping: LintedOperation) -> bool:
+    """Return whether a data migration may have been written for what is dropped.
+
+    A third-party app hardly knows the fields of the project, and an app that is being
+    installed has hardly any reason to copy. Unreadable code is no evidence for either.
+    """
+    if not conf.is_third_party(use.subject.migration.app_label):
+        return True
+    is_own_drop = not conf.is_third_party(dropping.migration.app_label)
+    is_new_app = _is_being_installed(use.subject)
+    if use.obstacle:
+        return not (is_own_drop or is_new_app)
+    return not (is_own_drop and is_new_app)
 
 
 def _is_being_installed(subject: LintedOperation) -> bool:
-    """Return whether an operation is of a third-party app that has no tables yet."""
+    """Return whether an operation is of an app that has no tables yet."""
     app_label = subject.migration.app_label
     judged = subject.judged
     old_models = judged.models.keys() - judged.new_release.models
-    is_new = all(label != app_label for label, _ in old_models)
-    return is_new and conf.is_third_party(app_label)
+    return all(label != app_label for label, _ in old_models)
 
 
 def _is_moved(subject: LintedOperation, drop: Drop) -> bool:

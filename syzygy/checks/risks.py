@@ -16,7 +16,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import conf
 from syzygy.analysis.fields import get_table
-from syzygy.analysis.graph import find_exempt_migrations
+from syzygy.analysis.graph import find_baseline, find_exempt_migrations
 from syzygy.checks.copies import (
     find_copies_and_drops,
     find_preparation,
@@ -60,13 +60,20 @@ class Risk(NamedTuple):
 def find_exempt_copies(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> Iterator[Risk]:
-    """Yield the copies that aren't refused, because the baseline exempts a file."""
+    """Yield the copies that aren't refused, because the checks skip a file."""
     exempt = find_exempt_migrations(loader)
     if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
         return
     subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    baseline = find_baseline(loader)
     for pair in find_copies_and_drops(subjects):
-        if not exempt.isdisjoint([pair.copy.judged.key, pair.drop.judged.key]):
+        if pair.has_third_party:
+            is_skipped = pair.drop.judged.key in baseline
+        else:
+            is_skipped = not exempt.isdisjoint(
+                [pair.copy.judged.key, pair.drop.judged.key]
+            )
+        if is_skipped:
             yield Risk(pair.drop.migration, pair.describe(), _STOP_OLD_RELEASE)
 
 

@@ -87,7 +87,7 @@ class RolloutFindings:
 
     @cached_property
     def exempt_copies(self) -> list[Risk]:
-        """The copies that aren't errors, because the baseline exempts a file."""
+        """The copies that aren't errors, because the checks skip a file."""
         return list(find_exempt_copies(self.loader, self.schedule, self.connection))
 
     @cached_property

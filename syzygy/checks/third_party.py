@@ -1,16 +1,20 @@
 """Refuse a copy in files that the project can't edit, and say how to go on."""
 
 import json
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
-from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
+from syzygy.analysis.graph import find_baseline
 from syzygy.checks.copies import COPY_THEN_DROP, CopyAndDrop, find_copies_and_drops
 from syzygy.checks.findings import Finding
-from syzygy.checks.operation import describe_failing_release, get_subjects
+from syzygy.checks.operation import (
+    LintedOperation,
+    describe_failing_release,
+    get_subjects,
+)
 from syzygy.checks.source import locate
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
@@ -37,80 +41,132 @@ def report_third_party_copies(
 def find_refused(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[CopyAndDrop]:
-    """Return the copies of what is dropped after the rollout, in third-party apps.
+    """Return the pairs of migrations that would lose data, in third-party apps.
 
-    It is enough that either of the two migrations belongs to such an app. A drop before
-    the rollout is no worse than Django's: the old release then fails, and can't write.
+    It is enough that one of the two belongs to such an app. If both run before the
+    rollout, that is no worse than with Django: the old release fails, and can't write.
     """
-    if not any(
-        conf.is_third_party(each.migration.app_label) for each in schedule.judged
-    ):
+    app_labels = {judged.migration.app_label for judged in schedule.judged}
+    if not any(map(conf.is_third_party, app_labels)):
         return []
-    exempt = find_exempt_migrations(loader)
-    postponed = [
+    baseline = find_baseline(loader)
+    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    postponed = [each for each in subjects if not _is_running(each, schedule)]
+    has_postponed_copy = any(each.is_data_migration for each in postponed)
+    dropping = [
         subject
-        for subject in get_subjects(
-            schedule.judged, schedule.verdicts, get_backend(connection)
-        )
-        if subject.judged.key not in exempt
-        and not schedule.is_running(subject.judged, subject.position)
+        for subject in subjects
+        if subject.judged.key not in baseline
+        and (has_postponed_copy or _keeps_accepting_writes(subject, schedule))
     ]
-    return [pair for pair in find_copies_and_drops(postponed) if pair.has_third_party]
+    return [
+        pair
+        for pair in find_copies_and_drops(dropping)
+        if pair.has_third_party and _may_lose_data(pair, schedule)
+    ]
+
+
+def _is_running(subject: LintedOperation, schedule: Schedule) -> bool:
+    return schedule.is_running(subject.judged, subject.position)
+
+
+def _only_leaves_state(drop: LintedOperation) -> bool:
+    """Return whether an operation removes a field or a model, and keeps its data."""
+    # A SeparateDatabaseAndState is a subject only if it has no database operations.
+    return drop.description.is_separate
+
+
+def _keeps_accepting_writes(drop: LintedOperation, schedule: Schedule) -> bool:
+    """Return whether the old release can write to dropped data during the rollout."""
+    return _only_leaves_state(drop) or not _is_running(drop, schedule)
+
+
+def _may_lose_data(pair: CopyAndDrop, schedule: Schedule) -> bool:
+    copy, drop = pair.copy, pair.drop
+    ancestors = schedule.graph.forwards_plan(copy.judged.key)
+    if pair.is_drop_first and drop.judged.key in ancestors:
+        return False  # It depends on the drop, so it wasn't written to read the data.
+    return _keeps_accepting_writes(drop, schedule) or not _is_running(copy, schedule)
 
 
 def _describe_ways(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Iterator[str]:
-    yield (
-        "A drop after the rollout loses what the old release has written since the "
-        "copy."
-    )
-    for pair in pairs:
-        if pair.is_drop_first and not conf.is_third_party(
-            pair.copy.migration.app_label
-        ):
-            yield (
-                f"Django would run {pair.copy.migration} after the drop, so first add "
-                f"to its class: run_before = [{pair.drop.judged.key}]"
-            )
+    """Yield the lines with the ways on that work for all pairs, and their prices."""
+    yield "What the old release writes after such a copy would be lost with the drop."
     yield "You can't edit the files of a third-party app, so choose one of these ways:"
-    yield (
-        '  1. Stop the old release, run "migrate" without --pre-deploy, and start the '
-        "new release."
-    )
-    yield "     The price is downtime. Nothing is lost."
+    ways = [
+        _describe_downtime(pairs),
+        _describe_override(pairs, schedule),
+        _describe_ignoring(pairs, schedule),
+    ]
+    for number, (title, *details) in enumerate(filter(None, ways), start=1):
+        yield f"  {number}. {title}"
+        for line in details:
+            yield f"     {line}"
 
-    advanced_keys = _find_migrations_to_advance(pairs, schedule)
+
+def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> list[str]:
+    # Without a dependency, a plain "migrate" would run these copies after their drops.
+    late_copies = [pair.copy for pair in pairs if pair.is_drop_first]
+    # In another order, a command would revert what the previous one has applied.
+    late_copies.sort(key=lambda copy: len(copy.earlier))
+    keys = dict.fromkeys(copy.judged.key for copy in late_copies)
+    commands = [f'"migrate {app_label} {name}", then ' for app_label, name in keys]
+    return [
+        f'Stop the old release, run {"".join(commands)}"migrate" without --pre-deploy, '
+        "and start the new release.",
+        "The price is downtime. Nothing is lost.",
+    ]
+
+
+def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list[str]:
+    """Return no lines if the override would cost more than failing requests."""
+    if any(pair.is_drop_first or _only_leaves_state(pair.drop) for pair in pairs):
+        return []
+    keys = {pair.drop.judged.key for pair in pairs}
+    # The drop needn't depend on the copy, and mustn't overtake it.
+    keys |= {
+        pair.copy.judged.key for pair in pairs if not _is_running(pair.copy, schedule)
+    }
+    advanced_keys = add_dependencies(keys, schedule)
     advanced = [judged for judged in schedule.judged if judged.key in advanced_keys]
+    dependencies = [judged for judged in advanced if judged.key not in keys]
+    if any(part.is_about_rows for judged in dependencies for part in judged.parts):
+        return []  # Before the rollout, such a data migration would miss rows.
     stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
-    yield "  2. Drop the data before the rollout, as Django does. Add to the settings:"
-    yield "       from syzygy import Stage"
-    yield f"       {_format_setting('MIGRATION_STAGES_OVERRIDE', stages)}"
-    yield (
-        f"     {describe_failing_release(advanced, Stage.PRE_DEPLOY)} What it writes "
-        "between a copy and its drop, while the command runs, is lost."
-    )
+    return [
+        "Drop the data before the rollout, as Django does. Add to the settings:",
+        "  from syzygy import Stage",
+        f"  {_format_setting('MIGRATION_STAGES_OVERRIDE', stages)}",
+        f"{describe_failing_release(advanced, Stage.PRE_DEPLOY)} What it writes "
+        "between a copy and its drop, while the command runs, is lost.",
+    ]
 
+
+def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list[str]:
     codes = {}
     for pair in pairs:
         ignored = conf.get_ignored_codes(*pair.drop.judged.key)
         codes[str(pair.drop.migration)] = json.dumps(sorted({*ignored, COPY_THEN_DROP}))
-    yield "  3. If nothing is copied, or no client changes the data, add instead:"
-    yield f"       {_format_setting('MIGRATION_IGNORED_CHECKS', codes)}"
-    yield (
-        "     No request fails. What clients write to the copied data during the "
-        "rollout is lost."
-    )
+    setting = f"  {_format_setting('MIGRATION_IGNORED_CHECKS', codes)}"
+    if any(_misses_source(pair, schedule) for pair in pairs):
+        return [
+            "Only if nothing is copied, add to the settings:",
+            setting,
+            "A real copy would run after its drop, and all its data would be lost.",
+        ]
+    return [
+        "If nothing is copied, or no client changes the data, add to the settings:",
+        setting,
+        "No request fails. What clients write to the copied data during the rollout is "
+        "lost.",
+    ]
 
 
-def _find_migrations_to_advance(
-    pairs: Sequence[CopyAndDrop], schedule: Schedule
-) -> Collection[MigrationKey]:
-    """Return the migrations that need an override, so that no drop is postponed."""
-    keys = {pair.drop.judged.key for pair in pairs}
-    for pair in pairs:
-        # The drop needn't depend on the copy, and mustn't overtake it.
-        if not schedule.is_running(pair.copy.judged, pair.copy.position):
-            keys.add(pair.copy.judged.key)
-    return add_dependencies(keys, schedule)
+def _misses_source(pair: CopyAndDrop, schedule: Schedule) -> bool:
+    """Return whether the schedule runs a copy after the drop of its source."""
+    if _is_running(pair.copy, schedule):
+        return pair.is_drop_first and _is_running(pair.drop, schedule)
+    return pair.is_drop_first or _is_running(pair.drop, schedule)
 
 
 def _format_setting(name: str, entries: Mapping[str, str]) -> str:

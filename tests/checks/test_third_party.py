@@ -11,6 +11,7 @@ import pytest
 from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db import DatabaseError, connection
+from django.db import migrations as m
 from django.db.models import Index, IntegerField, UniqueConstraint
 
 from syzygy import Stage
@@ -21,6 +22,7 @@ ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
 DROP = 'm.RemoveField("book", "pages")'
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
+SAVE = 'm.RunSQL("UPDATE shop_book SET title = pages", "")'
 OLD_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('old', 2)"
 NEW_INSERT = "INSERT INTO shop_book (title, total) VALUES ('new', 3)"
 LAYOUTS = {
@@ -70,7 +72,7 @@ def paste(name: str, message: str, settings: Any) -> None:
 
 
 def write_own(shop: Books, operations: str, attributes: str = "") -> None:
-    """Write a migration of the project's own app, which follows the first of shop."""
+    """Write a migration of "press", which follows the first of "shop"."""
     source = (
         "from django.db import migrations as m\n"
         "class Migration(m.Migration):\n"
@@ -174,13 +176,88 @@ def test_one_entry_accepts_all_copies_of_a_drop(shop: Books, settings: Any) -> N
 
 def test_own_copy_runs_before_the_drop_as_advised(shop: Books, settings: Any) -> None:
     write(shop, 2, DROP)
-    save = 'm.RunSQL("UPDATE shop_book SET title = pages", "")'
-    write_own(shop, save, "stage = 'post_deploy'")
+    write_own(shop, SAVE, "stage = 'post_deploy'")
     paste("MIGRATION_STAGES_OVERRIDE", refusal(), settings)
     execute(OLD_INSERT)
     migrate("--pre-deploy")
     migrate()
     assert column("title") == ["1", "2"]
+
+
+def test_squash_with_a_copy_is_refused(shop: Books, settings: Any) -> None:
+    replaces = "replaces = [('shop', '0002_first'), ('shop', '0003_last')]"
+    write(shop, 2, f"{ADD}, {COPY}, {DROP}", replaces)
+    paste("MIGRATION_STAGES_OVERRIDE", refusal(), settings)
+    assert "may copy" not in migrate("--pre-deploy")
+    assert column("total") == [1]
+
+
+def test_drop_by_the_fallback_does_not_overtake_an_own_copy(
+    shop: Books, settings: Any
+) -> None:
+    write(shop, 2, DROP)
+    write(shop, 3, 'm.AddField("book", "pages", models.TextField(null=True))')
+    write_own(shop, SAVE, "stage = 'post_deploy'")
+    message = refusal()
+    assert "Only if nothing is copied" in message
+    paste("MIGRATION_STAGES_OVERRIDE", message, settings)
+    migrate("--pre-deploy")
+    migrate()
+    assert column("title") == ["1"]
+
+
+def test_override_is_no_way_on_if_the_column_stays(shop: Books, settings: Any) -> None:
+    write(shop, 2, f"{ADD}, {COPY}")
+    write(shop, 3, f"m.SeparateDatabaseAndState([], [{DROP}])")
+    assert "MIGRATION_STAGES_OVERRIDE" not in refusal()
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.PRE_DEPLOY}
+    assert "error[copy-then-drop]" in refusal()
+
+
+def test_override_is_no_way_on_if_it_advances_a_backfill(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {COPY}")
+    write(shop, 3, 'Backfill("book", "title", "b", where=models.Q())', "atomic = False")
+    write(shop, 4, DROP)
+    message = refusal()
+    assert "error[copy-then-drop]" in message
+    assert "MIGRATION_STAGES_OVERRIDE" not in message
+
+
+def write_other_package(shop: Books, attributes: str) -> None:
+    """Let "press" drop a column, which a migration of the project in "shop" reads."""
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "press")
+    fields: list[Any] = [("id", IntegerField(primary_key=True)), ("n", IntegerField())]
+    shop.project.add("press", "0001_initial", [m.CreateModel("Post", fields)])
+    migrate()
+    execute("INSERT INTO press_post (id, n) VALUES (1, 7)")
+    shop.project.add("press", "0002_drop", [m.RemoveField("Post", "n")])
+    sql = "UPDATE shop_book SET pages = (SELECT max(n) FROM press_post)"
+    write(shop, 2, f'm.RunSQL("{sql}", "")', attributes)
+
+
+def test_copy_that_django_would_run_too_late_is_run_first(shop: Books) -> None:
+    write_other_package(shop, "stage = Stage.PRE_DEPLOY")
+    message = refusal()
+    assert "MIGRATION_STAGES_OVERRIDE" not in message
+    [arguments] = re.findall(r'run "migrate (.+)", then "migrate" without', message)
+    migrate(*arguments.split())
+    migrate()
+    assert column("pages") == [7]
+
+
+def test_migration_that_depends_on_the_drop_is_no_copy(shop: Books) -> None:
+    write_other_package(shop, "stage = Stage.POST_DEPLOY")
+    path = shop.project.path("shop", "0002_step")
+    dependencies = 'dependencies = [("press", "0002_drop"), '
+    path.write_text(path.read_text().replace("dependencies = [", dependencies))
+    migrate("--pre-deploy")
+
+
+def test_unreadable_code_of_a_package_is_no_copy_of_an_own_field(shop: Books) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "press")
+    write_own(shop, 'm.RunSQL("SELECT * FROM shop_book", "")')
+    write(shop, 2, DROP)
+    assert "has both a data migration" in migrate("--pre-deploy")
 
 
 def test_app_with_a_copy_in_its_history_is_installed(books: Books) -> None:

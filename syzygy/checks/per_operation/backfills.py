@@ -203,6 +203,11 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
             "constraint is added.\n"
             f'Check the conditions of "Initialize" in "{EXPLAIN_RECIPES}".'
         )
+        if constraint.terms:
+            reason += (
+                " If its condition selects at most one of these rows, add "
+                '"# syzygy: ignore[shared-key]".'
+            )
         yield Finding(reason, fix, is_error=True)
 
 
