@@ -385,7 +385,9 @@ class Simulation:
     def _add_resting_rows(self) -> None:
         full_key = next(self.traffic.numbers)
         sparse_key = next(self.traffic.numbers)
-        with self.traffic.expecting_success("old", "write"), frozen_clock():
+        # A unique field may default to the current time, so each row has another one.
+        clock = frozen_clock(seconds=sparse_key)
+        with self.traffic.expecting_success("old", "write"), clock:
             self.reference.add_resting_rows(
                 self.traffic.releases["old"], full_key, sparse_key
             )

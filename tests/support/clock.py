@@ -14,15 +14,18 @@ from django.utils import timezone
 FROZEN_TIME = dt.datetime(2001, 2, 3, 23, 30, 15, 123456, tzinfo=dt.UTC)
 
 
-def _now(tz: dt.tzinfo | None = None) -> dt.datetime:
-    moment = FROZEN_TIME.astimezone(tz)
-    return moment if tz else moment.replace(tzinfo=None)
-
-
 @contextmanager
-def frozen_clock() -> Iterator[None]:
-    """Freeze ``timezone.now()``, and the clock of Django's schema editor."""
-    clock = type("FrozenClock", (dt.datetime,), {"now": staticmethod(_now)})
+def frozen_clock(seconds: int = 0) -> Iterator[None]:
+    """Freeze ``timezone.now()``, and the clock of Django's schema editor.
+
+    They stand still this many ``seconds`` after ``FROZEN_TIME``.
+    """
+
+    def now(tz: dt.tzinfo | None = None) -> dt.datetime:
+        moment = FROZEN_TIME.astimezone(tz) + dt.timedelta(seconds=seconds)
+        return moment if tz else moment.replace(tzinfo=None)
+
+    clock = type("FrozenClock", (dt.datetime,), {"now": staticmethod(now)})
     with (
         mock.patch.object(timezone, "datetime", clock),
         mock.patch.object(schema, "datetime", clock),
