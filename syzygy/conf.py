@@ -274,16 +274,6 @@ def is_set(name: str) -> bool:
     return hasattr(settings, name)
 
 
-def find_removed() -> Iterator[str]:
-    """Yield a message for a removed setting on which the project may still rely."""
-    if getattr(settings, "MIGRATION_DROP_DELAY", None) is not None:
-        yield (
-            'MIGRATION_DROP_DELAY was removed: "migrate" now drops columns and tables '
-            'at once. Read "Keep the data of a removed field" in the documentation, '
-            "and then delete the setting."
-        )
-
-
 def find_malformed() -> Iterator[str]:
     """Yield an error message for each setting whose value is malformed."""
     for name in SETTINGS:

@@ -270,11 +270,11 @@ def _find_migrations(app_label: str) -> list[str]:
 def check_settings(
     app_configs: Sequence[AppConfig] | None, **kwargs: object
 ) -> list[CheckMessage]:
-    """E002: a setting is malformed, or was removed.
+    """E002: a setting is malformed.
 
     W002: a setting is misspelled, or names an unknown app, migration or code.
     """
-    malformed = [*conf.find_malformed(), *conf.find_removed()]
+    malformed = list(conf.find_malformed())
     if malformed:
         return [
             Error(message, obj="settings", id="syzygy.E002") for message in malformed

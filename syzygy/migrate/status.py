@@ -21,7 +21,7 @@ from syzygy.database.backends.errors import Declined
 from syzygy.database.backends.replicas import find_replicas
 from syzygy.database.journal.loader import History
 from syzygy.database.journal.records import Entry, Rollout, Status
-from syzygy.database.journal.tables import HAS_REMOVED_KIND, TolerantJournal
+from syzygy.database.journal.tables import TolerantJournal
 from syzygy.migrate.planning.guards import rewritten_history
 from syzygy.migrate.reversals import find_first_stages, find_second_stages
 from syzygy.utils.output import format_database_options, pluralize
@@ -73,8 +73,6 @@ class StatusReport:
         option = format_database_options(self.alias)
         if self.lock_holder:
             return "Wait for the process that is migrating."
-        if HAS_REMOVED_KIND in self.unreadable:
-            return "Finish the rollout as the warning says."
         if self.unreadable:
             return f"With a newer version of Syzygy: migrate --status{option}"
         if self.malformed:

@@ -138,11 +138,3 @@ def test_prune_runs_only_apart_from_a_preview(preview: str) -> None:
     migrate("shop", preview)
     migrate("shop", "--prune")
     assert applied() == COMPLETE
-
-
-@pytest.mark.parametrize("command", ["check --tag syzygy", "migrate"])
-def test_removed_drop_delay_is_an_error(command: str, settings: Any) -> None:
-    settings.MIGRATION_DROP_DELAY = timedelta(days=7)
-    with pytest.raises(CommandError, match="MIGRATION_DROP_DELAY was removed"):
-        call_command(*command.split())
-    assert applied() == DEPLOYED

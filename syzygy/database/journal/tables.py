@@ -50,14 +50,6 @@ ENTRIES_TABLE = "syzygy_temporary_change"
 # releases have to be able to read a row in order to refuse it.
 VERSION = 1
 
-# The kinds of entries that only a release candidate of 2.0 has written.
-_REMOVED_KINDS = ("enqueued backfill", "held drop")
-HAS_REMOVED_KIND = (
-    "The journal has a drop that MIGRATION_DROP_DELAY holds back, or the ranges of an "
-    "enqueued backfill. These entries are no longer supported. Nothing was changed. "
-    "First apply or undo their migrations with the earlier version of Syzygy."
-)
-
 
 class Journal:
     """Reads and writes the journal of one database. Reading never creates tables.
@@ -489,8 +481,6 @@ def naming_privileges() -> Iterator[None]:
 
 def describe_unknown_format(row: Row) -> str | None:
     """Return a sentence about a row that this version can't read, or else ``None``."""
-    if row.get("kind") in _REMOVED_KINDS or row["status"] == "holding":
-        return HAS_REMOVED_KIND
     if isinstance(row["version"], int) and row["version"] > VERSION:
         unknown = f"the format version {row['version']}"
     elif "kind" in row and row["kind"] not in {kind.value for kind in EntryKind}:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
 from django.db import connection, models
 from django.db import migrations as m
 from django.db.migrations.state import ProjectState
@@ -136,19 +135,3 @@ def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> N
     status = read_status()
     assert not status["warnings"]
     assert len(status["temporary"]) == len(FROZEN["other changes"])
-
-
-@pytest.mark.parametrize(
-    "update",
-    [
-        "UPDATE syzygy_rollout SET status = 'holding' WHERE id = 2",
-        "UPDATE syzygy_temporary_change SET kind = 'held drop' WHERE id = 1",
-        "UPDATE syzygy_temporary_change SET kind = 'enqueued backfill' WHERE id = 1",
-    ],
-)
-def test_removed_kind_of_entry_is_refused(upgraded: Books, update: str) -> None:
-    execute(update)
-    with pytest.raises(CommandError, match="with the earlier version"):
-        migrate()
-    assert column("sequel") == [None]
-    assert "as the warning says" in read_status()["next"]

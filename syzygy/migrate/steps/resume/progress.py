@@ -99,8 +99,8 @@ class Progress:
     # The digests of the finished operations, and of the current one.
     digest: str = ""
     fingerprint: str = ""
-    # Their descriptions, because the file may be edited or missing. 2.0.0rc2 has none.
-    # Each has a count of its repetitions, so that many RunSQL don't enlarge the entry.
+    # Their descriptions, because the file may be edited or missing. Each has a count of
+    # its repetitions, so that many RunSQL don't enlarge the entry.
     descriptions: list[tuple[str, int]] = field(default_factory=list)
 
     # Django's statements for the part, and how many of them have run.
@@ -253,8 +253,8 @@ class ResumePoint:
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.
         digest = make_digest(self.entry.key.column, self.entry.owner, stored)
-        # An old release with 2.0.0rc2 can't load this key, so it must not trust it.
-        return f"{digest}.2" if "descriptions" in stored else digest
+        # The suffix is the version of the entry's format.
+        return f"{digest}.2"
 
     def read_digests(self) -> dict[str, str]:
         """Return the current digest of each table that the migration has altered."""

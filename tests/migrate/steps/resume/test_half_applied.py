@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-from typing import Any
-
 import pytest
 from django.core.management import CommandError
 from django.db import migrations as m
@@ -54,19 +51,3 @@ def test_rollback_names_what_stays(
     assert HAS_RUN not in migrate(*target, "--resume-at", "shop.0002_step:1")
     assert schema() == schema("other")
     assert read_status()["next"] == "Nothing."
-
-
-def test_entry_of_the_second_release_candidate_is_resumed(books: Books) -> None:
-    def without_descriptions(progress: Any) -> dict[str, Any]:
-        stored = asdict(progress)
-        del stored["descriptions"]
-        return stored
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(
-            "syzygy.migrate.steps.resume.progress.asdict", without_descriptions
-        )
-        stop_halfway(books)
-    books.execute_in_both("UPDATE shop_book SET n = id")
-    assert "continues at operation 2" in migrate()
-    books.assert_same_as_django()
