@@ -61,5 +61,5 @@ jobs:
           esac
           changelog=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$version/CHANGELOG.rst
           gh release create "$version" --verify-tag --prerelease="$prerelease" --title "Syzygy $version" \
-            --notes "See the [changelog]($changelog). Install the attached wheel: django-syzygy on PyPI is another package." \
-            "dist/django_syzygy-$version-py3-none-any.whl" "dist/django_syzygy-$version.tar.gz"
+            --notes "See the [changelog]($changelog). Install the attached wheel by its path." \
+            "dist/syzygy_migrations-$version-py3-none-any.whl" "dist/syzygy_migrations-$version.tar.gz"

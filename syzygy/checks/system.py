@@ -5,7 +5,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from difflib import get_close_matches
-from importlib import import_module
+from importlib import import_module, metadata
 from importlib.util import find_spec
 from pathlib import Path
 from pkgutil import iter_modules
@@ -492,6 +492,30 @@ def check_tenants(
 
 
 @register(*_TAGS)
+def check_distributions(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W015: the distribution ``django-syzygy`` is installed in the same environment.
+
+    It also owns the folder ``syzygy``, so the files of the two may be mixed.
+    """
+    try:
+        version = metadata.version("django-syzygy")
+    except metadata.PackageNotFoundError:
+        return []
+    message = (
+        f'django-syzygy {version} is installed too, and also owns the folder "syzygy". '
+        "The files of the two distributions may be mixed."
+    )
+    hint = (
+        "Remove django-syzygy from your requirements, and run "
+        '"pip uninstall django-syzygy syzygy-migrations". Then install your '
+        "requirements again."
+    )
+    return [checks.Warning(message, hint=hint, obj="syzygy", id="syzygy.W015")]
+
+
+@register(*_TAGS)
 def check_django(
     app_configs: Sequence[AppConfig] | None, **kwargs: object
 ) -> list[CheckMessage]:
@@ -581,7 +605,7 @@ def check_database_readiness(
 
     W012: the login may not try statements on a scratch table.
 
-    W013: the server can't be asked about any of this.
+    W013: Syzygy couldn't query the server for its privileges and statistics.
     """
     from syzygy.database.backends import get_backend
     from syzygy.database.backends.readiness import find_shortcomings

@@ -49,7 +49,7 @@ def make_getattr(module_name: str) -> Callable[[str], Any]:
         if name not in _USED_IN_MIGRATIONS:
             message = (
                 f"Syzygy 3.0 removes {name}. "
-                "The changelog of 2.0 says what to use instead."
+                'See "Upgrading from 1.x" in the documentation.'
             )
             warnings.warn(message, DeprecationWarning, stacklevel=2)
         module = import_module(f"{__name__}.{source}")

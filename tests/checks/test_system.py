@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 from io import StringIO
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -535,3 +536,14 @@ def test_check_imports_neither_the_planner_nor_the_journal(shop: Project) -> Non
     assert "syzygy.management.commands.migrate" in modules
     assert "syzygy.migrate.planning" not in modules
     assert "syzygy.database.journal" not in modules
+
+
+def test_other_distribution_of_the_same_folder_is_reported(
+    shop: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert "W015" not in check()
+    folder = tmp_path / "site" / "django_syzygy-1.2.3.dist-info"
+    folder.mkdir(parents=True)
+    (folder / "METADATA").write_text("Name: django-syzygy\nVersion: 1.2.3\n")
+    monkeypatch.syspath_prepend(folder.parent)
+    assert "(syzygy.W015) django-syzygy 1.2.3 is installed too" in check()

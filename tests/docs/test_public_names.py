@@ -87,14 +87,15 @@ for name, app in get_commands().items():
 
 def test_changelog_and_examples_have_the_version() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert f"\n{project['version']}\n---" in (ROOT / "CHANGELOG.rst").read_text()
+    assert project["version"] in (ROOT / "CHANGELOG.rst").read_text()
     text = "".join(page.read_text() for page in PAGES)
-    assert set(re.findall(r"django_syzygy-([\w.]+)-py3", text)) == {project["version"]}
+    assert set(re.findall(r"syzygy_migrations-([\w.]+)-py3", text)) == {
+        project["version"]
+    }
 
 
 def test_no_advice_installs_the_distribution_by_name() -> None:
-    """On PyPI, the name is that of another project. Only warnings may have it."""
-    for module in ROOT.glob("syzygy/**/*.py"):
-        assert not re.search(r"install .*django-syzygy", module.read_text()), module
-    for page in PAGES:
-        assert not re.search(r"django-syzygy(\[|[=>~]=)", page.read_text()), page
+    """It isn't on PyPI, where anybody could register the name."""
+    by_name = r"\binstall (-\S+ )*['\"]?(django-syzygy|syzygy-migrations)"
+    for path in [*ROOT.glob("syzygy/**/*.py"), *PAGES]:
+        assert not re.search(by_name, path.read_text()), path

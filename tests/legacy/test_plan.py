@@ -74,7 +74,7 @@ def test_old_names_warn(path: str) -> None:
     with (
         nullcontext()
         if is_silent
-        else pytest.warns(DeprecationWarning, match="changelog")
+        else pytest.warns(DeprecationWarning, match="Upgrading")
     ):
         exec(f"from {module} import {name}")
     assert f".{name}" in (ROOT / "docs" / "api.rst").read_text()
