@@ -45,7 +45,7 @@ def _server(_databases: None) -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _deployed(_server: None, books: Books) -> None:
-    page = (ROOT / "docs" / "failures.rst").read_text()
+    page = (ROOT / "docs" / "mysql.rst").read_text()
     [enable] = re.findall(r"UPDATE performance_schema[^;]*", page)
     execute(enable)
     books.deploy("'a'")
