@@ -35,7 +35,7 @@ PAGES = [
     ROOT / "CONTRIBUTING.rst",
 ]
 # The commands of these pages need servers. Other tests run them.
-WITH_SERVERS = {"clusters", "traffic"}
+WITH_SERVERS = {"clusters", "mysql"}
 STORIES = {
     f"{page.stem}-{number}": story
     for page in PAGES

@@ -366,8 +366,8 @@ def test_conversion_is_not_advised_for_a_field_that_an_index_uses(
 
 def read_example() -> list[str]:
     """Return the blocks of the example, with the names of the test's database."""
-    page = (ROOT / "docs" / "traffic.rst").read_text()
-    section = page.partition(".. _pt-osc:")[2]
+    page = (ROOT / "docs" / "mysql.rst").read_text()
+    section, _, _ = page.partition(".. _pt-osc:")[2].partition("\n----")
     names = {
         "0007_order_size": "0001_step",
         "0008_alter_order_id": "0002_step",
