@@ -92,7 +92,7 @@ class Traffic:
             self._delete(role, own_keys[role])
         if len(self.releases) == 1:
             return
-        # Not the reverse: see "Foreign keys from a new model" in docs/limits.rst.
+        # Not the reverse: see "New foreign keys" in docs/limits.rst.
         self._delete("new", own_keys["old"])
         self._edit("old", own_keys["new"])
         self._edit("new", own_keys["old"])
