@@ -81,11 +81,9 @@ def format_heading(title: str, character: str = "-") -> str:
     return f"{title}\n{underline}"
 
 
-def format_code(language: str, code: str, caption: str = "") -> str:
-    directive = f".. code-block:: {language}"
-    if caption:
-        directive += f"\n{INDENT}:caption: {caption}"
-    return f"{directive}\n\n{textwrap.indent(code.strip(), INDENT)}"
+def format_code(language: str, code: str, file_name: str) -> str:
+    text = f"# {file_name}\n{code.strip()}"
+    return f".. code-block:: {language}\n\n{textwrap.indent(text, INDENT)}"
 
 
 def describe_settings() -> Iterator[str]:
@@ -94,7 +92,7 @@ def describe_settings() -> Iterator[str]:
         yield f".. _{name}:"
         yield format_heading(name)
         yield wrap(setting.text)
-        yield format_code("python", f"{name} = {setting.example}")
+        yield format_code("python", f"{name} = {setting.example}", "settings.py")
 
 
 def describe_checks() -> Iterator[str]:
@@ -223,7 +221,7 @@ def describe_manifests() -> Iterator[str]:
     """Yield the example's manifests for Kubernetes, in the order of a deployment."""
     for name in ("pre-deploy.yaml", "deployment.yaml", "post-deploy.yaml"):
         path = DOCS / "examples/kubernetes" / name
-        yield format_code("yaml", path.read_text(encoding="utf-8"), caption=name)
+        yield format_code("yaml", path.read_text(encoding="utf-8"), name)
 
 
 DESCRIBE_BY_TOPIC = {

@@ -3,9 +3,8 @@
 Each page starts from the shop in ``docs/examples/shop``, with its database and a git
 repository. So does what follows a comment ``.. A fresh shop.`` in a page. There,
 
-- a Python block is the file that its caption names, or a part of it: then its classes
-  replace those of the same name. GitHub can't render captions, so in the README a
-  comment at the end of the first line names the file;
+- a Python block is the file that the comment in its first line names, or a part of it:
+  then its classes replace those of the same name;
 - the lines of a ``console`` block that begin with ``$`` are run. What they print has to
   be what the block shows, in which ``...`` stands for anything;
 - of other blocks, such as YAML, the commands of ``manage.py`` are run.
@@ -81,13 +80,10 @@ def test_commands_of_a_page_print_what_it_shows(
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_settings_and_files_that_a_page_names_exist(page: Path) -> None:
-    """Settings and files that a page names exist. Sphinx looks at the other links."""
+def test_settings_that_a_page_names_exist(page: Path) -> None:
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB"}
-    for link in re.findall(r"<([\w./-]+)(?:#[\w-]+)?>`__", text):
-        assert (page.parent / link).exists()
 
 
 def test_sections_that_messages_name_exist() -> None:

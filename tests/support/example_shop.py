@@ -23,11 +23,18 @@ BLOCK = re.compile(
     r"(?P<text>(?:\n|(?P=indent)   .*\n)+)",
     re.MULTILINE,
 )
+# A comment in the first line of a block, which has only the name of a file.
+FILE_NAME = re.compile(r"# (?P<name>Procfile|[\w./-]*\.\w+)\n")
 
 
 def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the language, the name of the file or "", and the code of each block."""
     for block in BLOCK.finditer(story):
-        yield block["language"], block["caption"], dedent(block["text"]).strip() + "\n"
+        text = dedent(block["text"]).strip() + "\n"
+        if comment := FILE_NAME.match(text):
+            yield block["language"], comment["name"], text[comment.end() :]
+        else:
+            yield block["language"], block["caption"] or "", text
 
 
 class Shop:
@@ -96,8 +103,6 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
         if language == "python":
             if caption:
                 shop.write(caption, text)
-            elif comment := re.match(r".*  # (\S+\.py)\n", text):
-                shop.write(comment[1], text)
         elif language == "console":
             for part in text.removeprefix("$ ").split("\n$ "):
                 command, _, expected = part.partition("\n")
