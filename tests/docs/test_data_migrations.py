@@ -468,3 +468,25 @@ def test_explained_recipes_have_the_code_of_the_page() -> None:
     code = re.findall(r"^  (?:\d\.|  )  +(.+)", explanation, flags=re.MULTILINE)
     assert len(code) > 10
     assert [line for line in code if line not in PAGE] == []
+
+
+def read_duties(recipe: str) -> list[str]:
+    """Return the items of a recipe's list "Your code must", without their markup."""
+    text = re.sub(r'[`*"]', "", recipe)
+    [items] = re.findall(r"Your code must:\n+( *- (?:.+\n)+)", text)
+    return [" ".join(item.split()) for item in re.split(r"(?m)^ *- ", items)[1:]]
+
+
+def test_each_recipe_has_the_same_duties_on_the_page_and_in_the_explanation() -> None:
+    part = PAGE[PAGE.index("\nSeed\n") : PAGE.index("\nWhat a rollback does\n")]
+    _, *sections = re.split(r"\n(.+)\n[-~]{4,}\n", part)
+    on_page = dict(zip(sections[::2], map(read_duties, sections[1::2]), strict=True))
+    assert set(re.findall(r"(?m)  `(.+)`_$", PAGE)) <= on_page.keys()
+
+    paragraphs = check_migrations("--explain", "recipes").split("\n\n")
+    explained = {
+        title[1]: read_duties(f"{paragraph}\n")
+        for paragraph in paragraphs
+        if (title := re.match(r"([\w -]+): ", paragraph))
+    }
+    assert explained == on_page
