@@ -99,7 +99,7 @@ SETTINGS = {
         text=(
             "The stage of all migrations of an app, or of one migration. It overrides "
             "the stage that the migration declares. An entry that names a migration "
-            "also :ref:`accepts that it breaks a release <downtime>`."
+            "also `accepts that it breaks a release <stages.rst#downtime>`__."
         ),
     ),
     "MIGRATION_STAGES_FALLBACK": _Setting(
@@ -139,8 +139,9 @@ SETTINGS = {
         example='{"blog.0042_name": ["copy-then-drop"]}',
         text=(
             "The findings that you accept in migrations that you can't edit. An entry "
-            "has the effect of an :ref:`ignore comment <ignoring>` in the migration's "
-            "class. Each key names one migration, and each value lists the codes."
+            "has the effect of an `ignore comment <pull-requests.rst#ignoring>`__ in "
+            "the migration's class. Each key names one migration, and each value lists "
+            "the codes."
         ),
     ),
     "MIGRATION_LOCK": _Setting(
@@ -170,7 +171,7 @@ SETTINGS = {
         example="False",
         text=(
             "Whether ``migrate`` builds indexes, validates constraints and changes "
-            "types :doc:`online <traffic>`. ``False`` leaves Django's statements as "
+            "types `online <traffic.rst>`__. ``False`` leaves Django's statements as "
             "they are."
         ),
     ),
@@ -179,8 +180,8 @@ SETTINGS = {
         accepts=lambda value: isinstance(value, bool),
         example="False",
         text=(
-            "Whether Django's schema operations get :ref:`only the models that they "
-            "need <speed>`, which is faster. With ``False``, every operation of every "
+            "Whether Django's schema operations get `only the models that they need "
+            "<speed.rst>`__, which is faster. With ``False``, every operation of every "
             "command gets all models. Turn it off if your code misses a model or a "
             "field only when Syzygy is installed."
         ),
@@ -190,11 +191,11 @@ SETTINGS = {
         accepts=_is_size,
         example="200_000_000  # bytes",
         text=(
-            "The size of a table's rows above which ``migrate`` refuses a :ref:`long "
-            "lock <long-locks>`. The default is 50 MB. With ``None``, it only warns. "
-            "Indexes aren't counted, although a rewrite builds them again, so a lock "
-            "below the limit can last many seconds: on MySQL, 14 MB of rows with 23 "
-            "indexes took six seconds."
+            "The size of a table's rows above which ``migrate`` refuses a `long lock "
+            "<traffic.rst#long-locks>`__. The default is 50 MB. With ``None``, it only "
+            "warns. Indexes aren't counted, although a rewrite builds them again, so a "
+            "lock below the limit can last many seconds: on MySQL, 14 MB of rows with "
+            "23 indexes took six seconds."
         ),
     ),
     "MIGRATION_BACKFILL_PAUSE": _Setting(
@@ -202,10 +203,11 @@ SETTINGS = {
         accepts=_is_function,
         example='"shop.database.get_pause"',
         text=(
-            "The dotted path of a function that throttles :doc:`backfills <backfill>`. "
-            "It is called with the connection before each batch, and returns how many "
-            "seconds to wait, or 0 to continue. By default, backfills slow down while "
-            "a :ref:`replica <replicas>` lags. With ``None`` they never pause."
+            "The dotted path of a function that throttles `backfills "
+            "<backfill.rst>`__. It is called with the connection before each batch, "
+            "and returns how many seconds to wait, or 0 to continue. By default, "
+            "backfills slow down while a `replica <dba.rst#replicas>`__ lags. With "
+            "``None`` they never pause."
         ),
     ),
     # get_quorum_backend() validates these two, by instantiating the backend.

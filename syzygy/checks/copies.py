@@ -29,17 +29,18 @@ COPY_THEN_DROP = "copy-then-drop"
 WAYS_TO_MOVE = (
     "A copy before the rollout misses what the old release writes later. A copy after "
     "it overwrites what the new release has written.\n"
-    "Postponing only the drop to a later release loses the same writes. Nothing is "
-    'lost if the old release is stopped first, and "migrate" runs before the new one '
-    "starts. Without downtime, there are three ways to move the values:\n"
+    "Moving the drop to a later release doesn't help: the old release's writes are "
+    "still never copied. Nothing is lost if you stop the old release, and run "
+    '"migrate" before you start the new release. Without downtime, there are three '
+    "ways to move the values:\n"
     "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
     "for both directions. It can't move a relation.\n"
     "  - Any move works in three releases, of which the first two write both forms. "
     "A RequiredStop keeps them apart.\n"
     "  - If no client changes the data during a rollout, copy it before the rollout, "
     f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
-    f'"{EXPLAIN_RECIPES}" has their steps and conditions. If nothing is copied, the '
-    "comment is enough."
+    f'"{EXPLAIN_RECIPES}" has their steps, and says what your code must do. If nothing '
+    "is copied, the comment is enough."
 )
 
 

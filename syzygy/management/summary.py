@@ -71,6 +71,9 @@ class Summary:
 
         ``warnings`` are those that were printed before the steps.
         """
+        if plan and not self._schedule.running:
+            # Django has just said that no operation is planned.
+            self.stdout.write("  No migration runs now, but the steps below do.")
         if plan:
             self.stdout.write("Steps:", self.style.MIGRATE_LABEL)
             self._print_lines(reports.as_text(plan, is_complete=self._is_complete))

@@ -200,10 +200,7 @@ def as_text(report: StatusReport) -> str:
         [".".join(key) for key in report.postponed],
     )
     if report.postponed:
-        lines.append(
-            "Don't apply them with the code of a later release that "
-            '"migrate --pre-deploy" refuses.'
-        )
+        lines.append("Apply them with the code of the release that is live.")
     lines += _format_section(
         "Temporary changes:",
         [_describe_entry(entry) for entry in report.temporary],

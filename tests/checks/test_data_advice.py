@@ -144,7 +144,7 @@ def test_noop_reverts_the_schema_change_that_fake_keeps(
     write(shop, 2, f"{ADD}, m.RunPython(code)", head=define("pass"))
     migrate("--pre-deploy")
     migrate()
-    with pytest.raises(CommandError, match=r"RunPython\.noop.*\n.*the whole file"):
+    with pytest.raises(CommandError, match=r"RunPython\.noop.*\n.*none of this migr"):
         migrate("--undo")
     if not options:
         write(shop, 2, f"{ADD}, {RUN}", head=define("pass"))

@@ -80,8 +80,8 @@ def test_refused_copy_loses_nothing_if_the_old_release_is_stopped(books: Books) 
     write_rollout(books, [(ADD,), (COPY, PRE_DEPLOY), (DROP,)])
     message = refusal()
     assert LINE not in message + check_migrations()
-    assert "Postponing only the drop" in message
-    assert "Nothing is lost if the old release is stopped first" in message
+    assert "Moving the drop to a later release" in message
+    assert "Nothing is lost if you stop the old release" in message
     execute("UPDATE shop_book SET pages = 7")
     migrate()
     assert column("total") == [7]

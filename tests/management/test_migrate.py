@@ -96,7 +96,8 @@ def insert(**values: Any) -> None:
 def without_steps(plan: str) -> list[str]:
     """Return a plan's lines about migrations. test_plan.py tests the others."""
     details, _, _ = plan.partition("Add -v 2")
-    return re.sub(r"Steps:\n(  .*\n)+", "", details).splitlines()
+    steps = r"(  No migration runs now.*\n)?Steps:\n(  .*\n)+"
+    return re.sub(steps, "", details).splitlines()
 
 
 def test_plan_shows_the_stages_and_what_is_postponed(
@@ -586,7 +587,7 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     )
     assert time >= start[:19]
     with pytest.raises(
-        CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*whole file"
+        CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*none of this migration"
     ):
         migrate(PRE, undo=start)
     assert applied() == ["0001", "0002", "0003", "0004"]

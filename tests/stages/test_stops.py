@@ -238,7 +238,7 @@ def test_status_does_not_lead_around_a_stop(shop: Books) -> None:
     write(shop, 2, BACKFILL, "atomic = False")
     migrate("--pre-deploy")
     write(shop, 3, STOP)
-    assert "Don't apply them with the code of a later release" in migrate("--status")
+    assert "Apply them with the code of the release that is live" in migrate("--status")
 
 
 def write_third_party_app(books: Books, *last_operations: Operation) -> None:

@@ -19,7 +19,6 @@ from tests.support.processes import ForkServer
 
 BLOCK = re.compile(
     r"^(?P<indent> *)\.\. code-block:: (?P<language>\w+)\n"
-    r"(?: +:caption: (?P<caption>.+)\n)?"
     r"(?P<text>(?:\n|(?P=indent)   .*\n)+)",
     re.MULTILINE,
 )
@@ -34,7 +33,7 @@ def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
         if comment := FILE_NAME.match(text):
             yield block["language"], comment["name"], text[comment.end() :]
         else:
-            yield block["language"], block["caption"] or "", text
+            yield block["language"], "", text
 
 
 class Shop:
@@ -99,10 +98,10 @@ def succeed(shop: Shop, command: str) -> str:
 
 def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
     """Write the files of a text, run its commands, and compare their output."""
-    for language, caption, text in find_blocks(story):
+    for language, path, text in find_blocks(story):
         if language == "python":
-            if caption:
-                shop.write(caption, text)
+            if path:
+                shop.write(path, text)
         elif language == "console":
             for part in text.removeprefix("$ ").split("\n$ "):
                 command, _, expected = part.partition("\n")
@@ -120,6 +119,6 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
 def follow_page(shop: Shop, part: int) -> None:
     """Write the files of a part of the page."""
     page = (ROOT / "docs" / "other-packages.rst").read_text()
-    for _, caption, text in find_blocks(page.split("\n.. A fresh shop.\n")[part]):
-        if caption:
-            shop.write(caption, text)
+    for _, path, text in find_blocks(page.split("\n.. A fresh shop.\n")[part]):
+        if path:
+            shop.write(path, text)

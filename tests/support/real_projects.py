@@ -113,6 +113,18 @@ RELEASED_APPS = {
     "todo": install("todo"),
     "viewflow": install("viewflow", "viewflow.workflow"),
 }
-# For each of these packages, the migrations that copy what a later operation drops.
+# For each of these packages, the migrations that drop what an earlier one may copy.
 # "migrate --pre-deploy" refuses them, unless MIGRATION_IGNORED_CHECKS names them.
-ACCEPTED_COPIES: dict[str, list[str]] = {}
+ACCEPTED_COPIES = {
+    "cms": [
+        "cms.0028_remove_page_placeholders",
+        "cms.0034_remove_pagecontent_placeholders",
+        "cms.0038_alter_page_site",
+        "cms.0039_remove_page_languages_alter_pageurl_unique_together",
+        "cms.0042_remove_placeholderreference_placeholder_ref_and_more",
+    ],
+    "django_yubin": ["django_yubin.0008_auto_20200320_0407"],
+    "djangocms_link": [
+        "djangocms_link.0018_remove_link_anchor_remove_link_external_link_and_more"
+    ],
+}

@@ -201,7 +201,7 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
             f'Backfill("{model_name}", "{name}", from_row=...)\n'
             f"After that, an AlterField gives {name} the options of the model, and the "
             "constraint is added.\n"
-            f'Check the conditions of "Initialize" in "{EXPLAIN_RECIPES}".'
+            f'"Initialize" in "{EXPLAIN_RECIPES}" says what your code must do.'
         )
         if constraint.terms:
             reason += (
@@ -336,5 +336,5 @@ def _suggest_backfill(operation: AlterField, goal: str) -> str:
         f"{goal} in an earlier migration that has atomic = False, "
         "with syzygy.operations:\n"
         f'Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
-        f'Check the conditions of "Initialize" and "Derive" in "{EXPLAIN_RECIPES}".'
+        f'"Initialize" and "Derive" in "{EXPLAIN_RECIPES}" say what your code must do.'
     )

@@ -28,7 +28,7 @@ from syzygy.stages.recipes import EXPLAIN_RECIPES
 _ONLY_NULLS = (
     'Without "where", only NULLs are filled. To initialize the field, add it with '
     "null=True and no default. To derive it from other fields, pass where=models.Q(), "
-    f'which overwrites all rows. "{EXPLAIN_RECIPES}" has the conditions of both.'
+    f'which overwrites all rows. "{EXPLAIN_RECIPES}" explains both recipes.'
 )
 _TIMESTAMPS = (
     "Add the field with null=True and without auto_now or auto_now_add, and set that "

@@ -113,10 +113,11 @@ def refuse_undo_of_dependency(
             if not may_overtake(dependent, migration, loader.graph):
                 raise CommandError(
                     f"{dependent} depends on {migration}, but isn't in "
-                    f"{undo.describe()}. Nothing was undone.\nIf an earlier rollout "
-                    "has it, pass that id to --undo, which then reverts both rollouts. "
-                    "That also drops the columns and tables that the earlier one has "
-                    "added, so return to the release before it."
+                    f"{undo.describe()}. Nothing was undone.\n"
+                    "If that migration belongs to an earlier rollout, run --undo with "
+                    "the earlier rollout's ID. This reverts both rollouts, and drops "
+                    "the columns and tables that the earlier rollout has added. So "
+                    "return to the release before it."
                 )
 
 
@@ -260,8 +261,9 @@ def refuse_irreversible(selection: Selection) -> None:
     )
     if selection.undo:
         lines.append(
-            "If you can't edit it, add --fake. That keeps the whole file, with its "
-            "schema changes, on which the old release and the next deployment may fail."
+            "If you can't edit it, add --fake. With --fake, none of this migration is "
+            "reverted, not even its schema changes. The old release or the next "
+            "deployment may then fail."
         )
     raise IrreversibleError("\n".join(lines))
 
