@@ -128,9 +128,9 @@ SETTINGS = {
         accepts=lambda value: value is None or _is_stage(value),
         example="Stage.POST_DEPLOY",
         text=(
-            "The same fallback for all third-party apps. The default is "
-            "``Stage.PRE_DEPLOY``. With ``None``, ``migrate --pre-deploy`` refuses "
-            "such migrations."
+            "The stage of third-party migrations for which no stage is safe. The "
+            "default is ``Stage.PRE_DEPLOY``. With ``None``, ``migrate --pre-deploy`` "
+            "refuses such migrations."
         ),
     ),
     "MIGRATION_IGNORED_CHECKS": _Setting(

@@ -35,10 +35,11 @@ WAYS_TO_MOVE = (
     "ways to move the values:\n"
     "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
     "for both directions. It can't move a relation.\n"
-    "  - Any move works in three releases, of which the first two write both forms. "
-    "A RequiredStop keeps them apart.\n"
+    "  - Three releases can move any data. In the first two, your code must write both "
+    "the old and the new form. A RequiredStop keeps the releases apart.\n"
     "  - If no client changes the data during a rollout, copy it before the rollout, "
-    f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What is written meanwhile is lost.\n'
+    f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What clients write during the '
+    "rollout is then lost.\n"
     f'"{EXPLAIN_RECIPES}" has their steps, and says what your code must do. If nothing '
     "is copied, the comment is enough."
 )

@@ -166,8 +166,8 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
         yield _CONSEQUENCE.format(holding="new", failing="old")
     yield f'- In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
     yield (
-        '  Neither release gets an IntegrityError in the gap, but "migrate" fails on '
-        "the rows that get in."
+        '  Neither release gets an IntegrityError in the gap, but "migrate" fails if '
+        "clients write rows that violate the new constraint meanwhile."
     )
 
 

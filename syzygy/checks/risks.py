@@ -45,7 +45,7 @@ from syzygy.utils.output import cut_off, format_names
 
 _STOP_OLD_RELEASE = (
     "If clients change this data, their writes during the rollout are lost. To avoid "
-    'that, stop the old release, and run "migrate" before you start the new one.'
+    'that, stop the old release, and run "migrate" before you start the new release.'
 )
 
 
@@ -181,7 +181,8 @@ def _find_risks_of_reversal(
             "This data migration is reverted before the old release starts, while the "
             f"new release is still running. {reason}",
             "The reverse may delete what the new release reads, and that release's "
-            "later writes aren't copied back. To avoid both, stop that release first.",
+            "later writes aren't copied back. To avoid both problems, stop the new "
+            "release first.",
         )
 
 

@@ -137,8 +137,8 @@ def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list
         "Drop the data before the rollout, as Django does. Add to the settings:",
         "  from syzygy import Stage",
         f"  {_format_setting('MIGRATION_STAGES_OVERRIDE', stages)}",
-        f"{describe_failing_release(advanced, Stage.PRE_DEPLOY)} What it writes "
-        "between a copy and its drop, while the command runs, is lost.",
+        f"{describe_failing_release(advanced, Stage.PRE_DEPLOY)} What the old "
+        "release writes between a copy and its drop, while the command runs, is lost.",
     ]
 
 

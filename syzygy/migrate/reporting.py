@@ -254,9 +254,9 @@ class Reporter:
                 if any(is_backfill_of(part, field) for part in describe_parts(earlier)):
                     yield (
                         f"The Backfill of {field} in {earlier} doesn't run again. If "
-                        "clients have written NULL since, let the release fill the "
-                        "field in save(). Then repeat the Backfill in a new migration, "
-                        f"between {migration} and its dependencies."
+                        "clients have written NULL since, first deploy code that "
+                        "fills the field in save(). Then repeat the Backfill in a new "
+                        f"migration, between {migration} and its dependencies."
                     )
                     break
 

@@ -45,7 +45,7 @@ def find_kept_fields(
         )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.\n"
-            "To compute a field from one that stays, replace the conversion with the "
-            f'Backfill of "Derive" in "{EXPLAIN_RECIPES}".'
+            "To compute a field from a field that stays, replace the conversion with "
+            f'the Backfill of "Derive" in "{EXPLAIN_RECIPES}".'
         )
         yield StageError(migration, reason, fix)

@@ -633,8 +633,8 @@ def _describe_stop(migration: RunningMigration) -> str:
         )
     if migration.is_atomic:
         outcome = (
-            "All its changes to this database were rolled back, but no other effects "
-            "of the code."
+            "All its changes to this database were rolled back. Any other effects of "
+            "the code remain."
         )
     else:
         outcome = (

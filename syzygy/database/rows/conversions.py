@@ -325,8 +325,8 @@ class Conversion:
             f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
             f"{dropped_columns}. Nothing was dropped.\n"
             "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
-            "were disabled. Correct each such row so that one side follows from the "
-            "other, and run the command again."
+            "were disabled. Correct each such row so that its old and its new fields "
+            "agree, and run the command again."
         )
 
     def _list_columns(self, side: Side) -> str:

@@ -98,8 +98,9 @@ class Command(InterruptibleCommand, ValidatingCommand):
         if count:
             self.stdout.write(
                 f"  {description}: enqueued {pluralize(count, 'task')}.\n"
-                "When the queue is empty, run this command again for the rows that "
-                'remain, and for what follows. Or leave them to "migrate".'
+                "When the queue is empty, run this command again. It updates the "
+                "remaining rows, and continues with the next operation. Or leave that "
+                'work to "migrate".'
             )
         else:
             self.stdout.write(f"  {description}: no row remains.")

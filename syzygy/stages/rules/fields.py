@@ -385,8 +385,8 @@ def _suggest_distinct_values(name: str, added: Field, context: Context) -> str:
     _, model_name = context.model
     return (
         f"Give {name} null=True and no default in its AddField. Before this migration, "
-        "add one with atomic = False that backfills the field after the rollout, "
-        "with syzygy.operations:\n"
+        "add a migration with atomic = False that backfills the field after the "
+        "rollout, with syzygy.operations:\n"
         f'Backfill("{model_name}", "{name}", value=...)'
     )
 

@@ -39,8 +39,8 @@ from syzygy.utils.output import format_migration, name_shell
 _NOT_RESTORED = "After the SQL below, no command restores these constraints if missing:"
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "
-    "django_migrations and the journal from the same one. If you have changed a table "
-    "by hand, revert that change."
+    "django_migrations and the journal from the same backup. If you have changed a "
+    "table by hand, revert that change."
 )
 
 

@@ -32,7 +32,7 @@ class Doubt(Enum):
     TABLES = (
         "these tables were changed since: {tables}",
         "Revert that change, and run the command again. Otherwise check which of the "
-        "listed changes are still in the tables. If none is, the place is 1.",
+        "listed changes are still in the tables. If none is, resume at number 1.",
     )
     FILE = (
         "an operation that has run was edited since",

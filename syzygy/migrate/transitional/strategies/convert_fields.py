@@ -43,7 +43,8 @@ class ConvertFieldsStrategy(Strategy):
         names = ", ".join(self.operation.forwards)
         raise CommandError(
             f"{description}: the old release also has {names}, so a sync trigger "
-            "can't tell which side a release means to write. Nothing was applied.\n"
+            "can't tell whether a release means to write the old or the new fields. "
+            "Nothing was applied.\n"
             "Convert to a field that the same rollout adds. Or stop the old release, "
             'and run "migrate" without --pre-deploy.'
         )
