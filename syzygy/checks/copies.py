@@ -195,8 +195,9 @@ def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[s
         yield (
             "This rollout has both a data migration "
             f"({format_names(sorted(migrations))}) and a drop "
-            f"({format_names(sorted(drops))}). A copy of the dropped data would lose "
-            f"what is written during the rollout. [{COPY_THEN_DROP}]"
+            f"({format_names(sorted(drops))}). If the data migration copies what is "
+            "dropped, writes during the rollout are lost. If it doesn't, you needn't "
+            f"do anything. [{COPY_THEN_DROP}]"
         )
 
 

@@ -125,9 +125,10 @@ Derive: compute a field from other fields, its sources, which stay in the model.
   - Write the field together with its source in update(), bulk_update(), bulk_create()
     and raw SQL, which bypass save().
   - Tolerate a missing or stale value until "migrate" has finished, because the old
-    release changes the source without the field.
-  - Recompute a count whenever it inserts, changes or deletes the counted rows,
-    including in bulk or by a cascade.
+    release doesn't update the field. Where the value has to be right, compute it from
+    the source.
+  - Recompute a field that counts related rows whenever those rows are inserted,
+    changed or deleted, including in bulk or by a cascade.
 
 Rewrite: replace values with a new form, such as a renamed choice.
   1.  Backfill("product", "status", "open", where=Q(status="draft"))
