@@ -20,6 +20,7 @@ def deploy(*options: str) -> list[str]:
     """Run a stage, and return the statements on the table that its plan has."""
     plan = migrate(*options, "--plan", "--verbosity=2")
     migrate(*options)
+    plan = plan.replace(" CASCADE", "")  # Django 5.2 drops a column with CASCADE.
     return re.findall(r'ALTER TABLE "shop_customer".*', plan)
 
 

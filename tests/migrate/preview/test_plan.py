@@ -209,7 +209,7 @@ def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None
 def test_online_steps_are_planned_and_block_nothing_for_long(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.count_as_large()
-    books.add(ADD_INDEX, WIDEN, m.AlterField("Book", "title", char(30)))
+    books.add(WIDEN, m.AlterField("Book", "title", char(30)), ADD_INDEX)
     steps = migrate_as_planned(verbosity=0)
     assert not any(step["long_lock"] or step["unknown"] for step in steps)
     [build] = [step for step in steps if "CONCURRENTLY" in " ".join(step["sql"])]
