@@ -35,8 +35,8 @@ WAYS_TO_MOVE = (
     "ways to move the values:\n"
     "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
     "for both directions. It can't move a relation.\n"
-    "  - Three releases can move any data. In the first two, your code must write both "
-    "the old and the new form. A RequiredStop keeps the releases apart.\n"
+    "  - You can move any data in three releases. In the first two, your code must "
+    "write both the old and the new form. A RequiredStop keeps the releases apart.\n"
     "  - If no client changes the data during a rollout, copy it before the rollout, "
     f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What clients write during the '
     "rollout is then lost.\n"
