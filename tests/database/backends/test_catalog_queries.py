@@ -65,8 +65,12 @@ def test_rollout_does_not_read_the_catalog_of_other_schemas(books: Books) -> Non
         is_query = isinstance(sql, OwnQuery) and re.match(r"\s*(SELECT|WITH)", sql)
         if is_query and CATALOG.search(sql) and sql not in rows_by_query:
             with connection.connection.cursor() as cursor:
+                # The server reads a small catalog whole if that is cheaper, even where
+                # it would use an index among thousands of tables.
+                cursor.execute("SET enable_seqscan = off")
                 cursor.execute(f"EXPLAIN (ANALYZE, FORMAT JSON) {sql}", params)
                 [([result],)] = cursor.fetchall()
+                cursor.execute("RESET enable_seqscan")
             rows_by_query[sql] = max(count_rows(result["Plan"]), default=0)
         return run(sql, params, *args)
 
