@@ -100,7 +100,7 @@ def _defaults_to_current_time(field: Field) -> bool:
     return getattr(field.db_default, "is_current_time", False)
 
 
-def _with_db_default(field: Field, db_default: object) -> Field:
+def with_db_default(field: Field, db_default: object) -> Field:
     """Return a copy of a model's field, with another ``db_default``."""
     changed = copy(field)
     internals.set_field_options(changed, {"db_default": db_default})
@@ -218,8 +218,8 @@ class Editor(EditorHooks):
         """
         value = self.effective_default(field)
         if value is None:
-            return _with_db_default(field, NOT_PROVIDED)
-        return _with_db_default(field, Value(value))
+            return with_db_default(field, NOT_PROVIDED)
+        return with_db_default(field, Value(value))
 
     def change_temporary_default(self, old_field: Field, new_field: Field) -> None:
         """Alter a column of which nothing but the temporary default changes."""

@@ -195,3 +195,21 @@ def test_new_field_gets_another_kind_of_type(
     execute("DELETE FROM shop_book WHERE title = 'during'")
     migrate()
     books.assert_same_as_django()
+
+
+@both_sizes
+def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -> None:
+    books.deploy("'before'")
+    if size == "large":
+        books.count_as_large()
+    text = models.CharField(max_length=5, default="none")
+    books.add(m.AddField("Book", "state", text))
+    books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET state = '7'"))
+    number = models.IntegerField(default=0)
+    books.add(m.AlterField("Book", "state", number))
+    migrate_as_planned("--pre-deploy", verbosity=0)
+    execute("INSERT INTO shop_book (title) VALUES ('during')")
+    assert column("state") == [7, 0]
+    execute("DELETE FROM shop_book WHERE title = 'during'")
+    migrate()
+    books.assert_same_as_django()

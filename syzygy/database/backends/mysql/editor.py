@@ -17,6 +17,7 @@ from syzygy.database.backends.editor import (
     EditorSQL,
     Params,
     has_temporary_default,
+    with_db_default,
 )
 from syzygy.database.backends.mysql import online, server
 from syzygy.database.backends.timeouts import get_lock_timeouts
@@ -55,6 +56,13 @@ def _with_default(field: Field, sql: str, *, null: bool) -> Field:
     }
     internals.set_field_options(changed, options)
     return changed
+
+
+def _replaces_temporary_default(old_field: Field, new_field: Field) -> bool:
+    """Return whether a temporary default gives way to another one, or to none."""
+    if not has_temporary_default(old_field):
+        return False
+    return has_temporary_default(new_field) or not new_field.has_db_default()
 
 
 def is_empty_relation(field: Field) -> bool:
@@ -170,6 +178,20 @@ class MySQLEditor(Editor):
         column = self._quote_column(field)
         modify = f"MODIFY {column} {definition}"
         self._alter_table(model, modify, params)
+
+    def alter_field(
+        self,
+        model: type[Model],
+        old_field: Field,
+        new_field: Field,
+        strict: bool = False,
+    ) -> None:
+        """Alter a column. A new kind of type gets its temporary default at once."""
+        changes_kind = get_kind(old_field) != get_kind(new_field)
+        if changes_kind and _replaces_temporary_default(old_field, new_field):
+            # Django's MODIFY repeats the old default, which the new type may reject.
+            old_field = with_db_default(old_field, new_field.db_default)
+        super().alter_field(model, old_field, new_field, strict)
 
     def _alter_table(self, model: type[Model], changes: str, params: Params) -> None:
         table = self.quote_name(model._meta.db_table)
