@@ -40,7 +40,10 @@ def describe_stages(
         for finding in findings:
             yield indent(finding.details, "    ")
     if gaps:
-        yield '  If other migrations are pending, "check_migrations" may offer less.'
+        yield (
+            "  If other migrations are pending, some of these edits may not work. "
+            '"check_migrations" lists those that do.'
+        )
 
 
 def _make_schedule(migrations: Sequence[Migration]) -> Schedule:

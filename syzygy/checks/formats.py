@@ -16,11 +16,13 @@ def as_text(report: Report) -> str:
     paragraphs = list(describe_by_cause(report.findings))
     if report.acceptances:
         paragraphs.append(describe_acceptances(report.acceptances))
-    paragraphs += report.possible_copies
+    # These belong to no operation, so they don't count as findings.
+    paragraphs += [f"Note: {line}" for line in report.possible_copies]
     if report.referenced_tables:
         paragraphs.append(
-            f"{describe_failing_deletions(report.referenced_tables)}. If that matters, "
-            f'see "Add a foreign key" in the documentation. [{NEW_FOREIGN_KEY}]'
+            f"Note: {describe_failing_deletions(report.referenced_tables)}. If that "
+            'matters, see "Add a foreign key" in the documentation. '
+            f"[{NEW_FOREIGN_KEY}]"
         )
     migrations = pluralize(len(report.summaries), "migration")
     errors = pluralize(len(report.errors), "error")

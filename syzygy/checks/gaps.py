@@ -41,9 +41,9 @@ def report_gaps(
 
     Rows that both releases forbid can then get in, and ``migrate`` fails on them. A
     removal and an addition count as a replacement if they share a field or the name.
-    Declare the stage in which one migration exchanges the two, or ignore the finding to
-    accept the gap. For a check constraint and in a third-party app, the finding is only
-    a warning.
+    Declare the stage in which one migration exchanges the two constraints, or ignore
+    the finding to accept the gap. For a check constraint and in a third-party app, the
+    finding is only a warning.
     """
     # The operations of a refused migration have no stages yet.
     migrations = [judged.migration for judged in checked if judged.verdict.safe]
@@ -133,17 +133,17 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     """Yield each edit that decides a replacement, with its consequence."""
     removing = _get_judged(schedule, replacement.removal)
     adding = _get_judged(schedule, replacement.addition)
-    yield 'Decide with one of these edits. Stage needs "from syzygy import Stage".'
+    yield 'Make one of these edits. Stage needs "from syzygy import Stage".'
     _, addition_stage = _get_stages(schedule, replacement)
     if abandoned := _find_abandoned_key(schedule, replacement):
         yield f"- Keep {abandoned} until a later release, and then choose a stage."
         yield "  The new release's rows would all have NULL, or the same default."
     elif not replacement.is_continuous and not adding.migration.atomic:
         yield "- Put the addition before the removal, and give it a name of its own."
-        yield "  Unless it is equal or looser, then choose a stage."
+        yield "  Then choose a stage, unless the new constraint is equal or looser."
     elif not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
         yield f"- Move the removal to the start of {adding.migration}."
-        yield "  One transaction then exchanges the two before the rollout."
+        yield "  One transaction then exchanges the constraints before the rollout."
     else:
         if replacement.is_continuous and _declare(
             schedule, removing, Stage.POST_DEPLOY

@@ -453,7 +453,7 @@ def check_other_migrate_commands(
                 "fails after a migration has overtaken another, and doesn't end "
                 "temporary changes.",
                 hint=(
-                    "Make it a subclass of "
+                    "Make the command a subclass of "
                     'syzygy.management.commands.migrate.Command, or run "migrate".'
                 ),
                 obj=app_name,
@@ -525,8 +525,8 @@ def check_django(
     version = django.get_version()
     message = f"This version of Syzygy wasn't tested with Django {version}."
     hint = (
-        "Upgrade Syzygy. "
-        'If that is the newest, try each deployment with "manage.py rehearse".'
+        "Upgrade Syzygy. If you have its newest version already, try each deployment "
+        'with "manage.py rehearse".'
     )
     return [checks.Warning(message, hint=hint, obj="Django", id="syzygy.W003")]
 

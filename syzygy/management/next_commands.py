@@ -88,7 +88,7 @@ class NextCommands:
             return
         # "--undo ID" also undoes the rollouts after that one.
         if len(self.journal.get_since(rollout.id)) == 1:
-            yield "To undo it:"
+            yield "To roll back this release:"
         else:
             yield f"To undo rollout {rollout.id}, and with it ALL LATER ROLLOUTS:"
         yield f"  {self.format('--pre-deploy', '--undo', str(rollout.id))}"

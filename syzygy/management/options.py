@@ -45,7 +45,10 @@ def read_place(text: str) -> "ResumeAt":
 
     match = _PLACE.fullmatch(text)
     if match is None:
-        raise ArgumentTypeError(f"{text} isn't a place such as shop.0002_order:3.")
+        raise ArgumentTypeError(
+            f"{text} doesn't name a migration and an operation, such as "
+            "shop.0002_order:3."
+        )
     statement = int(match["statement"]) if match["statement"] else None
     return ResumeAt(match["label"], int(match["operation"]), statement)
 

@@ -87,7 +87,10 @@ class Summary:
             self.stdout.write("Add -v 2 to see all operations and locks, and the SQL.")
         locks, error = self._postponed_locks
         when = self._describe_later_stage()
-        self._print_lines(reports.summarize(plan, postponed, locks, when))
+        is_backward = self._schedule.is_backward
+        self._print_lines(
+            reports.summarize(plan, postponed, locks, when, is_backward=is_backward)
+        )
         if error:
             self.stdout.write(f"    (The locks {when} aren't known yet.)")
         count = len(warnings) + reports.count_warnings([*plan, *locks])
@@ -187,7 +190,7 @@ class Summary:
             return
         first_id = undo.rollouts[0].id
         rollouts = undo.describe()
-        self.stdout.write(f"No migration of {rollouts} is applied.")
+        self.stdout.write(f"No migration of {rollouts} is left to revert.")
         if self._is_pre_deploy and undo.migrations:
             return
         earlier = self.executor.journal.get_last(before=first_id)

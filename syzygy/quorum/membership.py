@@ -184,7 +184,7 @@ class Party:
         self.status = f"Joined: {names}."
         if others:
             names = ", ".join(sorted(others))
-            self.status += f" With other migrations or options: {names}."
+            self.status += f" These have other migrations or options: {names}."
 
     def _write(self, name: str | int, value: object, timeout: int) -> None:
         self._backend.write(self._database, name, value, timeout)

@@ -111,7 +111,7 @@ class RowFactory:
         label = kind.model._meta.label
         # While the row is built, create() refuses another row of its kind. That ends
         # the recursion if required foreign keys form a cycle.
-        self._failure_reasons[kind] = f"the first row of {label} would need another one"
+        self._failure_reasons[kind] = f"each row of {label} needs an earlier row"
         values = {}
         try:
             for field in get_written_fields(kind.model):

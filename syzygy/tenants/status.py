@@ -35,7 +35,8 @@ def as_text(survey: Survey, replicas: Sequence[str]) -> str:
         lines.append("Replicas:")
         lines += [f"  {alias}" for alias in replicas]
     lines.append(
-        "For the rollouts and the next command of one: migrate --status --schema NAME"
+        "For the rollouts and the next command of one schema, run: "
+        "migrate --status --schema NAME"
     )
     return "\n".join(lines)
 

@@ -131,10 +131,10 @@ def test_refused_lock_names_the_recipes(shop: Books, settings: Any) -> None:
 
 def test_plan_does_not_rule_out_the_locks_of_code(shop: Books) -> None:
     write(shop, 2, ADD)
-    assert "for long: no" in migrate("--pre-deploy", "--plan")
+    assert "large tables: no" in migrate("--pre-deploy", "--plan")
     for stage in ("PRE_DEPLOY", "POST_DEPLOY"):
         write(shop, 3, RUN, f"stage = Stage.{stage}", define("pass"))
-        assert "for long:\n    unknown" in migrate("--pre-deploy", "--plan")
+        assert "large tables:\n    unknown" in migrate("--pre-deploy", "--plan")
 
 
 @pytest.mark.parametrize("options", [[], ["--fake"]])

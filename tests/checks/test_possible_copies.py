@@ -52,7 +52,9 @@ def test_one_line_names_both(books: Books, files: Files) -> None:
     report = check_migrations()
     assert "0 errors" in report
     assert "warning[copy" not in report
-    [line] = [line for line in report.splitlines() if LINE in line]
+    [note] = [line for line in report.splitlines() if LINE in line]
+    label, line = note.split(": ", 1)
+    assert label == "Note"
     assert "shop.0003_step" in line
     assert "shop.book.pages" in line
     assert f"::notice::{line}" in check_migrations("--format=github")

@@ -121,10 +121,13 @@ def test_plan_shows_the_stages_and_what_is_postponed(
         "Planned operations:",
         "shop.0002_remove",
         "    Undo Remove field old from Product",
-        "        pre-deploy: The old release uses the column.",
+        "        reverted before the rollback: The old release uses the column.",
         'After the rollback, "migrate shop 0001" will revert:',
         "  shop.0003_add    Add field size to Product",
     ]
+    migrate("shop", "0001", PRE, plan=True, verbosity=1)
+    loss = 'After the rollback, shop.0003_add: Reverting "Add field size to Product"'
+    assert loss in capsys.readouterr().out
 
 
 def test_rows_that_violate_a_postponed_constraint_are_counted(
@@ -598,7 +601,7 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     assert applied() == ["0001"]
     assert columns().keys() == {"id", "name", "old"}
     migrate(undo=start, verbosity=1)
-    assert "No migration of rollout 1 is applied." in capsys.readouterr().out
+    assert "No migration of rollout 1 is left to revert." in capsys.readouterr().out
     migrate("shop")
     shop.path("shop", "0004_sql").unlink()
     with pytest.raises(

@@ -110,7 +110,7 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
     assert "Add field n5" in plan
     assert "WARNING: shop_book is locked" in plan
     assert plan.endswith(
-        "  Locks large tables for long:\n"
+        "  Long locks on large tables:\n"
         "    shop_book (step 2)\n"
         "  Warnings: 1. Read them above.\n"
     )

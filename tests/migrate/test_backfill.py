@@ -58,7 +58,7 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
         "  Backfill field n on Book... OK",
         "shop.0003_step:",
         "  Backfill field n on Book... OK",
-        "The rest is left for migrate. shop.0003_step: "
+        "The remaining work is left for migrate. shop.0003_step: "
         'with "where", it may not be safe to repeat.',
     ]
     assert (column("n"), column("k")) == ([1, 6], [5, 6])

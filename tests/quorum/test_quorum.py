@@ -468,7 +468,7 @@ def test_clusters_with_other_options_do_not_count(
     is_done = "syzygy.management.commands.migrate.Command._is_done"
     monkeypatch.setattr(is_done, lambda *arguments: False)
     join("one", *first)
-    assert join("two", *second).endswith("With other migrations or options: one.")
+    assert join("two", *second).endswith("These have other migrations or options: one.")
 
 
 def test_database_of_the_same_name_with_another_history_does_not_count(
@@ -487,11 +487,11 @@ def test_clusters_with_another_database_or_plan_do_not_count(
     join("target", "shop")
     join("one")
     assert join("two").endswith(
-        "Joined: one, two. With other migrations or options: target."
+        "Joined: one, two. These have other migrations or options: target."
     )
     project.add("shop", "0002_more", [])
     assert join("three").endswith(
-        "Joined: three. With other migrations or options: one, target, two."
+        "Joined: three. These have other migrations or options: one, target, two."
     )
 
 

@@ -207,7 +207,7 @@ def test_problem_that_is_not_reproduced_gets_a_note(
         (
             m.RunSQL("SELECT 1", "ALTER TABLE shop_product DROP COLUMN name"),
             "the old release fails to run SELECT, INSERT, UPDATE, DELETE on",
-            "Fix the reverse of this operation.",
+            "Correct the code or the SQL that reverts this operation.",
         ),
         (
             m.RunSQL(

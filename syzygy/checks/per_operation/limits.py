@@ -71,7 +71,8 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
             yield Finding(
                 reason=f"The old release can't follow {drop} in new rows: it is NULL.",
                 fix=(
-                    "If it reads the key, first deploy a release that only writes it.\n"
+                    "If the old release reads the key, first deploy a release that "
+                    "writes the key but doesn't read it.\n"
                     f"{KEEP_RELEASES_APART}"
                 ),
             )

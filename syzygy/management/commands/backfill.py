@@ -84,7 +84,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
                     obstacle = f'NULLs remain after "{job.operation.describe()}".'
                     break
         if obstacle:
-            self.stdout.write(f"The rest is left for migrate. {obstacle}")
+            self.stdout.write(f"The remaining work is left for migrate. {obstacle}")
         elif not jobs:
             self.stdout.write("No Backfill operation is postponed.")
         self._print_next_command(planner)

@@ -17,7 +17,10 @@ LOCK_IS_ACCEPTED = (
     "The migration accepts the lock. Deploy it while few clients use the table."
 )
 
-_SAME_STAGE = "Declare for each schema change the stage in which this migration runs."
+_SAME_STAGE = (
+    "In each file that changes the schema, declare the stage in which the migration "
+    "runs now."
+)
 _MOVE_SCHEMA_CHANGE = (
     f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
 )

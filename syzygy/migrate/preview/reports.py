@@ -1,7 +1,7 @@
 """The plan as text for people, and as JSON for programs."""
 
 from collections import defaultdict
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 
 from django.db.migrations import Migration
 from django.utils.text import capfirst
@@ -95,12 +95,15 @@ def summarize(
     postponed: Mapping[Migration, Sequence[str]],
     postponed_locks: Sequence[PlannedStep],
     when: str,
+    *,
+    is_backward: bool,
 ) -> Iterator[str]:
     """Yield the lines that end a plan: its size, the lost data, and the long locks.
 
     ``postponed`` has the migrations that run later, each with its destructive
     operations, and ``postponed_locks`` has their steps that take long locks. ``when``
-    says when they run, such as "after the rollout".
+    says when they run, such as "after the rollout". With ``is_backward``, they are
+    reverted.
     """
     counts = f"{pluralize(len(plan), 'step')} now"
     if when:
@@ -109,7 +112,8 @@ def summarize(
     losses = [*_describe_losses(plan)]
     for migration, destructive in postponed.items():
         if destructive:
-            losses.append(f"{capfirst(when)}, {migration}: {'; '.join(destructive)}")
+            operations = _name_operations(destructive, is_backward=is_backward)
+            losses.append(f"{capfirst(when)}, {migration}: {operations}")
     yield from _format_section("Destroys data", losses)
     if any(planned.step.runs_python for planned in plan):
         yield "    (Syzygy can't tell what Python code does.)"
@@ -123,7 +127,7 @@ def summarize(
     migrations = [run.migration for run in runs if run]
     if any(map(_may_hide_locks, [*migrations, *postponed])):
         locks.append("unknown for Python code or SQL that Syzygy can't judge")
-    yield from _format_section("Locks large tables for long", locks)
+    yield from _format_section("Long locks on large tables", locks)
     if any(planned.is_refused for planned in plan):
         yield "  WARNING: migrate refuses this plan without --allow-long-locks."
 
@@ -144,10 +148,18 @@ def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:
         step = planned.step
         if not step.is_destructive:
             continue
-        operations = "; ".join(step.destructive_operations)
-        if step.migration_run and step.migration_run.is_backward:
-            operations = f"Revert: {operations}"
+        is_backward = bool(step.migration_run and step.migration_run.is_backward)
+        operations = _name_operations(
+            step.destructive_operations, is_backward=is_backward
+        )
         yield f"Step {number}, {step.migration}: {operations}"
+
+
+def _name_operations(descriptions: Iterable[str], *, is_backward: bool) -> str:
+    operations = "; ".join(descriptions)
+    if is_backward:
+        return f'Reverting "{operations}"'
+    return operations
 
 
 def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:

@@ -167,7 +167,7 @@ RECIPES = {
     "nullable-expression": Recipe(
         add(models.FloatField(null=True, db_default=Value(1.0) + 1)),
         "with a default that is an expression",
-        "Run a Backfill on the existing rows in a third",
+        "In a third migration, run a Backfill on the existing rows",
         [
             add(models.FloatField(null=True)),
             alter(models.FloatField(null=True, db_default=Value(1.0) + 1)),

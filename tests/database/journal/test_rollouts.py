@@ -92,8 +92,9 @@ def test_asking_records_nothing(books: Books, option: str) -> None:
 def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
     books.deploy(code=char())
     books.add(m.RemoveField("Book", "code"))
-    assert "To undo it:\n  migrate --pre-deploy --undo 1\n" in migrate(PRE)
-    assert "To undo it:\n  migrate --pre-deploy --undo 1\n" in migrate()
+    advice = "To roll back this release:\n  migrate --pre-deploy --undo 1\n"
+    assert advice in migrate(PRE)
+    assert advice in migrate()
     assert "--undo" not in migrate()
 
 
@@ -144,7 +145,7 @@ def test_rollback_of_a_release_without_migrations_reverts_nothing(
     two_rollouts: Books,
 ) -> None:
     roll_out()
-    assert "No migration of rollout 3 is applied" in roll_back()
+    assert "No migration of rollout 3 is left to revert" in roll_back()
     assert applied() == ["0001", "0002", "0003"]
 
 

@@ -158,7 +158,7 @@ def _advise_on_default(field: Field) -> str:
         # MySQL rejects the SQL with which Django gives such a column a db_default.
         advice = f"Use default instead of db_default. {advice}"
     if field.null:
-        return f"{advice} Run a Backfill on the existing rows in a third."
+        return f"{advice} In a third migration, run a Backfill on the existing rows."
     return f"{advice} Then migrate backfills the existing rows in batches."
 
 

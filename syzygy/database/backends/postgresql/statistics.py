@@ -64,7 +64,10 @@ class PostgreSQLStatistics(Statistics):
             if not self.backend.query_value(_SEES_OTHER_ROLES):
                 yield Remedy(
                     make_grant(self.backend, "pg_read_all_stats").sql,
-                    instruction="pg_read_all_stats is for the queries of other logins.",
+                    instruction=(
+                        "With pg_read_all_stats, this login also sees the queries of "
+                        "other logins."
+                    ),
                 )
         elif may_read is None:
             grant = make_grant(self.backend, f"USAGE ON SCHEMA {schema}")

@@ -36,7 +36,10 @@ from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.stages.split import get_key
 from syzygy.utils.output import format_migration, name_shell
 
-_NOT_RESTORED = "After the SQL below, no command restores these constraints if missing:"
+_NOT_RESTORED = (
+    "After the SQL below, no command restores these constraints. If one is missing, "
+    "you must create it by hand:"
+)
 _SAFEST_FIX = (
     "Nothing was changed. If you have restored a backup, restore the apps' tables, "
     "django_migrations and the journal from the same backup. If you have changed a "

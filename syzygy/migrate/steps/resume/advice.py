@@ -78,7 +78,8 @@ def refuse_place(
 ) -> CommandError:
     """Return the error for a ``--resume-at`` whose place doesn't exist."""
     lines = [
-        f"{resume_at.label} has no place {resume_at.place}. Nothing was changed.",
+        f"{resume_at.label} has no operation or statement {resume_at.place}. Nothing "
+        "was changed.",
         *_format_rows(point, outline, point.progress),
         _advise_option(point, outline),
     ]

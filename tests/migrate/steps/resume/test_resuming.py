@@ -326,7 +326,7 @@ def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
     books.correct(ADD_B, create_link(200, "url"))
     refusal = refuse()
     assert "CREATE TABLE `shop_link`" in refusal.message
-    assert "has no place 2.2" in reject(*refusal.resume_at("2.2"))
+    assert "has no operation or statement 2.2" in reject(*refusal.resume_at("2.2"))
     execute("DROP TABLE shop_link")
     migrate()
     assert_finished(books)
@@ -619,11 +619,11 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
 @pytest.mark.parametrize(
     ("argument", "message"),
     [
-        ("shop.0002_step:0", "has no place 0"),
-        ("shop.0002_step:5", "has no place 5"),
-        ("shop.0002_step:1.1", "has no place 1.1"),
-        ("shop.0002_step:PLACE", "isn't a place"),
-        ("shop.0002_step", "isn't a place"),
+        ("shop.0002_step:0", "has no operation or statement 0"),
+        ("shop.0002_step:5", "has no operation or statement 5"),
+        ("shop.0002_step:1.1", "has no operation or statement 1.1"),
+        ("shop.0002_step:PLACE", "doesn't name a migration and an operation"),
+        ("shop.0002_step", "doesn't name a migration and an operation"),
         ("shop.0001_step:1", "--resume-at accepts: shop.0002_step"),
     ],
 )
@@ -807,7 +807,7 @@ def test_forged_statement_does_not_run(
     refusal = refuse(PRE)
     assert "untrusted" in refusal.message
     assert ATTACK not in refusal.message
-    assert "has no place" in reject(PRE, *refusal.resume_at("1.2"))
+    assert "has no operation or statement" in reject(PRE, *refusal.resume_at("1.2"))
     for statement in entry["statements"][1:]:
         execute(statement)
     migrate(PRE, *refusal.resume_at("1"))
