@@ -98,6 +98,10 @@ schema_logger = logging.getLogger("django.db.backends.schema")
 
 def get_effective_default(field: Field) -> Any:
     """Return the value that Django gives to the existing rows when it adds a field."""
+    if field.remote_field:
+        # A foreign key's own method needs the class of its target, which the field of
+        # an operation or a model state doesn't have.
+        return Field.get_default(field)
     editor: Any = BaseDatabaseSchemaEditor
     return editor._effective_default(field)
 

@@ -47,6 +47,7 @@ ZERO = add("IntegerField(default=0)")
 NULL = add("IntegerField(null=True)")
 BLANK = add("CharField(max_length=9, blank=True)")
 FLAG = add("BooleanField(default=False)", "is_hidden")
+KEY = add('ForeignKey("shop.Book", CASCADE, default=1)')
 
 # Each migration is its operations, followed by its attributes if it has any.
 REFUSED = {
@@ -55,6 +56,7 @@ REFUSED = {
     "blank": [BLANK, unique('Lower("code")')],
     "db_default": [add("IntegerField(db_default=0)"), unique()],
     "timestamp": [add("DateTimeField(auto_now_add=True)"), unique()],
+    "foreign key": [KEY, unique()],
     "together": [ZERO, FLAG, together("code", "is_hidden")],
     "required later": [NULL, alter("IntegerField(default=0)"), unique()],
     "renamed": [ZERO, 'm.RenameField("book", "code", "key")', together("key")],
@@ -77,6 +79,7 @@ ACCEPTED = {
     "default is none": [add("IntegerField(null=True, default=None)"), unique()],
     "one field is null": [NULL, FLAG, together("code", "is_hidden")],
     "one field is old": [ZERO, together("code", "title")],
+    "foreign key and an old field": [KEY, together("code", "id")],
     "condition excludes blank": [BLANK, unique_if('~Q(code="")')],
     "condition excludes zero": [ZERO, unique_if("Q(code__gt=0)")],
     "condition excludes the flag": [ZERO, FLAG, unique_if("Q(is_hidden=True)")],

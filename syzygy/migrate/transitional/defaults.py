@@ -135,9 +135,7 @@ def _with_constant_default(
 
 def _get_default_value(field: Field, connection: BaseDatabaseWrapper) -> object:
     """Return the value that Django gives to existing rows, prepared for saving."""
-    if field.remote_field:
-        return Field.get_default(field)
     value = internals.get_effective_default(field)
-    if value is None:
-        return None
+    if value is None or field.remote_field:
+        return value
     return field.get_db_prep_save(value, connection)
