@@ -213,3 +213,14 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
     execute("DELETE FROM shop_book WHERE title = 'during'")
     migrate()
     books.assert_same_as_django()
+
+
+@only_mysql
+def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
+    books.deploy("'before'")
+    books.add(m.AddField("Book", "length", models.BigIntegerField(default=1)))
+    duration = models.DurationField(default=dt.timedelta(microseconds=2))
+    books.add(m.AlterField("Book", "length", duration))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('during')")
+    assert column("length") == [1, 2]

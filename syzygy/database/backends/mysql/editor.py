@@ -187,11 +187,17 @@ class MySQLEditor(Editor):
         strict: bool = False,
     ) -> None:
         """Alter a column. A new kind of type gets its temporary default at once."""
-        changes_kind = get_kind(old_field) != get_kind(new_field)
-        if changes_kind and _replaces_temporary_default(old_field, new_field):
+        replaces_default = _replaces_temporary_default(old_field, new_field)
+        if replaces_default and self._converts_values(old_field, new_field):
             # Django's MODIFY repeats the old default, which the new type may reject.
             old_field = with_db_default(old_field, new_field.db_default)
         super().alter_field(model, old_field, new_field, strict)
+
+    def _converts_values(self, old_field: Field, new_field: Field) -> bool:
+        """Return whether a column gets another type, for another kind of values."""
+        if get_kind(old_field) == get_kind(new_field):
+            return False
+        return old_field.db_type(self.connection) != new_field.db_type(self.connection)
 
     def _alter_table(self, model: type[Model], changes: str, params: Params) -> None:
         table = self.quote_name(model._meta.db_table)
