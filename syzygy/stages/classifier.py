@@ -35,7 +35,7 @@ from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.drops import Drop, find_drops
-from syzygy.stages.new_release import NewRelease
+from syzygy.stages.new_release import FieldKey, NewRelease
 from syzygy.stages.old_release import OldRelease
 from syzygy.stages.ordering import can_swap
 from syzygy.stages.replacements import Replacement, find_replacements
@@ -176,8 +176,12 @@ def _judge_and_apply(
     old_release = OldRelease(known, migrations, pairs)
     new_release = NewRelease(old_release=old_release)
     may_be_postponed = False
+    backfilled: dict[MigrationKey, set[FieldKey]] = {}
     rollout = []
     for migration in migrations:
+        # A data migration on another branch wasn't written to prepare this migration.
+        inherited = [backfilled.get(key, set()) for key in migration.dependencies]
+        new_release.backfilled = set().union(*inherited)
         models_before = dict(state.models)
         descriptions = describe(migration.operations, migration.app_label)
         deleted_models = _get_deleted_models(descriptions)
@@ -195,6 +199,7 @@ def _judge_and_apply(
                 new_release.add_backfill(migration.app_label)
             if known:
                 description.operation.state_forwards(migration.app_label, state)
+        backfilled[migration.app_label, migration.name] = new_release.backfilled
 
         replacements = [
             each for each in all_replacements if migration in each.migrations

@@ -32,7 +32,8 @@ class NewRelease:
     # The models and fields that only the new release has.
     models: set[ModelKey] = dataclasses.field(default_factory=set)
     fields: set[FieldKey] = dataclasses.field(default_factory=set)
-    # The new fields that a post-deploy data migration of their app may backfill.
+    # The new fields that a post-deploy data migration of their app may backfill. Only
+    # the current migration and those that it depends on count.
     backfilled: set[FieldKey] = dataclasses.field(default_factory=set)
     # The fields of the old release that are removed, or whose columns are renamed.
     removed: set[FieldKey] = dataclasses.field(default_factory=set)

@@ -11,7 +11,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, migrate
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import SOURCE, check_migrations, refusal, write
 
 HEAD = """\
 import uuid
@@ -174,3 +174,27 @@ def test_advised_files_deploy(
     assert new.get(title="d", pages=2).code == code
     with pytest.raises(IntegrityError):
         new.create(title="f", code=code)
+
+
+@pytest.mark.parametrize("name", ["0003_clean", "0004_tidy"])
+def test_data_migration_of_another_branch_postpones_no_required_field(
+    shop: Books, name: str
+) -> None:
+    """The names of the files decide which branch comes first in Django's order."""
+    required = alter("IntegerField(default=0)")
+    rename = 'm.RenameField("book", "code", "key")'
+    write_files(shop, [NULL, required, rename])
+    source = SOURCE.format(
+        head="",
+        attributes=POST_DEPLOY,
+        previous=2,
+        operations='m.RunSQL("UPDATE shop_book SET pages = 2", "")',
+    )
+    shop.project.write("shop", name, source)
+    branches = [("shop", "0004_step"), ("shop", name)]
+    shop.project.add("shop", "0005_merge", [], dependencies=branches)
+
+    migrate("--pre-deploy")
+    assert list(get_books().values_list("key", "pages")) == [(0, 1), (0, 1)]
+    migrate()
+    shop.assert_same_as_django()
