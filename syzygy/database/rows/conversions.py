@@ -215,13 +215,16 @@ class Conversion:
 
     # The rows.
 
-    def check_rows(self, side: Side) -> None:
+    def check_rows(self, side: Side, *, only_empty: bool) -> None:
         """Raise ``CommandError`` if a side can't be computed for a row.
 
         Changes nothing. The table doesn't need to have the columns of that side yet.
-        Without the privilege to create a temporary table, no row is checked.
+        Without the privilege to create a temporary table, no row is checked. For
+        ``only_empty``, see :meth:`backfill`.
         """
         rows = self._get_rows()
+        if only_empty:
+            rows = filter_nulls(rows, side)
         warning = self.backend.conversion_warning
         if warning and rows.count() > batches.STRETCH:
             say(warning.format(table=self.table))

@@ -271,7 +271,12 @@ class Synchronizer:
             return
         columns = ", ".join(source_columns)
         description = f"Check that {table}.{columns} can be converted"
-        run = partial(conversion.check_rows, added_side)
+        # A rollback keeps the old values that still exist. After an interrupted
+        # rollout, their rows may have no new values yet.
+        added_columns = conversion.get_columns(added_side)
+        has_added_side = set(added_columns).issubset(existing_columns)
+        only_empty = self.schedule.is_backward and has_added_side
+        run = partial(conversion.check_rows, added_side, only_empty=only_empty)
         yield make_check_step(description, run, owner, table)
 
     def begin(self) -> Steps:

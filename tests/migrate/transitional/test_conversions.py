@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import date
 from decimal import Decimal
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError
@@ -38,6 +39,7 @@ from django.db.models.functions import (
     Substr,
 )
 
+from syzygy.database.rows.conversions import Conversion
 from syzygy.operations import ConvertFields
 from tests.support.books import execute
 from tests.support.changes import Amount, Unit, develop
@@ -436,6 +438,27 @@ def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -
     run_killed(project, *undo)
     both.end_undo()
     assert values(both.old, "price") == prices
+
+
+@pytest.mark.parametrize("step", ["get_create_triggers_sql", "backfill"])
+@pytest.mark.parametrize("null", [False, True])
+def test_conversion_that_stopped_before_its_backfill_is_undone(
+    project: Project, step: str, null: bool
+) -> None:
+    """The new field is still empty, and the old field needs nothing from it."""
+    both = Rollout(project, {"price": IntegerField(null=null)}, [{"price": 3}])
+    both.develop(*CENTS)
+    with (
+        patch.object(Conversion, step, side_effect=RuntimeError),
+        pytest.raises(RuntimeError),
+    ):
+        both.begin()
+    assert values(both.new, "amount") == [None]
+    both.old.create(price=5)
+    both.begin_undo()
+    both.old.create(price=7)
+    both.end_undo()
+    assert values(both.old, "price") == [3, 5, 7]
 
 
 def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -> None:
