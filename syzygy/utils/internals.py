@@ -319,10 +319,10 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
         return False
 
-    def get_unique_statement(self, field: Any, **options: Any) -> Any:
+    def get_unique_statement(self, field: Any, name: str) -> Any:
         """Return the statement that adds a unique constraint to a column."""
         editor: Any = self
-        return editor._create_unique_sql(field.model, [field], **options)
+        return editor._create_unique_sql(field.model, [field], name=name)
 
     def get_foreign_key_statement(self, model: Any, field: Field) -> Any:
         """Return the statement with which ``alter_field()`` adds a foreign key."""

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from django.db import migrations as m
 
-from tests.support.books import Books, execute, only_postgresql, query
+from tests.support.books import Books, execute, only_postgresql
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned
 
@@ -32,9 +32,15 @@ def test_name_in_another_schema_is_not_taken(shop: Books) -> None:
 
 
 def test_name_in_the_same_schema_is_taken(shop: Books) -> None:
-    execute("CREATE SEQUENCE shop_book_code_key")
+    shop.execute_in_both("CREATE SEQUENCE shop_book_code_key")
     migrate_as_planned()
-    assert query(
-        "SELECT 1 FROM pg_constraint "
-        "WHERE conrelid = 'shop_book'::regclass AND contype = 'u'"
+    shop.assert_same_as_django()
+
+
+def test_long_names_are_shortened_and_numbered(shop: Books) -> None:
+    names = [f"{'identifier_' * 5}{letter}" for letter in "ab"]
+    shop.add(
+        *[m.AddField("Book", name, char(null=True, unique=True)) for name in names]
     )
+    migrate_as_planned()
+    shop.assert_same_as_django()

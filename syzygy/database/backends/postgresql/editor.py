@@ -174,7 +174,7 @@ class PostgreSQLEditor(Editor):
 
     def _add_check(self, model: type[Model], field: Field, check: str) -> None:
         table = model._meta.db_table
-        name = self._choose_check_name(table, str(field.column))
+        name = self._choose_name(table, str(field.column), "check")
         statement = ddl_references.Statement(
             self.sql_create_check,
             table=ddl_references.Table(table, self.quote_name),
@@ -183,37 +183,36 @@ class PostgreSQLEditor(Editor):
         )
         self.execute(statement, None)
 
-    def _choose_check_name(self, table: str, column: str) -> str:
-        """Return the name that PostgreSQL would give to the check of a new column."""
-        backend = Backend(self.connection)
+    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
+        name = self._choose_name(model._meta.db_table, str(field.column), "key")
+        self.execute(self.get_unique_statement(field, name=name), None)
+
+    def _choose_name(self, table: str, column: str, label: str) -> str:
+        """Return the name that PostgreSQL would give to a constraint of a new column.
+
+        ``label`` is "check", or "key" for a unique constraint.
+        """
         forecast = self.syzygy_options.forecast
         _, unqualified_table = split_identifier(table)
-        quoted_table = self.quote_name(forecast.get_current_name(table))
-        suffix = "check"
+        suffix = label
         number = 0
         while True:
             name = partitions.make_name(unqualified_table, column, suffix)
-            exists = backend.query_rows(_FIND_CONSTRAINT_IN_SCHEMA, name, quoted_table)
-            if exists and forecast.changes(table):
-                forecast.add_caveat(f"the name {name} may be free by then")
-            if not exists and not forecast.mentions(table, self.quote_name(name)):
+            is_planned = forecast.mentions(table, self.quote_name(name))
+            if not is_planned and not self._is_taken(name, table, label):
                 return name
+            if forecast.changes(table):
+                forecast.add_caveat(f"the name {name} may be free by then")
             number += 1
-            suffix = f"check{number}"
+            suffix = f"{label}{number}"
 
-    def _add_unique_constraint(self, model: type[Model], field: Field) -> None:
-        table = model._meta.db_table
-        # PostgreSQL gives this name to the constraint of a new column, if it is free.
-        _, unqualified_table = split_identifier(table)
-        name = f"{unqualified_table}_{field.column}_key"
+    def _is_taken(self, name: str, table: str, label: str) -> bool:
+        """Return whether the schema of a table has an object with a name."""
         backend = Backend(self.connection)
-        forecast = self.syzygy_options.forecast
-        quoted_table = self.quote_name(forecast.get_current_name(table))
-        is_taken = backend.query_rows(_FIND_RELATION_IN_SCHEMA, name, quoted_table)
-        if is_taken and forecast.changes(table):
-            forecast.add_caveat(f"the name {name} may be free by then")
-        if is_taken or len(name) > partitions.MAX_NAME_BYTES:
-            statement = self.get_unique_statement(field)  # Django chooses a name.
-        else:
-            statement = self.get_unique_statement(field, name=name)
-        self.execute(statement, None)
+        current_name = self.syzygy_options.forecast.get_current_name(table)
+        queries = [_FIND_CONSTRAINT_IN_SCHEMA]
+        if label == "key":
+            # The index of a unique constraint gets the same name.
+            queries.append(_FIND_RELATION_IN_SCHEMA)
+        quoted_table = self.quote_name(current_name)
+        return any(backend.query_rows(sql, name, quoted_table) for sql in queries)
