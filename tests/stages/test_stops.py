@@ -274,6 +274,16 @@ def test_third_party_app_with_a_stop_is_installed(
     assert applied() == ["0001"]
 
 
+def test_partial_installation_is_finished_by_migrating_the_app(shop: Books) -> None:
+    write_third_party_app(shop, m.AddField("Post", "n", IntegerField(null=True)))
+    migrate("--pre-deploy", "press", "0001_initial")
+    assert "is a required stop" in refusal()
+    migrate("press")
+    migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
 def test_stop_holds_in_an_upgrade_of_a_third_party_app(shop: Books) -> None:
     write_third_party_app(shop)
     migrate("press", "0001_initial")
