@@ -224,3 +224,13 @@ def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("length") == [1, 2]
+
+
+def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) -> None:
+    books.deploy("'before', 5", size=models.IntegerField(null=True))
+    successor = models.BigIntegerField(default=1)
+    books.add(m.RemoveField("Book", "size"), m.AddField("Book", "size", successor))
+    migrate()
+    assert column("size") == [1]
+    migrate("shop", "0001")
+    assert column("size") == [None]

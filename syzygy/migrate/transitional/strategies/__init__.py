@@ -148,4 +148,6 @@ def relax(
             strategy = get_strategy(operation, app_label, located.model)
             relaxed_elements = strategy.relax(context)
             context.elements.update(relaxed_elements)
+            if isinstance(strategy, RemoveFieldStrategy):
+                context.removed.update(relaxed_elements)
     return context.elements

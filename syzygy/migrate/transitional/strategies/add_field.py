@@ -69,6 +69,8 @@ class AddFieldStrategy(Strategy):
         field = context.get_field(self.model, name)
         if field is None or field.db_column != added.db_column:
             return {}
+        if field_key(self.model, name) in context.removed:
+            return {}  # The existing column is that of an earlier field of this name.
         connection = context.connection
         if field.has_default():
             optional = with_default(field, connection)

@@ -55,6 +55,8 @@ class RelaxContext:
     models: ProjectState
     # The fields and constraints that earlier postponed operations have relaxed.
     elements: Elements = field(default_factory=dict)
+    # The fields that earlier postponed operations remove.
+    removed: set[ElementKey] = field(default_factory=set)
 
     def get_declared_fields(self, model: ModelKey) -> dict[str, Field]:
         """Return the fields of a model by name, without temporary changes."""
