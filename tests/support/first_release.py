@@ -14,10 +14,17 @@ from django.apps import apps
 from django.db import DatabaseError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import StateApps
+from django.db.models import Field
 
 from syzygy.rehearsal.factory import RowFactory
-from syzygy.rehearsal.values import CannotMakeRow
+from syzygy.rehearsal.values import CannotMakeRow, register_values
 from tests.support.old_release import FILLED_BY_MIGRATE
+
+
+@register_values("viewflow.Task.token")
+def make_token(field: Field, number: int) -> object:
+    """Return a value for a text field that saves only objects of its own class."""
+    return field.to_python(f"start/{number}")
 
 
 def install(package: str, *migrations: str) -> StateApps:
