@@ -163,7 +163,7 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     if kind == "bad" and code in {"unsafe", "wrong-stage", "copy-then-drop"}:
         assert findings.pop().startswith("To accept these risks")
     if "[new-foreign-key]" in report:
-        assert findings.pop().startswith("The old release can't delete")
+        assert findings.pop().startswith("Note: The old release can't delete")
     for finding in findings:
         assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
         longest = 7 if "copy-then-drop" in finding else 5
