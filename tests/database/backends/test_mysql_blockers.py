@@ -109,7 +109,7 @@ def test_statement_is_retried_when_the_holder_ends_but_not_before(
             assert f"Process {get_id(holder)} holds a lock on shop_book" in output
             assert "candidates" not in output
         else:
-            _, candidates = output.split("may hold it")
+            _, candidates = output.split("are only candidates")
             assert f"process {get_id(bystander)} " in candidates
             assert holding == LOCK_TABLES or f"process {get_id(holder)} " in candidates
             assert "holds a lock on" not in output

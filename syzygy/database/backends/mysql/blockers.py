@@ -188,4 +188,4 @@ def _describe_candidates(transactions: list[_Activity]) -> str:
         f"process {each.process} ({each.seconds} seconds, in {each.place})"
         for each in transactions[:_LISTED_CANDIDATES]
     )
-    return f"{unknown} One of these open transactions may hold it: {candidates}."
+    return f"{unknown} These open transactions are only candidates: {candidates}."
