@@ -232,7 +232,8 @@ class Summary:
             if shown != operations and self._may_shorten(migration):
                 operations = shown
                 is_shortened = True
-            self.stdout.write(f"  {migration!s:{width}}    {', '.join(operations)}")
+            name = str(migration).ljust(width)
+            self.stdout.write(f"  {name}    {', '.join(operations)}")
             if not is_backward:
                 self._print_violations(migration.app_label, migration.operations)
         if is_shortened and not self.options["plan"]:

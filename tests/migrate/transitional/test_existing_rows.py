@@ -224,6 +224,9 @@ def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("length") == [1, 2]
+    execute("DELETE FROM shop_book WHERE title = 'during'")
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) -> None:
@@ -232,5 +235,7 @@ def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) 
     books.add(m.RemoveField("Book", "size"), m.AddField("Book", "size", successor))
     migrate()
     assert column("size") == [1]
+    books.assert_same_as_django()
     migrate("shop", "0001")
-    assert column("size") == [None]
+    MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
+    assert column("size") == column("size", "other") == [None]

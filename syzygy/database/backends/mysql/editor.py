@@ -59,7 +59,7 @@ def _with_default(field: Field, sql: str, *, null: bool) -> Field:
 
 
 def _replaces_temporary_default(old_field: Field, new_field: Field) -> bool:
-    """Return whether a temporary default gives way to another one, or to none."""
+    """Return whether a temporary default is dropped, or replaced by another one."""
     if not has_temporary_default(old_field):
         return False
     return has_temporary_default(new_field) or not new_field.has_db_default()

@@ -196,7 +196,8 @@ def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> li
     lines = []
     for row in _list_rows(outline, progress):
         status = row.status if point.is_trusted else _UNKNOWN
-        lines.append(f"  {row.place:<5} {status:<12} {row.text}")
+        columns = [row.place.ljust(5), status.ljust(12), row.text]
+        lines.append("  " + " ".join(columns))
     if progress.descriptions and outline.is_edited(progress):
         lines += ["Before the file was edited:", *_list_effects(progress)]
     return lines
