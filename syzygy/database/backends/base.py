@@ -30,7 +30,7 @@ from syzygy.database.backends.editor import (
     Template,
 )
 from syzygy.database.backends.forecast import Forecast
-from syzygy.database.backends.query_statistics import BlindSpot
+from syzygy.database.backends.query_statistics import BlindSpot, CountedQuery
 from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.utils import internals
 from syzygy.utils.internals import Constraints
@@ -377,13 +377,13 @@ class Statistics(Part):
     # Whether the query statistics list only the queries of the last few seconds.
     are_recent = False
 
-    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
-        """Return the number of executions of each query, by the text of the query.
+    def read_calls(self, pattern: str, seconds: int) -> dict[CountedQuery, int] | None:
+        """Return the number of executions of each query.
 
         Only the queries that match the regular expression ``pattern`` are listed. With
-        ``are_recent``, they also must have run in the last
-        ``seconds``. Returns ``None`` if the server keeps no statistics. Raises
-        ``DatabaseError`` if this user may not read them.
+        ``are_recent``, they also must have run in the last ``seconds``. Returns
+        ``None`` if the server keeps no statistics. Raises ``DatabaseError`` if this
+        user may not read them.
         """
         return None
 

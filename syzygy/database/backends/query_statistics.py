@@ -57,6 +57,18 @@ _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 
 @dataclass(frozen=True)
+class CountedQuery:
+    """A query for which a server has a counter.
+
+    ``key`` tells apart the counters of one ``text``. PostgreSQL has one for each role
+    that runs the query, and may discard one of them while it keeps the others.
+    """
+
+    text: str
+    key: str = ""
+
+
+@dataclass(frozen=True)
 class BlindSpot:
     """Queries that the statistics have counted, but don't show in full.
 

@@ -23,7 +23,11 @@ from syzygy.analysis.states import ModelKey
 from syzygy.database.backends import replicas
 from syzygy.database.backends.base import Backend
 from syzygy.database.backends.errors import Declined
-from syzygy.database.backends.query_statistics import BlindSpot, parse_query
+from syzygy.database.backends.query_statistics import (
+    BlindSpot,
+    CountedQuery,
+    parse_query,
+)
 from syzygy.migrate.planning.columns import (
     ColumnOrTable,
     Names,
@@ -189,7 +193,7 @@ class _Reading:
 
     replica: str
     server_id: str
-    calls: dict[str, int]
+    calls: dict[CountedQuery, int]
 
 
 class _StatisticsReader:
@@ -304,7 +308,7 @@ class _StatisticsReader:
         for query, calls in reading.calls.items():
             if calls == previous.calls.get(query):
                 continue
-            use = self._describe_use(query, reading.replica)
+            use = self._describe_use(query.text, reading.replica)
             if use:
                 uses.append(use)
         return uses
@@ -314,7 +318,7 @@ class _StatisticsReader:
         if not self.backend.statistics.are_recent:
             return False
         for reading in self.last_readings.values():
-            if any(self._describe_use(query) for query in reading.calls):
+            if any(self._describe_use(query.text) for query in reading.calls):
                 return False
         return True
 

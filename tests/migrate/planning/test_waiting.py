@@ -283,6 +283,30 @@ def test_wait_goes_on_between_the_queries_of_a_client(
     assert applied() == ["0001"]
 
 
+@only_postgresql
+def test_discarded_counter_does_not_prolong_the_wait(
+    books: Books, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Two roles have run a query, and a full pg_stat_statements forgets one of them."""
+    books.deploy(once_read=char())
+    books.add(m.RemoveField("Book", "once_read"))
+    need_counts()
+    read("once_read")
+    execute("SET ROLE pg_read_all_data")
+    read("once_read")
+    execute("RESET ROLE")
+    discard = (
+        "SELECT pg_stat_statements_reset('pg_read_all_data'::regrole, oid, 0) "
+        "FROM pg_database WHERE datname = current_database()"
+    )
+    clock = Clock(partial(execute, discard))
+    monkeypatch.setattr("syzygy.migrate.planning.waiting.time", clock)
+    migrate("--wait", str(2 * QUIET_SECONDS))
+    assert clock.seconds == QUIET_SECONDS
+    assert "still in use" not in capsys.readouterr().out
+    assert applied() == ["0001", "0002"]
+
+
 def test_migrate_does_not_wait_without_query_statistics(
     rollout: Rollout, monkeypatch: pytest.MonkeyPatch
 ) -> None:

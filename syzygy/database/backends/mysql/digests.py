@@ -14,7 +14,7 @@ from django.db.models import Model
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Remedy, Statistics, StatisticsGap
 from syzygy.database.backends.mysql import privileges
-from syzygy.database.backends.query_statistics import BlindSpot
+from syzygy.database.backends.query_statistics import BlindSpot, CountedQuery
 
 DIGESTS_TABLE = "performance_schema.events_statements_summary_by_digest"
 
@@ -56,10 +56,11 @@ class MySQLStatistics(Statistics):
 
     are_recent = True
 
-    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+    def read_calls(self, pattern: str, seconds: int) -> dict[CountedQuery, int] | None:
         if not self._read_max_length():
             return None
-        return dict(self.backend.query_rows(_FIND_QUERIES, seconds, pattern))
+        rows = self.backend.query_rows(_FIND_QUERIES, seconds, pattern)
+        return {CountedQuery(text): calls for text, calls in rows}
 
     def find_blind_spots(self, seconds: int) -> Iterator[BlindSpot]:
         if self.backend.query_rows(_FIND_OVERFLOW, seconds):

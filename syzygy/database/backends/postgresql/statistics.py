@@ -8,13 +8,14 @@ from django.db.models import Model
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Remedy, Statistics, StatisticsGap
 from syzygy.database.backends.postgresql.privileges import make_grant
+from syzygy.database.backends.query_statistics import CountedQuery
 
 _FIND_QUERIES = """
-    SELECT query, sum(calls)
+    SELECT query, concat(userid, ' ', queryid), sum(calls)
     FROM pg_stat_statements
     JOIN pg_database d ON d.oid = dbid
     WHERE datname = current_database() AND query ~* %s
-    GROUP BY query
+    GROUP BY query, userid, queryid
 """
 # The error codes if pg_stat_statements isn't installed, or isn't loaded.
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
@@ -40,14 +41,15 @@ _FIND_HIDDEN_ROLES = """
 class PostgreSQLStatistics(Statistics):
     """The view of the extension pg_stat_statements."""
 
-    def read_calls(self, pattern: str, seconds: int) -> dict[str, int] | None:
+    def read_calls(self, pattern: str, seconds: int) -> dict[CountedQuery, int] | None:
         try:
             with self.backend.savepoint():
-                return dict(self.backend.query_rows(_FIND_QUERIES, pattern))
+                rows = self.backend.query_rows(_FIND_QUERIES, pattern)
         except DatabaseError as error:
             if errors.get_code(error) not in _NO_STATISTICS:
                 raise
             return None
+        return {CountedQuery(text, key): calls for text, key, calls in rows}
 
     def advise_on_missing(self) -> Iterator[Remedy]:
         if not self.backend.query_value(_IS_LOADED):
