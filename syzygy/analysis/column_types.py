@@ -29,6 +29,13 @@ WIDENED_TYPES = {
     *(name for name in _INTEGER_BITS if not name.endswith("AutoField")),
 }
 
+# The kinds between which a cast keeps the meaning of a value, in both directions.
+_RELATED_KINDS = [
+    {"integer", "decimal", "FloatField"},
+    {"integer", "BooleanField"},
+    {"DateField", "DateTimeField"},
+]
+
 # A custom field that overrides one of these methods may store its values in a format of
 # its own.
 _STORAGE_METHODS = {
@@ -230,6 +237,18 @@ def can_compute(old: Field, new: Field) -> bool:
         if field.has_db_default() or find_custom_classes(field, _STORAGE_METHODS):
             return False
     return True
+
+
+def can_cast(old: Field, new: Field) -> bool:
+    """Return whether casts between two fields have a meaning. SQLite accepts any."""
+    if hasattr(old, "base_field") and hasattr(new, "base_field"):
+        return can_cast(old.base_field, new.base_field)
+    if hasattr(old, "srid") and hasattr(new, "srid"):
+        return bool(old.srid == new.srid)
+    kinds = {get_kind(old), get_kind(new)}
+    if len(kinds) == 1 or "text" in kinds:
+        return True
+    return any(kinds <= related for related in _RELATED_KINDS)
 
 
 def widen(old: Field, new: Field) -> Field:

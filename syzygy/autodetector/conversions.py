@@ -1,28 +1,51 @@
 """Write a ``ConvertFields`` for a field that gets another type and another column."""
 
+from collections.abc import Iterator
 from inspect import signature
 
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.operations.models import IndexOperation
 from django.db.migrations.state import ProjectState
-from django.db.models import Field, TextField
+from django.db.models import (
+    BigIntegerField,
+    BooleanField,
+    Case,
+    Field,
+    IntegerField,
+    Q,
+    TextField,
+    When,
+)
 from django.db.models.functions import Cast
 
 from syzygy import operations
-from syzygy.analysis.column_types import can_compute, get_kind, has_same_type
+from syzygy.analysis.column_types import (
+    can_cast,
+    can_compute,
+    get_kind,
+    get_size,
+    has_same_type,
+    may_round,
+)
 from syzygy.analysis.fields import find_field, get_column
 from syzygy.analysis.states import ModelKey, model_key
 from syzygy.analysis.table_changes import is_referenced
 from syzygy.exceptions import Refused
+
+_CONVERT_BY_HAND = (
+    "Give the new field another name, and write a ConvertFields operation."
+)
 
 
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
     """Return the operations, with conversions for fields that change type and column.
 
     Raises :class:`Refused` if an index, a constraint or a foreign key still refers to
-    such a field: Django wouldn't recreate it for the new column.
+    such a field: Django wouldn't recreate it for the new column. Also raises it if no
+    cast between the two types has a meaning.
     """
     rewritten: list[Operation] = []
     for operation in migration.operations:
@@ -51,7 +74,12 @@ def _rewrite_alteration(
         raise Refused(
             f"{operation.describe()}: "
             "an index, a constraint or a foreign key refers to the field.\n"
-            "Give the new field another name, and write a ConvertFields operation."
+            f"{_CONVERT_BY_HAND}"
+        )
+    if not can_cast(old_field, operation.field):
+        raise Refused(
+            f"{operation.describe()}: no cast converts between the two types.\n"
+            f"{_CONVERT_BY_HAND}"
         )
     return _make_conversion(operation, old_field)
 
@@ -84,12 +112,10 @@ def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operat
     old_name = f"{name}_before"
     pinned_field = old_field.clone()
     pinned_field.db_column = get_column(name, old_field)
-    new_type = _get_cast_type(operation.field)
-    old_type = _get_cast_type(old_field)
     conversion = operations.ConvertFields(
         model_name,
-        forwards={name: Cast(old_name, new_type)},
-        backwards={old_name: Cast(name, old_type)},
+        forwards={name: _make_cast(old_name, old_field, operation.field)},
+        backwards={old_name: _make_cast(name, operation.field, old_field)},
     )
     return [
         ops.AlterField(model_name, name, pinned_field),
@@ -98,6 +124,21 @@ def _make_conversion(operation: ops.AlterField, old_field: Field) -> list[Operat
         conversion,
         ops.RemoveField(model_name, old_name),
     ]
+
+
+def _make_cast(name: str, source: Field, target: Field) -> Cast | Case:
+    """Return the expression that converts the field ``name`` to another type."""
+    kinds = get_kind(source), get_kind(target)
+    # PostgreSQL casts a flag to only one size of integer, and MySQL nothing to a flag.
+    if kinds == ("BooleanField", "integer"):
+        return Cast(name, IntegerField())
+    if kinds == ("integer", "BooleanField"):
+        return Case(
+            When(Q((name, 0)), then=False),
+            When(Q((f"{name}__isnull", False)), then=True),
+            output_field=BooleanField(),
+        )
+    return Cast(name, _get_cast_type(target))
 
 
 def _get_cast_type(field: Field) -> Field:
@@ -112,3 +153,36 @@ def _get_cast_type(field: Field) -> Field:
     }
     field_class = type(field)
     return field_class(**type_options)
+
+
+def describe_casts(conversion: operations.ConvertFields) -> Iterator[str]:
+    """Yield what the author has to know about the casts of a generated conversion."""
+    match [*conversion.backwards.values(), *conversion.forwards.values()]:
+        case [Cast(output_field=old), Cast(output_field=new)]:
+            if {get_kind(old), get_kind(new)} == {"DateField", "DateTimeField"}:
+                zone = connections[DEFAULT_DB_ALIAS].timezone_name
+                yield f"For the casts, a day begins at midnight in {zone}."
+            detail = _find_dropped_detail(old, new)
+        case [Cast(output_field=IntegerField()), Case()]:
+            detail = "the difference between some numbers"
+        case _:
+            return
+    if detail:
+        yield (
+            f'It may drop {detail}. "migrate --pre-deploy" refuses that for the '
+            "existing rows. [lossy-conversion]"
+        )
+
+
+def _find_dropped_detail(old: Field, new: Field) -> str | None:
+    """Return what a cast is known to drop from some values, or ``None``."""
+    old_kind = get_kind(getattr(old, "base_field", old))
+    new_kind = get_kind(getattr(new, "base_field", new))
+    if old_kind == "text" and new_kind != "text":
+        return "the spelling of a value, such as its spaces or leading zeros"
+    if may_round(new, old):
+        return "the time of day" if old_kind == "DateTimeField" else "decimal places"
+    is_long = get_size(old, "max_digits") > 15 or isinstance(old, BigIntegerField)
+    if new_kind == "FloatField" and is_long:
+        return "the digits after the first 15"
+    return None

@@ -22,6 +22,8 @@ About a whole rollout
     files that the project can't edit. ``gaps.py`` and ``shared_keys.py`` are about
     constraints, and ``foreign_keys.py`` about new keys. ``problems.py`` reports the
     errors of the stage classifier, and ``risks.py`` what a project has accepted.
+About rows
+    ``conversions.py`` finds the values that a conversion loses.
 Advice
     ``splits.py`` for a mixed migration, and ``accepting.py`` for accepting an error.
 

@@ -38,6 +38,7 @@ CHECK_CODES = {
     "irreversible",
     "long-lock",
     "longer-array-items",
+    "lossy-conversion",
     "missing-migration",
     "new-foreign-key",
     "nulls-not-filled",

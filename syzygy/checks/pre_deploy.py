@@ -15,6 +15,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
 from syzygy.checks.accepting import describe_acceptances, find_acceptances
+from syzygy.checks.conversions import refuse_losses
 from syzygy.checks.findings import Finding
 from syzygy.checks.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
 from syzygy.checks.problems import describe_errors
@@ -49,6 +50,8 @@ class PreDeployExecutor(Executor):
     ) -> None:
         super().__init__(planner, progress_callback, stdout)
         self.refuses_errors = refuses_errors
+        if refuses_errors:
+            planner.refuse_losses = refuse_losses
 
     def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
         """Return the migrations that run, unless the checks refuse the command."""

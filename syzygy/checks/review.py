@@ -12,7 +12,10 @@ from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
-from syzygy.checks import locks
+from syzygy.checks import (
+    conversions,  # noqa: F401 - registers its check, for get_explanations()
+    locks,
+)
 from syzygy.checks.accepting import find_acceptances
 from syzygy.checks.edited import find_edited_migrations
 from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_migration

@@ -182,10 +182,11 @@ def test_conversion_is_a_finding_only_if_it_loses_values(
     report = rehearse(["shop.0001"], revert=True)
     assert len(report.findings) == loss, as_text(report)
     if loss:
-        assert (
-            "If the release is rolled back, price changes from"
-            in report.findings[0].reason
-        )
+        [finding] = report.findings
+        assert finding.code == "lossy-conversion"
+        assert "doesn't restore shop_product.price" in finding.reason
+        project.ignore("lossy-conversion")
+        assert not rehearse(["shop.0001"]).findings
 
 
 @pytest.mark.parametrize(

@@ -322,6 +322,7 @@ def render_migration(
             operations = _render_revision(change, before)
         case changes.ConvertByHand():
             operations = _render_conversion(change, subject)
+            attributes = _accept_lost_nulls(change, subject)
         case changes.FillWithBackfill(name=name, value=value, stage=stage):
             attributes = "atomic = False"
             arguments = f"{model!r}, {name!r}, {value}, stage={_render_stage(stage)}"
@@ -436,6 +437,13 @@ def _render_revision(change: changes.ReviseNewField, design: Design) -> str:
         f"migrations.AlterField({model_name!r}, {change.name!r}, {definition}, "
         f"preserve_default={not has_one_off_default})"
     )
+
+
+def _accept_lost_nulls(change: changes.ConvertByHand, model: Model) -> str:
+    """Return the comment that a conversion needs. No other may be refused as lossy."""
+    if model.fields[change.name].null and not model.fields[change.target].null:
+        return "# syzygy: ignore[lossy-conversion]"
+    return ""
 
 
 def _render_conversion(change: changes.ConvertByHand, model: Model) -> str:

@@ -61,8 +61,12 @@ class Project:
 
     def accept_gaps(self) -> None:
         """Let the migrations of "shop" replace a constraint with a gap."""
+        self.ignore("constraint-gap")
+
+    def ignore(self, code: str) -> None:
+        """Add an ignore comment to each migration of "shop"."""
         for path in self.path("shop", "").parent.glob("0*.py"):
-            path.write_text(f"{path.read_text()}# syzygy: ignore[constraint-gap]\n")
+            path.write_text(f"{path.read_text()}# syzygy: ignore[{code}]\n")
 
     def add(
         self,

@@ -1,5 +1,6 @@
 """The questions that Syzygy asks of a database server."""
 
+import re
 from collections.abc import (
     Callable,
     Collection,
@@ -299,10 +300,37 @@ class Triggers(Part):
     sql_assignment_separator = ", "
     # The templates of the sync triggers, in the order of get_names().
     sql_create: Sequence[str] = ()
+    # Whether a trigger's code can name a column without "NEW.".
+    resolves_bare_columns = False
+    # Whether the trigger for INSERT sees the key that the database generates.
+    sees_generated_keys = True
+    # The query for the name and the code of each BEFORE UPDATE trigger of a table.
+    sql_find_code = ""
 
     def find_on(self, table: str) -> list[str]:
         """Return the names of all triggers on a table."""
         raise self._unsupported()
+
+    def find_conflicting(
+        self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
+    ) -> list[str]:
+        """Return the project's triggers that could make a sync trigger undo a write.
+
+        If an UPDATE has changed both sides, a sync trigger keeps the new columns. So no
+        other trigger may assign to them.
+        """
+        names = "|".join(map(re.escape, new_columns))
+        start = r"(\b(BEGIN|THEN|ELSE|SET)\b|[;,]|^)"
+        assignment = rf'{start}\s*NEW\.["`]?({names})["`]?\s*:?='
+        return self._find_matching(table, assignment)
+
+    def _find_matching(self, table: str, pattern: str) -> list[str]:
+        return [
+            name
+            for name, code in self.backend.query_rows(self.sql_find_code, table)
+            if SYNC_TRIGGER_PREFIX not in name
+            and re.search(pattern, code, re.IGNORECASE | re.MULTILINE)
+        ]
 
     def are_visible(self, table: str) -> bool:
         """Return whether the catalog shows the triggers of a table to this user."""
@@ -472,7 +500,8 @@ class Backend:
     # Whether the server can have replicas.
     has_replication = False
 
-    # The condition with which a trigger compares two values.
+    # The condition that two values are exactly the same. "=" isn't enough: it may
+    # ignore case, accents, spaces, or the difference between 1 and 1.0.
     sql_is_same = "{} IS NOT DISTINCT FROM {}"
     # The default that gives each row a random UUID, by the type of the column.
     sql_random_uuid: Mapping[str, str] = {}
@@ -854,6 +883,10 @@ class Backend:
     def prepare_backfill(self) -> None:
         """Make the connection ready for queries over ranges of primary keys."""
 
+    def reading_all_rows(self) -> AbstractContextManager[object]:
+        """Keep the role's time limits from cancelling a query of a whole table."""
+        return nullcontext()
+
     @contextmanager
     def read_committed(self) -> Iterator[None]:
         """Run the block in a transaction with the isolation level READ COMMITTED.
@@ -888,15 +921,39 @@ class Backend:
         """Return the columns that the server sets to the current time on UPDATE."""
         return []
 
-    def get_is_stored_sql(
-        self, column: str, value: str, cast: str, *, is_text: bool
-    ) -> str:
-        """Return the SQL condition that a column contains a value.
+    def storing_strictly(self) -> AbstractContextManager[object]:
+        """Make a column reject a value that it would otherwise cut short."""
+        return nullcontext()
 
-        ``column``, ``value`` and ``cast`` are SQL. ``cast`` is the value, cast to the
-        type of the column. ``is_text`` tells whether the column stores text.
+    def find_inexact_columns(self, table: str) -> list[str]:
+        """Return the columns by which ranges of values may miss rows.
+
+        The server rounds such a column's values for the client, or sorts them in
+        another order than it compares them in.
         """
-        return self.sql_is_same.format(column, f"({cast})")
+        return []
+
+    def find_missing_time_zones(self, sql: str) -> list[str]:
+        """Return the time zones for lack of which SQL gives NULL, without an error."""
+        return []
+
+    def get_stored_sql(self, value: str, field: Field) -> str:
+        """Return the SQL for what a field's column makes of the SQL ``value``."""
+        return f"CAST({value} AS {field.cast_db_type(self.connection)})"
+
+    def get_is_stored_sql(self, column: str, value: str, field: Field) -> str:
+        """Return the condition that a field's column contains exactly a value.
+
+        ``column`` and ``value`` are SQL. The column may have rounded the value.
+        """
+        return self.sql_is_same.format(column, self.get_stored_sql(value, field))
+
+    def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
+        """Return the condition that storing a value wouldn't change what Django reads.
+
+        The arguments are those of :meth:`get_is_stored_sql`. The column has to exist.
+        """
+        return self.get_is_stored_sql(column, value, field)
 
     def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
         """Insert the rows of a query into a temporary table, and drop the table.

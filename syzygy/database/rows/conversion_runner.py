@@ -104,11 +104,17 @@ class ConversionRunner:
         if self.editor.collect_sql:
             return
         conversion = self.conversion
+        journal = Journal(conversion.connection)
+        is_abandoned = dropped is conversion.forwards and conversion.is_unused(journal)
+        if is_abandoned and conversion.has_triggers():
+            # The old fields have all data, and whatever has stopped the conversion
+            # might also fail the verification.
+            return
         kept = conversion.get_other_side(dropped)
         if self._needs_backfill(kept):
             self._backfill(kept)
         conversion.verify(dropped, self.run.required)
-        conversion.record_dropping(dropped, Journal(conversion.connection))
+        conversion.record_dropping(dropped, journal)
 
     def _needs_backfill(self, side: Side) -> bool:
         conversion = self.conversion

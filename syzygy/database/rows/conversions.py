@@ -5,6 +5,7 @@ compute whichever side a release doesn't write, from Django's expressions.
 """
 
 from collections.abc import Collection, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
@@ -13,13 +14,11 @@ from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import names_digest
-from django.db.models import BinaryField, BooleanField, Field, Model
+from django.db.models import Field, Model
 from django.db.models.expressions import BaseExpression
-from django.db.models.functions import Cast
 from django.db.models.sql import Query
 from django.db.models.sql.where import WhereNode
 
-from syzygy.analysis.column_types import get_kind
 from syzygy.database.backends import errors, get_backend
 from syzygy.database.backends.base import SYNC_TRIGGER_PREFIX, Backend, SyncedSide
 from syzygy.database.journal.records import Entry, EntryKind, EntryStatus
@@ -32,8 +31,13 @@ from syzygy.database.rows.fields import (
     get_field,
     get_key_columns,
 )
-from syzygy.database.rows.verification import find_unverified_row, require_visible_rows
-from syzygy.utils.output import say
+from syzygy.database.rows.verification import (
+    find_unverified_row,
+    require_exact_key,
+    require_time_zones,
+    require_visible_rows,
+)
+from syzygy.utils.output import format_database_options, say
 
 # Maps the name of each field to the expression that computes it from the other side.
 Side: TypeAlias = Mapping[str, Any]
@@ -128,6 +132,16 @@ class Conversion:
         incomplete = entry.definition["unfilled"]
         return any(column in incomplete for column in self.get_columns(side))
 
+    def is_unused(self, journal: Journal) -> bool:
+        """Return whether the command that adds the new fields has never succeeded.
+
+        The new release hasn't started then, and the old fields are complete.
+        """
+        entry = self.find_entry(journal)
+        if entry is None or entry.status is EntryStatus.BACKFILLED:
+            return False
+        return bool(entry.definition["unfilled"] == self.get_columns(self.forwards))
+
     def record_dropping(self, side: Side, journal: Journal) -> None:
         """Record that new rows may miss a side, because its triggers are dropped."""
         entry = self.find_entry(journal)
@@ -209,8 +223,7 @@ class Conversion:
         is_unchanged = self._get_all_same_sql(values, previous_values)
         # A value that follows from the other side wasn't written by a release. A
         # trigger or the backfill has computed it.
-        computed_values = self._compile_as_stored(side, alias="new")
-        is_computed = self._get_all_same_sql(values, computed_values)
+        is_computed = self.get_is_computed_sql(side, alias="new")
         return f"NOT (({is_unchanged}) OR ({is_computed}))"
 
     # The rows.
@@ -225,6 +238,7 @@ class Conversion:
         rows = self._get_rows()
         if only_empty:
             rows = filter_nulls(rows, side)
+        require_exact_key(rows)
         warning = self.backend.conversion_warning
         if warning and rows.count() > batches.STRETCH:
             say(warning.format(table=self.table))
@@ -245,6 +259,13 @@ class Conversion:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""
         require_visible_rows(self.connection, self.table)
 
+    def require_time_zones(self) -> None:
+        """Raise ``CommandError`` if an expression needs a time zone that is missing."""
+        sides = {**self.forwards, **self.backwards}
+        values = self.compile(sides, alias=self.table)
+        for column, value in zip(self.get_columns(sides), values, strict=True):
+            require_time_zones(self.connection, value, f"{self.table}.{column}")
+
     def backfill(self, side: Side, *, only_empty: bool) -> None:
         """Compute one side from the other, in batches.
 
@@ -252,10 +273,18 @@ class Conversion:
         are NULL. Raises ``CommandError`` with the first row that the database rejects.
         """
         rows = self._get_rows()
+        if not rows.exists():
+            return
+        # A new database, whose migrations may create rows, has passed no guard.
+        self.require_time_zones()
         if only_empty:
             rows = filter_nulls(rows, side)
         update_batch = partial(timestamps.update, values=side)
-        batches.run_in_batches(rows, update_batch)
+        with ExitStack() as stack:
+            if self._has_any_trigger():
+                # It would take a shortened value for a release's, and copy it back.
+                stack.enter_context(self.backend.storing_strictly())
+            batches.run_in_batches(rows, update_batch)
 
     def get_backfill_sql(self, side: Side) -> str:
         """Return the UPDATE of :meth:`backfill`, without the conditions of a batch."""
@@ -270,7 +299,7 @@ class Conversion:
     def _store_temporarily(self, side: Side, batch: Rows) -> None:
         """Compute a side for a batch, and insert the values into a temporary table."""
         definitions = self._get_column_definitions(side)
-        values = self._compile(side, alias=self.table)
+        values = self.compile(side, alias=self.table)
         select_list = ", ".join(values)
         table = self.backend.quote(self.table)
         where = self._compile_node(batch.query, batch.query.where)
@@ -327,10 +356,21 @@ class Conversion:
         raise CommandError(
             f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
             f"{dropped_columns}. Nothing was dropped.\n"
-            "A rule or a trigger may have prevented an UPDATE, or the sync triggers "
-            "were disabled. Correct each such row so that its old and its new fields "
-            "agree, and run the command again."
+            f"{self._advise_on_mismatch(dropped)}"
         )
+
+    def _advise_on_mismatch(self, dropped: Side) -> str:
+        advice = (
+            "Correct each such row so that its old and its new fields agree, and run "
+            "the command again."
+        )
+        if dropped is self.backwards and self.is_unused(Journal(self.connection)):
+            options = format_database_options(self.connection.alias)
+            advice += (
+                " An expression must always give the same result for a row. To change "
+                f'an expression, first run "migrate --undo{options}".'
+            )
+        return advice
 
     def _list_columns(self, side: Side) -> str:
         return ", ".join(self.get_columns(side))
@@ -339,8 +379,8 @@ class Conversion:
         """Return the condition that a row loses no data with the ``dropped`` side."""
         # Each row has to meet one of these conditions.
         conditions = [
-            self._get_is_computed_sql(self.forwards),
-            self._get_is_computed_sql(self.backwards),
+            self.get_is_computed_sql(self.forwards, alias=self.table),
+            self.get_is_computed_sql(self.backwards, alias=self.table),
         ]
         if accepts_empty:
             # A side that was never backfilled has no data to lose.
@@ -377,7 +417,7 @@ class Conversion:
     def _get_assignments(self, side: Side, template: str, alias: str) -> list[str]:
         """Fill a template with each column of a side and the SQL that computes it."""
         columns = self._quote_columns(side)
-        values = self._compile(side, alias)
+        values = self.compile(side, alias)
         return _format_pairs(template, columns, values)
 
     def _get_all_null_sql(self, side: Side, prefix: str = "") -> str:
@@ -390,25 +430,22 @@ class Conversion:
         conditions = _format_pairs(self.backend.sql_is_same, values, other_values)
         return " AND ".join(conditions)
 
-    def _get_is_computed_sql(self, side: Side) -> str:
-        """Return the condition that a side contains the results of its expressions."""
+    def get_is_computed_sql(self, side: Side, alias: str) -> str:
+        """Return the condition that a side contains the results of its expressions.
+
+        For ``alias``, see :meth:`compile`.
+        """
+        columns = self.compile_columns(side, alias)
+        values = self.compile(side, alias)
         fields = self.get_fields(side)
-        values = self._compile(side, alias=self.table)
-        casts = self._compile_as_stored(side, alias=self.table)
-        conditions = []
-        for field, value, cast in zip(fields, values, casts, strict=True):
-            # On MySQL, UUIDs and IP addresses are strings, and so have a collation.
-            is_char = str(field.db_type(self.backend.connection)).startswith("char(")
-            is_stored = self.backend.get_is_stored_sql(
-                column=self._quote_column(field),
-                value=value,
-                cast=cast,
-                is_text=is_char or get_kind(field) == "text",
-            )
-            conditions.append(is_stored)
+        conditions = map(self.backend.get_is_stored_sql, columns, values, fields)
         return " AND ".join(conditions)
 
-    def _compile(self, side: Side, alias: str) -> list[str]:
+    def compile_columns(self, side: Side, alias: str) -> list[str]:
+        """Return the quoted columns of a side, qualified by ``alias``."""
+        return self._quote_columns(side, prefix=f"{self.backend.quote(alias)}.")
+
+    def compile(self, side: Side, alias: str) -> list[str]:
         """Return the SQL of each expression of a side.
 
         ``alias`` qualifies the columns: the name of the table, or "new" in a trigger.
@@ -426,11 +463,6 @@ class Conversion:
             values.append(f"({value})")
         return values
 
-    def _compile_as_stored(self, side: Side, alias: str) -> list[str]:
-        """Return the SQL of each expression of a side, cast to its column's type."""
-        stored_side = as_stored(side, self.model)
-        return self._compile(stored_side, alias)
-
     def _compile_node(self, query: Query, node: BaseExpression | WhereNode) -> str:
         """Return the SQL of a node of a query, with its parameters in place."""
         compiler = query.get_compiler(connection=self.connection)
@@ -442,16 +474,3 @@ def _format_pairs(template: str, lefts: list[str], rights: list[str]) -> list[st
     """Fill a template, such as "{} = {}", with each pair of items of two lists."""
     pairs = zip(lefts, rights, strict=True)
     return [template.format(*pair) for pair in pairs]
-
-
-def as_stored(side: Side, model: type[Model]) -> Side:
-    """Return expressions for the values that the columns keep, which may be rounded."""
-    stored = {}
-    for name, expression in side.items():
-        field = get_field(model, name)
-        if isinstance(field, (BinaryField, BooleanField)):
-            # These types aren't rounded, and MySQL has no cast for them.
-            stored[name] = expression
-        else:
-            stored[name] = Cast(expression, field)
-    return stored

@@ -2,15 +2,19 @@
 
 A verification is a SELECT. It changes no row and rejects no write, and neither a rule
 nor a trigger can hide a row from it. Row-level security can hide rows, so it is ruled
-out first.
+out first. So are the other known reasons why a backfill would go wrong in silence.
 """
 
 from collections.abc import Sequence
+from typing import Any
 
 from django.core.management import CommandError
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import ExpressionWrapper, Field
 
 from syzygy.database.backends import get_backend
+from syzygy.database.rows.fields import Rows, get_key_columns
 
 _FIND_UNVERIFIED_ROW = (
     "SELECT {key_columns} FROM {table} WHERE ({condition}) IS NOT TRUE LIMIT 1"
@@ -27,6 +31,48 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
             f"role {role}, so Syzygy can't backfill or verify them. "
             "No data was dropped.\n"
             "Run the command again as a role that has the BYPASSRLS attribute."
+        )
+
+
+def require_exact_key(rows: Rows) -> None:
+    """Raise ``CommandError`` if batches may skip some of these rows."""
+    table = rows.model._meta.db_table
+    inexact = get_backend(connections[rows.db]).find_inexact_columns(table)
+    for column in get_key_columns(rows.model):
+        if column in inexact and rows.exists():
+            raise CommandError(
+                f"Batches may skip rows of {table}, because of the type of its key "
+                f"{column}. No row was changed.\n"
+                "Give that column the type of its field first, or update the rows "
+                "with RunSQL."
+            )
+
+
+def require_time_zones_for(rows: Rows, name: str, value: Any) -> None:
+    """Call :func:`require_time_zones` for a backfill's value and its conditions."""
+    connection = connections[rows.db]
+    if connection.vendor != "mysql":
+        return
+    if hasattr(value, "resolve_expression"):
+        rows = rows.values_list(ExpressionWrapper(value, output_field=Field()))
+    compiler = rows.query.get_compiler(rows.db, elide_empty=False)
+    sql, params = compiler.as_sql()
+    if "CONVERT_TZ" in sql.upper() and rows.model._base_manager.using(rows.db).exists():
+        sql = get_backend(connection).interpolate(sql, params)
+        require_time_zones(connection, sql, f"{rows.model._meta.db_table}.{name}")
+
+
+def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -> None:
+    """Raise ``CommandError`` if the SQL that computes ``target`` lacks a time zone.
+
+    No verification could tell the resulting NULL from one that is intended.
+    """
+    zones = get_backend(connection).find_missing_time_zones(sql)
+    if zones:
+        raise CommandError(
+            f"The expression for {target} would give NULL, because the server's time "
+            f"zone tables lack {' and '.join(zones)}. It wasn't run.\n"
+            "Load these tables with mysql_tzinfo_to_sql, and run the command again."
         )
 
 
@@ -52,15 +98,12 @@ def find_unverified_row(
     rows = backend.query_rows(sql)
     if not rows:
         return None
-    key_values = rows[0]
-    if len(key_values) == 1:
-        return format_key(key_values[0])
-    return format_key(tuple(key_values))
+    return format_key(tuple(rows[0]))
 
 
 def format_key(key: object) -> str:
-    """Return a primary key as messages show it. A composite key is a tuple."""
-    if isinstance(key, tuple):
-        values = ", ".join(str(value) for value in key)
-        return f"({values})"
-    return str(key)
+    """Return a primary key as messages show it. A tuple has a value for each column."""
+    if not isinstance(key, tuple):
+        return str(key)
+    values = ", ".join(str(value) for value in key)
+    return f"({values})" if len(key) > 1 else values

@@ -5,10 +5,11 @@ triggers, and backfill. Before the conversion ends, a step verifies the rows. Th
 is separate so that it doesn't hold the locks of the migration.
 """
 
-from collections.abc import Collection, Generator
+from collections.abc import Callable, Collection, Generator
 from copy import copy
 from dataclasses import replace
 from functools import partial
+from typing import TypeAlias
 
 from django.core.management import CommandError
 from django.db.migrations import Migration
@@ -20,6 +21,7 @@ from syzygy.database.backends import timeouts
 from syzygy.database.journal.loader import History
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.database.journal.tables import Journal
+from syzygy.database.rows import conversion_trials
 from syzygy.database.rows.conversion_runner import ConversionRun
 from syzygy.database.rows.conversions import Conversion, Side
 from syzygy.migrate.steps.database import Database
@@ -41,6 +43,10 @@ from syzygy.operations import (
 )
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
+
+# Raises ``CommandError`` if a conversion would lose values. The other arguments are its
+# migration as it is written, and the position of its operation.
+RefuseLosses: TypeAlias = Callable[[Conversion, Migration, int], None]
 
 
 def has_triggers(database: Database, conversion: Conversion) -> bool:
@@ -136,7 +142,12 @@ def _make_trigger_step(
         f"Create the sync triggers for {table}.{columns}", statements, owner, table
     )
     attempt = partial(database.backend.triggers.create, table, statements)
-    run = partial(timeouts.retry_atomic, database.connection, attempt)
+
+    def run() -> None:
+        # Only now can a trigger of the project refer to the added columns.
+        conversion_trials.refuse_conflicting_triggers(conversion)
+        timeouts.retry_atomic(database.connection, attempt)
+
     return replace(step, run=run)
 
 
@@ -188,13 +199,18 @@ class Synchronizer:
         self._selected: list[ConvertFields] = []
         # The conversions whose rows this command has checked.
         self._checked: list[ConvertFields] = []
+        self._refuse_losses: RefuseLosses | None = None
 
-    def select(self, rollout: PlannedRollout) -> None:
+    def select(
+        self, rollout: PlannedRollout, refuse_losses: RefuseLosses | None
+    ) -> None:
         """Choose the conversions that get sync triggers.
 
         A conversion needs triggers if the old release has either its old fields or its
-        new fields, but not both.
+        new fields, but not both. ``refuse_losses`` is called before such a conversion
+        begins.
         """
+        self._refuse_losses = refuse_losses
         unapplied = self.loader.get_unapplied()
         migrations = [*unapplied, *self.schedule.selected]
         for located in find_conversions(migrations):
@@ -231,7 +247,8 @@ class Synchronizer:
         """Yield the steps that fail if a row can't be converted. They change nothing.
 
         If a data migration runs first, it may correct the rows. In that case there are
-        no steps here, and :meth:`begin` checks the rows.
+        no steps here, and :meth:`begin` checks the rows. It also does so if a migration
+        has yet to create or rename the columns.
         """
         if self._runs_data_migration():
             return
@@ -240,8 +257,17 @@ class Synchronizer:
             for app_label, operation in find_conversions([migration]):
                 state = self.history.get_state(self.schedule.migration_plan)
                 conversion = operation.bind(self.connection, app_label, state)
-                if conversion is not None:
+                if conversion is None:
+                    continue
+                # A preview reads no rows, and may run with another database role.
+                if not self.database.is_preview:
+                    conversion.require_visible_rows()
+                if self._has_columns(conversion, self._get_source_side(conversion)):
                     yield from self._check_rows(operation, conversion, owner)
+
+    def _has_columns(self, conversion: Conversion, side: Side) -> bool:
+        existing = self.database.backend.read_table(conversion.table).columns
+        return set(conversion.get_columns(side)).issubset(existing)
 
     def _runs_data_migration(self) -> bool:
         for migration in self.schedule.running:
@@ -254,30 +280,37 @@ class Synchronizer:
         self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
     ) -> Steps:
         """Yield the step that converts the existing rows without writing the result."""
-        database = self.database
         self._checked.append(operation)
-        # A preview reads no rows, and may run with another database role.
-        if not database.is_preview:
-            conversion.require_visible_rows()
+        if is_in_sync(self.database, conversion):
+            return
         table = conversion.table
-        added_side = self._get_added_side(conversion)
-        source_side = conversion.get_other_side(added_side)
-        source_columns = conversion.get_columns(source_side)
-        existing_columns = database.backend.read_table(table).columns
-        missing_columns = set(source_columns).difference(existing_columns)
-        if missing_columns:
-            return
-        if is_in_sync(database, conversion):
-            return
-        columns = ", ".join(source_columns)
+        columns = _format_columns(conversion, self._get_source_side(conversion))
         description = f"Check that {table}.{columns} can be converted"
+        run = partial(self._try_conversion, operation, conversion, owner)
+        yield make_check_step(description, run, owner, table)
+
+    def _try_conversion(
+        self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
+    ) -> None:
+        """Raise ``CommandError`` if a conversion would fail, or lose values."""
+        conversion.require_visible_rows()
+        added_side = self._get_added_side(conversion)
+        is_backward = self.schedule.is_backward
+        gets_triggers = operation in self._selected
+        if gets_triggers:
+            conversion_trials.require_working_triggers(conversion, added_side)
         # A rollback keeps the old values that still exist. After an interrupted
         # rollout, their rows may have no new values yet.
-        added_columns = conversion.get_columns(added_side)
-        has_added_side = set(added_columns).issubset(existing_columns)
-        only_empty = self.schedule.is_backward and has_added_side
-        run = partial(conversion.check_rows, added_side, only_empty=only_empty)
-        yield make_check_step(description, run, owner, table)
+        only_empty = is_backward and self._has_columns(conversion, added_side)
+        conversion.check_rows(added_side, only_empty=only_empty)
+        # After the backfill, the new release may be running, and needs its triggers.
+        if not gets_triggers or conversion.is_backfilled(self.database.journal):
+            return
+        conversion_trials.require_repeatable(conversion, added_side)
+        if self._refuse_losses and not is_backward:
+            written = self.loader.disk_migrations[owner]
+            position = list(written.operations).index(operation)
+            self._refuse_losses(conversion, written, position)
 
     def begin(self) -> Steps:
         """Yield the steps that synchronize the selected conversions which are due."""
@@ -290,6 +323,21 @@ class Synchronizer:
                     continue
                 if not self._follows_running(migration):
                     yield from self._synchronize(app_label, operation, owner)
+                elif self._adds_new_fields(app_label, operation):
+                    yield from self._record_intention(app_label, operation, owner)
+
+    def _record_intention(
+        self, app_label: str, operation: ConvertFields, owner: MigrationKey
+    ) -> Steps:
+        """Record that the new fields are empty, before a migration adds them.
+
+        Wherever the command stops, an undo then knows which side has the data.
+        """
+        state = self.history.get_state(self.schedule.migration_plan)
+        conversion = operation.bind(self.connection, app_label, state)
+        if conversion is not None:
+            entry = _make_entry(conversion, conversion.forwards, owner, is_new=True)
+            yield _record_status(self.database.journal, entry, EntryStatus.INTENDED)
 
     def _synchronize(
         self, app_label: str, operation: ConvertFields, owner: MigrationKey
@@ -298,12 +346,15 @@ class Synchronizer:
         conversion = operation.bind(self.connection, app_label, applied_state)
         if conversion is None:
             return
-        if operation not in self._checked:
-            yield from self._check_rows(operation, conversion, owner)
-        adds_new_fields = self._adds_new_fields(app_label, operation)
         # If this command has reverted the conversion, the new fields are complete.
         running = {get_key(migration) for migration in self.schedule.running}
         is_reverted = self.schedule.is_backward and owner in running
+        is_withdrawn = self.schedule.is_backward and not is_reverted
+        if is_withdrawn and conversion.is_unused(self.database.journal):
+            return
+        if operation not in self._checked:
+            yield from self._check_rows(operation, conversion, owner)
+        adds_new_fields = self._adds_new_fields(app_label, operation)
         yield from synchronize(
             self.database,
             conversion,
@@ -342,7 +393,7 @@ class Synchronizer:
         conversion = operation.bind(self.connection, app_label, state)
         if conversion is None or not is_in_sync(self.database, conversion):
             return run  # Without sync triggers, the operation verifies its own result.
-        dropped = conversion.get_other_side(self._get_added_side(conversion))
+        dropped = self._get_source_side(conversion)
         yield make_verification(conversion, dropped, owner, run.required)
         journal = self.database.journal
         yield JournalUpdate(partial(conversion.record_dropping, dropped, journal))
@@ -353,6 +404,10 @@ class Synchronizer:
         if self.schedule.is_backward:
             return conversion.backwards
         return conversion.forwards
+
+    def _get_source_side(self, conversion: Conversion) -> Side:
+        """Return the side of the release that is being replaced."""
+        return conversion.get_other_side(self._get_added_side(conversion))
 
     def _adds_new_fields(self, app_label: str, operation: ConvertFields) -> bool:
         """Return whether this command adds the new fields of a conversion."""

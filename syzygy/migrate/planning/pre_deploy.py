@@ -11,6 +11,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.constants import Stage
 from syzygy.database.backends import replicas
 from syzygy.migrate.planning import replaced_constraints, temporary
+from syzygy.migrate.planning.conversions import RefuseLosses
 from syzygy.migrate.planning.guards import refusals
 from syzygy.migrate.planning.guards.newer_release import describe_missing_undo
 from syzygy.migrate.planning.planner import Planner
@@ -29,6 +30,8 @@ class PreDeployPlanner(Planner):
     """Plans the changes after which both releases can use the database."""
 
     stage = Stage.PRE_DEPLOY
+    # The executor that runs the checks sets this, because a comment can accept a loss.
+    refuse_losses: RefuseLosses | None = None
 
     def select(self, targets: Iterable[Any]) -> MigrationPlan:
         """Make the schedule for Django's targets, and return the migrations that run.
@@ -109,13 +112,18 @@ class PreDeployPlanner(Planner):
         # The state of the rollout takes a replay of all migrations.
         if find_conversions([*self.schedule.selected, *self.loader.get_unapplied()]):
             rollout = self._get_rollout(schema)
-            self.synchronizer.select(rollout)
+            self.synchronizer.select(rollout, self.refuse_losses)
             self.synchronizer.refuse_missing_privileges()
-        yield from self.synchronizer.check_rows()
+        if self.schedule.is_backward:
+            yield from self.synchronizer.check_rows()
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         schedule = self.schedule
-        if schedule.migration_plan and not schedule.is_backward:
+        if schedule.is_backward:
+            return
+        # The rollout is on record by now, so that it can be undone if a row stops it.
+        yield from self.synchronizer.check_rows()
+        if schedule.migration_plan:
             # The data migrations that run now may omit the columns that are about to be
             # dropped.
             yield from self._relax(schema)

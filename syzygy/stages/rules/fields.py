@@ -6,7 +6,13 @@ from collections.abc import Callable, Hashable, Iterator
 from django.db.migrations import operations as ops
 from django.db.models import AutoField, Field, ForeignKey
 
-from syzygy.analysis.column_types import can_compute, can_store, find_common, get_kind
+from syzygy.analysis.column_types import (
+    can_cast,
+    can_compute,
+    can_store,
+    find_common,
+    get_kind,
+)
 from syzygy.analysis.fields import (
     get_collation,
     get_column,
@@ -533,6 +539,13 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
             "The old release and the new release store the values in different "
             "formats.",
             f"{_CONVERT_IN_APPLICATION}\n{_OVERRIDE_TYPE}",
+        )
+    if not can_cast(old, new):
+        return unsafe(
+            "alter-type",
+            "No cast converts between the two types.",
+            "Give the new field another name, and write a ConvertFields operation.\n"
+            f"{_OVERRIDE_TYPE}",
         )
     type_name = new.get_internal_type().removesuffix("Field").lower()
     column = f"{name}_{type_name}"

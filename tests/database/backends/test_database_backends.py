@@ -12,7 +12,7 @@ import django
 import pytest
 from django.db import connection
 
-from tests.support.books import execute, only_postgresql, query
+from tests.support.books import column, execute, only_postgresql, query
 from tests.support.plugin import leave_out, require_module
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
@@ -212,6 +212,33 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None
     assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
         ("POINT Z (1 2 0)",)
     ]
+
+
+@pytest.mark.parametrize("site", ["postgis"], indirect=True)
+@pytest.mark.parametrize("options", ["", "geography=True"])
+def test_point_is_renamed_by_a_conversion(site: Site, options: str) -> None:
+    field = f"PointField(null=True, {options})"
+    site.add(f'migrations.AddField("Book", "a", {field})')
+    site.migrate()
+    execute("DELETE FROM shop_book WHERE id > 3")
+    execute("UPDATE shop_book SET a = 'SRID=4326;POINT(1 2)'")
+    imports = f"{site.engine.imports}\nfrom syzygy.operations import ConvertFields"
+    site.engine = replace(site.engine, imports=imports)
+    site.add(
+        f'migrations.AddField("Book", "b", {field})',
+        'ConvertFields("Book", {"b": models.F("a")}, {"a": models.F("b")})',
+        'migrations.RemoveField("Book", "a")',
+    )
+    site.migrate("--pre-deploy")
+    execute("UPDATE shop_book SET a = 'SRID=4326;POINT(1 2.00000000001)' WHERE id = 2")
+    execute("UPDATE shop_book SET b = 'SRID=4326;POINT(1 2.00000000002)' WHERE id = 3")
+    latitudes = [2, 2.00000000001, 2.00000000002]
+    assert column("ST_Y(a::geometry)") == latitudes
+    site.migrate()
+    assert column("ST_Y(b::geometry)") == latitudes
+    site.migrate("--pre-deploy", "--undo")
+    site.migrate("--undo")
+    assert column("ST_Y(a::geometry)") == latitudes
 
 
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)

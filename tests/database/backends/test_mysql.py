@@ -272,7 +272,7 @@ def test_replica_that_is_running_but_behind_has_not_replayed(
 
 def test_values_that_differ_only_in_case_are_different(database: None) -> None:
     backend = get_backend(connection)
-    is_stored = backend.get_is_stored_sql("'a'", "'A'", "'A'", is_text=True)
+    is_stored = backend.get_is_stored_sql("'a'", "'A'", char())
     is_same = backend.sql_is_same.format("'a'", "'A'")
     assert query(f"SELECT 'a' = 'A', {is_stored}, {is_same}") == [(1, 0, 0)]
 

@@ -255,6 +255,8 @@ def test_no_release_reads_null_from_a_required_field(
         ),
         m.RemoveField("product", "price"),
     )
+    if is_old_null and not is_new_null:
+        project.ignore("lossy-conversion")
     both.begin()
     third = {(True, True): None, (True, False): 0}
     if is_old_null:
@@ -703,6 +705,7 @@ def test_date_and_boolean_literals_work_in_sync_triggers(project: Project) -> No
         m.RemoveField("product", "day"),
         m.RemoveField("product", "fine"),
     )
+    project.ignore("lossy-conversion")
     both.begin()
     both.old.create(day=None, fine=True)
     both.new.create(start=other, good=False)

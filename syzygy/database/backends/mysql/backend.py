@@ -34,6 +34,7 @@ from syzygy.database.backends.mysql import (
     privileges,
     probe,
     server,
+    values,
 )
 from syzygy.database.backends.mysql.editor import MySQLEditor
 from syzygy.database.backends.mysql.online import Algorithm
@@ -66,9 +67,19 @@ _FIND_TIMESTAMPS = """
     WHERE table_schema = database() AND table_name = %s
     AND lower(extra) LIKE '%%on update%%'
 """
+_FIND_INEXACT_COLUMNS = """
+    SELECT column_name FROM information_schema.columns
+    WHERE table_schema = database() AND table_name = %s
+        AND data_type IN ('bit', 'enum', 'float', 'set')
+"""
 _FIND_TRIGGERS = """
     SELECT trigger_name FROM information_schema.triggers
     WHERE trigger_schema = database() AND event_object_table = %s
+"""
+_FIND_TRIGGER_CODE = """
+    SELECT trigger_name, action_statement FROM information_schema.triggers
+    WHERE trigger_schema = database() AND event_object_table = %s
+        AND action_timing = 'BEFORE' AND event_manipulation = 'UPDATE'
 """
 _FIND_SYNC_TRIGGERS = """
     SELECT 1 FROM information_schema.triggers
@@ -94,15 +105,16 @@ _CREATE_INSERT_TRIGGER = (
     "ELSEIF {old.is_missing} THEN SET {old.assignments}; "
     "END IF"
 )
+# No release writes both sides, so if both change, a trigger of the project has changed
+# the old one.
 _CREATE_UPDATE_TRIGGER = (
     "CREATE TRIGGER {name} BEFORE UPDATE ON {table} FOR EACH ROW "
     "IF {old.is_erased} OR {new.is_erased} THEN SIGNAL SQLSTATE '23000' SET "
     "MYSQL_ERRNO = 1048, MESSAGE_TEXT = 'A required column cannot be set to NULL.'; "
-    "ELSEIF {old.was_written} THEN SET {new.assignments}; "
     "ELSEIF {new.was_written} THEN SET {old.assignments}; "
+    "ELSEIF {old.was_written} THEN SET {new.assignments}; "
     "END IF"
 )
-_AS_UTF8_BYTES = "CAST(CONVERT({} USING utf8mb4) AS BINARY)"
 # The names of locks are shared by all databases of a server.
 _MIGRATION_LOCK = "CONCAT('syzygy:', SHA2(DATABASE(), 224))"
 
@@ -182,6 +194,8 @@ class MySQLTriggers(Triggers):
     """Two triggers for each conversion, which run as the account that creates them."""
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
+    sql_find_code = _FIND_TRIGGER_CODE
+    sees_generated_keys = False
 
     def find_on(self, table: str) -> list[str]:
         return self.backend.query_values(_FIND_TRIGGERS, table)
@@ -237,8 +251,8 @@ class MySQLBackend(Backend):
     resumes_operations = True
     drops_defaults_together = True
     coalesces_json_to_text = True
-    # A collation may ignore case.
-    sql_is_same = "CAST({} AS BINARY) <=> CAST({} AS BINARY)"
+    # A collation may ignore case, and the text of a "float" is rounded.
+    sql_is_same = "(CAST({0} AS BINARY) <=> CAST({1} AS BINARY) AND {0} <=> {1})"
     conversion_warning = (
         "Writes to {table} may wait for a second while its columns and triggers change."
     )
@@ -428,16 +442,29 @@ class MySQLBackend(Backend):
     def find_automatic_timestamps(self, table: str) -> list[str]:
         return self.query_values(_FIND_TIMESTAMPS, table)
 
-    def get_is_stored_sql(
-        self, column: str, value: str, cast: str, *, is_text: bool
-    ) -> str:
-        if is_text:
-            # Compare regardless of the column's collation and character set.
-            stored_bytes = _AS_UTF8_BYTES.format(column)
-            expected_bytes = _AS_UTF8_BYTES.format(value)
-            return f"{stored_bytes} <=> {expected_bytes}"
-        # A cast doesn't always give what an assignment stores.
-        return f"({column} <=> ({value}) OR {column} <=> ({cast}))"
+    @contextmanager
+    def storing_strictly(self) -> Iterator[None]:
+        original = self.query_value("SELECT @@sql_mode")
+        set_mode = "SET SESSION sql_mode = %s"
+        self.execute(set_mode, f"{original},STRICT_ALL_TABLES".lstrip(","))
+        try:
+            yield
+        finally:
+            server.clean_up_session(self.connection, set_mode, [original])
+
+    def find_inexact_columns(self, table: str) -> list[str]:
+        return self.query_values(_FIND_INEXACT_COLUMNS, table)
+
+    def find_missing_time_zones(self, sql: str) -> list[str]:
+        convert = "SELECT CONVERT_TZ('2000-01-01', '+00:00', %s)"
+        zones = values.find_time_zones(sql)
+        return [zone for zone in zones if self.query_value(convert, zone) is None]
+
+    def get_stored_sql(self, value: str, field: Field) -> str:
+        return values.get_stored_sql(self.connection, value, field)
+
+    def get_is_stored_sql(self, column: str, value: str, field: Field) -> str:
+        return values.get_is_stored_sql(self.connection, column, value, field)
 
     def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
         definitions = [f"{name} {definition}" for name, definition in columns.items()]
@@ -447,7 +474,10 @@ class MySQLBackend(Backend):
         column_list = ", ".join(columns)
         # Without the word TEMPORARY, DROP TABLE would end the transaction.
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
-        self.execute(f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list})")
+        # The database's default may have fewer characters than the real table.
+        self.execute(
+            f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list}) CHARSET utf8mb4"
+        )
         self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from django.db import NotSupportedError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Field
 
 from syzygy.analysis.sql.text import SQL
 from syzygy.analysis.table_changes import TableChange
@@ -85,6 +86,10 @@ _FIND_VIEWS = """
     WHERE (dep.refclassid, dep.refobjid) = ('pg_class'::regclass, to_regclass(%s))
         AND rule.ev_type = '1'
         AND (%s::text IS NULL OR att.attname = %s::name)
+"""
+_FIND_COLUMN_TYPES = """
+    SELECT attname, format_type(atttypid, atttypmod) FROM pg_attribute
+    WHERE attrelid = to_regclass(%s)
 """
 # A table without any pages has no rows to hide. That is the case in a new database.
 _FIND_RESTRICTED_ROLE = """
@@ -167,6 +172,13 @@ class PostgreSQLBackend(Backend):
     builds_online = True
     drops_defaults_together = True
     has_unique_constraints_as_indexes = False
+    # This compares the stored bytes, even of a type without "=". Text is the fallback
+    # for a column that doesn't have the type of its field.
+    sql_is_same = (
+        "(CASE pg_typeof({0}) WHEN pg_typeof({1}) "
+        "THEN record_image_eq(ROW({0}), ROW({1})) "
+        'ELSE ({0})::text COLLATE "C" IS NOT DISTINCT FROM ({1})::text COLLATE "C" END)'
+    )
     sql_random_uuid = {"uuid": "gen_random_uuid()"}
 
     def interpolate(self, sql: str, params: Sequence[object]) -> str:
@@ -332,6 +344,19 @@ class PostgreSQLBackend(Backend):
     def find_restricted_role(self, table: str) -> str | None:
         role: str | None = self.query_value(_FIND_RESTRICTED_ROLE, self.quote(table))
         return role
+
+    def find_inexact_columns(self, table: str) -> list[str]:
+        types = self._read_column_types(table)
+        return [column for column in types if types[column] == "real"]
+
+    def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
+        # A column that is older than its model may have another type than its field.
+        types = self._read_column_types(field.model._meta.db_table)
+        stored = f"CAST({value} AS {types[str(field.column)]})"
+        return self.sql_is_same.format(column, stored)
+
+    def _read_column_types(self, table: str) -> dict[str, str]:
+        return dict(self.query_rows(_FIND_COLUMN_TYPES, self.quote(table)))
 
     def find_imitation(self) -> str | None:
         version = self.query_value("SELECT version()")

@@ -33,16 +33,33 @@ _REFRESH = (
     f"WHERE proname ~ '^syzygy_' AND pronamespace = {_SCHEMA} "
     "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
 )
-# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide.
+# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide. No release
+# writes both sides. If both change, a trigger of the project has changed the old one.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
-    "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} ELSE {old.was_written} END) "
+    "IF (CASE TG_OP WHEN 'INSERT' THEN {new.is_missing} "
+    "ELSE {old.was_written} AND NOT {new.was_written} END) "
     "THEN {new.assignments}; "
     "ELSIF (CASE TG_OP WHEN 'INSERT' THEN {old.is_missing} ELSE {new.was_written} END) "
     "THEN {old.assignments}; "
     "END IF"
 )
+# Casts and names depend on these settings. A trigger runs in the client's session, but
+# has to compute what the backfill and the verification compute.
+_PINNED_SETTINGS = (
+    "search_path",
+    "TimeZone",
+    "DateStyle",
+    "IntervalStyle",
+    "extra_float_digits",
+    "bytea_output",
+)
+# The bits of 19 mean FOR EACH ROW, BEFORE and UPDATE.
+_FIND_CODE = """
+    SELECT tgname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+    WHERE tgrelid = to_regclass(%s) AND tgtype & 19 = 19 AND tgenabled <> 'D'
+"""
 # The answer is NULL for a table or a schema that doesn't exist.
 _FIND_TRIGGER_PRIVILEGES = """
     SELECT
@@ -57,9 +74,13 @@ class PostgreSQLTriggers(Triggers):
 
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
+    sql_find_code = _FIND_CODE
 
     def find_on(self, table: str) -> list[str]:
         return self.backend.query_values(_FIND_NAMES, self.quote(table))
+
+    def _find_matching(self, table: str, pattern: str) -> list[str]:
+        return super()._find_matching(self.quote(table), pattern)
 
     def find_missing_privilege(self, table: str) -> str | None:
         table = self.quote(table)
@@ -135,10 +156,11 @@ def get_trigger_sql(table: str, name: str, function: str, code: str) -> list[str
     tag = "syzygy"
     while f"${tag}$" in code:
         tag += "_"
+    settings = " ".join(f"SET {setting} FROM CURRENT" for setting in _PINNED_SETTINGS)
     # The function may exist, because it outlives a table that is restored.
     return [
-        f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql AS "
-        f"${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
+        f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
+        f"{settings} AS ${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
         f'CREATE TRIGGER "~{name}" BEFORE INSERT OR UPDATE ON {table} '
         f"FOR EACH ROW EXECUTE FUNCTION {function}()",
         f'ALTER TABLE {table} ENABLE ALWAYS TRIGGER "~{name}"',

@@ -2,12 +2,12 @@
 
 import re
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 
 from django.db import OperationalError
-from django.db.models import Field
+from django.db.models import DateTimeField, DecimalField, Field, TimeField
 
 from syzygy.analysis.sql.locks import Blocks, Lock, Work
 from syzygy.database.backends.base import Backend, Column, Triggers
@@ -26,6 +26,9 @@ _FIND_COLUMN = (
 _FIND_VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
 _FIND_SYNC_TRIGGERS = (
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
+)
+_FIND_TRIGGER_CODE = (
+    "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = %s"
 )
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
@@ -59,10 +62,22 @@ class SQLiteTriggers(Triggers):
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
+    sql_find_code = _FIND_TRIGGER_CODE
+    resolves_bare_columns = True
 
     def find_on(self, table: str) -> list[str]:
         objects = read_objects(self.backend, table)
         return [name for kind, name, _ in objects if kind == "trigger"]
+
+    def find_conflicting(
+        self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
+    ) -> list[str]:
+        # Here a trigger needs an UPDATE of its own, which looks like that of a release.
+        names = "|".join(map(re.escape, [*old_columns, *new_columns]))
+        event = r"\bUPDATE\s+(OF|ON)\b"
+        update = rf'\bUPDATE\s+"?{re.escape(table)}"?\s+SET\b'
+        assignment = rf'([^;]*,)?\s*"?({names})"?\s*='
+        return self._find_matching(table, f"(?s){event}.*{update}{assignment}")
 
     def exist(self, name: str) -> bool:
         return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
@@ -76,7 +91,7 @@ class SQLiteBackend(Backend):
     triggers_class = SQLiteTriggers
     has_sized_types = False
     copies_tables = True
-    sql_is_same = "{} IS {}"
+    sql_is_same = "{} COLLATE BINARY IS {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
     conversion_warning = (
         "No client can write to the database while SQLite copies {table}."
@@ -181,8 +196,33 @@ class SQLiteBackend(Backend):
             work = Work.NONE
         return [Access(table, DATABASE_LOCK, work)]
 
-    def get_is_stored_sql(
-        self, column: str, value: str, cast: str, *, is_text: bool
-    ) -> str:
-        # A cast doesn't always give what an assignment stores.
-        return f"({column} IS ({value}) OR {column} IS ({cast}))"
+    def get_stored_sql(self, value: str, field: Field) -> str:
+        # Unlike a cast, a column keeps a value that it can't convert. See "Type
+        # Affinity" in SQLite's documentation.
+        column_type = str(field.db_type(self.connection)).lower()
+        if column_type == "blob":
+            return f"+{value}"  # Without the affinity of the value's own column.
+        if re.search("char|clob|text", column_type):
+            is_convertible = f"typeof({value}) <> 'blob'"
+            affinity = "text"
+        else:
+            is_convertible = f"CAST({value} AS numeric) = {value}"
+            affinity = "real" if re.search("real|floa|doub", column_type) else "numeric"
+        converted = f"CAST({value} AS {affinity})"
+        if affinity == "numeric":  # 2.0 is stored as 2.
+            whole = f"CAST({converted} AS integer)"
+            converted = (
+                f"CASE {whole} WHEN {converted} THEN {whole} ELSE {converted} END"
+            )
+        return f"(CASE WHEN {is_convertible} THEN {converted} ELSE {value} END)"
+
+    def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
+        if isinstance(field, DecimalField) and field.decimal_places is not None:
+            # The column has a float, which Django rounds.
+            as_read = f"round({{}}, {field.decimal_places})"
+        elif isinstance(field, (DateTimeField, TimeField)):
+            # Django's cast writes three decimal places, and its fields six or none.
+            as_read = "rtrim({}, '0.')"
+        else:
+            return super().get_is_restored_sql(column, value, field)
+        return self.sql_is_same.format(as_read.format(column), as_read.format(value))

@@ -19,6 +19,7 @@ from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleEr
 
 from syzygy.analysis.fields import has_table
 from syzygy.analysis.graph import find_exempt_migrations, find_squashes
+from syzygy.analysis.states import copy_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History, Loader
@@ -43,10 +44,11 @@ from syzygy.migrate.transitional import strategies
 from syzygy.migrate.transitional.elements import is_indexed_as_text
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.strategies.base import PlannedRollout
+from syzygy.operations import ConvertFields, find_conversions
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import get_graph_key
+from syzygy.stages.split import get_graph_key, get_key
 from syzygy.utils.output import format_database_options, format_migration
 
 # The selected migrations, in either stage.
@@ -189,11 +191,13 @@ def check_database(
     refuse_mismatched_journal(loader, schema)
     if selection.undo:
         refuse_undo_of_other_history(loader, selection.undo)
+    refuse_undo_of_earlier_release(loader, selection)
     refuse_irreversible(selection)
     refuse_conversion_of_kept_field(loader, selection)
     refuse_empty_backfill(loader, selection, stage)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
     refuse_index_on_text(history, selection.schedule)
+    refuse_missing_time_zones(history, selection.schedule)
 
 
 def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
@@ -237,6 +241,30 @@ def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
             "began, and the journal doesn't have it. The journal may be from an older "
             f"backup. {advice}"
         )
+
+
+def refuse_undo_of_earlier_release(loader: Loader, selection: Selection) -> None:
+    """Refuse a bare ``--undo`` by a release whose own rollout has never begun.
+
+    A refused ``--pre-deploy`` records no rollout, so the last one is still live.
+    """
+    undo = selection.undo
+    if undo is None or undo.argument != LAST or not undo.migrations:
+        return
+    [rollout] = undo.rollouts
+    if rollout.status is not Status.COMPLETE:
+        return
+    if taken_over_tables.takes_over_table(selection.migrations):
+        return  # The advice for such a table withdraws the rollout's later migrations.
+    recorded = {*undo.migrations, *loader.journal.get_open_migrations()}
+    for migration in loader.get_unapplied():
+        if get_key(migration) not in recorded:
+            raise CommandError(
+                f"{migration} isn't deployed, so {undo.describe()} may belong to an "
+                "earlier release that is still running. Nothing was undone.\n"
+                "A refused deployment needs no undo. To revert that rollout anyway, "
+                f'pass "--undo {rollout.id}".'
+            )
 
 
 def refuse_irreversible(selection: Selection) -> None:
@@ -329,6 +357,23 @@ def refuse_index_on_text(history: History, schedule: Schedule) -> None:
 
 
 # A database that releases use, in "migrate --pre-deploy".
+
+
+def refuse_missing_time_zones(history: History, schedule: Schedule) -> None:
+    """Refuse a conversion that would give NULL for lack of MySQL's time zone tables."""
+    connection = history.loader.journal.connection
+    if connection.vendor != "mysql" or not find_conversions(schedule.selected):
+        return
+    state = history.get_state([(migration, True) for migration in schedule.selected])
+    state = copy_models(state)
+    for migration in history.sort(schedule.selected):
+        app_label = migration.app_label
+        for operation in migration.operations:
+            if isinstance(operation, ConvertFields):
+                conversion = operation.bind(connection, app_label, copy_models(state))
+                if conversion is not None:
+                    conversion.require_time_zones()
+            operation.state_forwards(app_label, state)
 
 
 def refuse_unusable_table(

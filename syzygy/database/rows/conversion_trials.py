@@ -1,0 +1,175 @@
+"""Tries a conversion before it gets sync triggers, which each write then depends on.
+
+A trial only reads. It needs only the columns of one side, from which a subquery
+computes the other side. So ``migrate`` can refuse a conversion before its first change.
+"""
+
+from typing import NamedTuple
+
+from django.core.management import CommandError
+from django.db.models import AutoField, Field
+from django.db.models.sql import Query
+
+from syzygy.database.backends.errors import Declined
+from syzygy.database.rows.conversions import Conversion, Side
+from syzygy.database.rows.fields import get_column, get_key_columns
+from syzygy.database.rows.verification import find_unverified_row, format_key
+from syzygy.utils import internals
+
+
+class Loss(NamedTuple):
+    """How many rows a column loses values in, and one such row with its ``key``.
+
+    ``before`` and ``after`` are as the database driver returns them.
+    """
+
+    column: str
+    row_count: int
+    key: str
+    before: object
+    after: object
+
+
+def require_working_triggers(conversion: Conversion, added: Side) -> None:
+    """Raise ``CommandError`` if sync triggers would fail, or compute wrong values.
+
+    The table may lack the columns of the ``added`` side.
+    """
+    _require_valid_sql(conversion, added)
+    if not conversion.backend.triggers.sees_generated_keys:
+        _refuse_generated_key(conversion)
+
+
+def _require_valid_sql(conversion: Conversion, added: Side) -> None:
+    # A server resolves the names in a trigger only when a client's write runs it. This
+    # query has the same names: a column without "new." is ambiguous or unknown.
+    backend = conversion.backend
+    rows = _get_converted_rows_sql(conversion, added)
+    tables = f"{rows} AS {backend.quote('new')}"
+    if not backend.triggers.resolves_bare_columns:
+        tables += f", {rows} AS {backend.quote('old')}"
+    sides = {**conversion.forwards, **conversion.backwards}
+    condition = conversion.get_is_computed_sql(sides, alias="new")
+    try:
+        with backend.optional():
+            backend.query_rows(f"SELECT {condition} FROM {tables} WHERE 1 = 0")
+    except Declined as error:
+        name = next(iter(conversion.backwards))
+        raise CommandError(
+            f"The sync triggers of {conversion.table} can't run, so they weren't "
+            f"created: {error}\n"
+            "Correct the expressions of ConvertFields. They must refer to a column by "
+            f'its field, as in F("{name}") or Func("{name}", template=...), and not in '
+            "RawSQL."
+        ) from error
+
+
+def _refuse_generated_key(conversion: Conversion) -> None:
+    key = conversion.model._meta.pk
+    if not isinstance(key, AutoField):
+        return
+    for name, expression in {**conversion.forwards, **conversion.backwards}.items():
+        resolved = expression.resolve_expression(Query(conversion.model))
+        if key in internals.get_referenced_fields(resolved):
+            raise CommandError(
+                f"The sync triggers of {conversion.table} would compute {name} with 0 "
+                f"in place of a new row's {key.name}, so they weren't created.\n"
+                f"Remove {key.name} from the expression. Or stop the release that is "
+                "running, and run the command without --pre-deploy."
+            )
+
+
+def refuse_conflicting_triggers(conversion: Conversion) -> None:
+    """Raise ``CommandError`` if a trigger of the project could undo a write."""
+    names = conversion.backend.triggers.find_conflicting(
+        conversion.table,
+        old_columns=conversion.get_columns(conversion.backwards),
+        new_columns=conversion.get_columns(conversion.forwards),
+    )
+    if names:
+        raise CommandError(
+            f"The trigger {names[0]} sets a converted column of {conversion.table}. "
+            "Sync triggers would take that for a release's write, and lose the real "
+            "one, so they weren't created.\n"
+            "Drop that trigger until the conversion has ended, and run the command "
+            "again."
+        )
+
+
+def require_repeatable(conversion: Conversion, side: Side) -> None:
+    """Raise ``CommandError`` if an expression of a side gives two results for a row.
+
+    A sync trigger wouldn't recognize the backfill's value, and would copy it back.
+    """
+    backend = conversion.backend
+    table = conversion.table
+    values = _compile_as_stored(conversion, side)
+    conditions = [backend.sql_is_same.format(value, value) for value in values]
+    key_columns = get_key_columns(conversion.model)
+    key = find_unverified_row(
+        conversion.connection, table, key_columns, " AND ".join(conditions)
+    )
+    if key is not None:
+        raise CommandError(
+            f"In row {key} of {table}, {', '.join(side)} gets another value each time "
+            "that it is computed, so the sync triggers weren't created.\n"
+            "An expression of ConvertFields must always give the same result."
+        )
+
+
+def find_losses(conversion: Conversion, *, is_converted: bool) -> list[Loss]:
+    """Return the old columns whose values ``backwards`` doesn't restore in all rows.
+
+    Unless the table ``is_converted``, its new columns are computed, and needn't exist.
+    Raises ``DatabaseError`` if an expression fails for a row.
+    """
+    if is_converted:
+        rows = conversion.backend.quote(conversion.table)
+    else:
+        rows = _get_converted_rows_sql(conversion, conversion.forwards)
+    fields = conversion.get_fields(conversion.backwards)
+    values = conversion.compile(conversion.backwards, alias="converted")
+    losses = [
+        _find_loss(conversion, rows, field, restored)
+        for field, restored in zip(fields, values, strict=True)
+    ]
+    return [loss for loss in losses if loss is not None]
+
+
+def _find_loss(
+    conversion: Conversion, rows: str, field: Field, restored: str
+) -> Loss | None:
+    """Compare an old field with the SQL ``restored``, in a table or a subquery."""
+    backend = conversion.backend
+    column = backend.quote(get_column(field))
+    keys = ", ".join(map(backend.quote, get_key_columns(conversion.model)))
+    is_restored = backend.get_is_restored_sql(column, restored, field)
+    lossy_rows = f"{rows} AS converted WHERE ({is_restored}) IS NOT TRUE"
+    stored = backend.get_stored_sql(restored, field)
+    with backend.reading_all_rows():
+        examples = backend.query_rows(
+            f"SELECT {keys}, {column}, {stored} FROM {lossy_rows} LIMIT 1"
+        )
+        if not examples:
+            return None
+        row_count = backend.query_value(f"SELECT COUNT(*) FROM {lossy_rows}")
+    *key, before, after = examples[0]
+    return Loss(get_column(field), row_count, format_key(tuple(key)), before, after)
+
+
+def _get_converted_rows_sql(conversion: Conversion, added: Side) -> str:
+    """Return a subquery with the key and both sides, of which ``added`` is computed."""
+    quote = conversion.backend.quote
+    source = conversion.get_other_side(added)
+    existing = [*get_key_columns(conversion.model), *conversion.get_columns(source)]
+    values = {column: quote(column) for column in existing}
+    computed = _compile_as_stored(conversion, added)
+    values.update(zip(conversion.get_columns(added), computed, strict=True))
+    items = [f"{value} AS {quote(column)}" for column, value in values.items()]
+    return f"(SELECT {', '.join(items)} FROM {quote(conversion.table)})"
+
+
+def _compile_as_stored(conversion: Conversion, side: Side) -> list[str]:
+    values = conversion.compile(side, alias=conversion.table)
+    fields = conversion.get_fields(side)
+    return list(map(conversion.backend.get_stored_sql, values, fields))

@@ -1,0 +1,81 @@
+"""``makemigrations`` writes only casts with a meaning, and says what they drop."""
+
+from importlib import invalidate_caches
+from io import StringIO
+from unittest.mock import patch
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import models
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from tests.support.books import Books, column, execute, migrate
+from tests.support.fields import char, money
+
+
+def change_type(field: models.Field, db_column: str | None = "b") -> str:
+    """Give the field "a" another type, and return what ``makemigrations`` prints."""
+    state = MigrationLoader(None).project_state()
+    field = field.clone()
+    field.db_column = db_column
+    state.models["shop", "book"].fields["a"] = field
+    output = StringIO()
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        call_command("makemigrations", "shop", interactive=False, stdout=output)
+    invalidate_caches()
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("db_column", [None, "b"])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (models.BooleanField(), models.DateTimeField()),
+        (models.IntegerField(), models.DurationField()),
+        (models.DateTimeField(), models.TimeField()),
+        (models.IntegerField(), models.UUIDField()),
+    ],
+)
+def test_cast_without_a_meaning_is_neither_advised_nor_written(
+    books: Books, old: models.Field, new: models.Field, db_column: str | None
+) -> None:
+    books.deploy(a=old)
+    with pytest.raises(CommandError, match="o cast converts between") as refusal:
+        change_type(new, db_column)
+    assert "db_column" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "detail"),
+    [
+        (models.DateTimeField(), models.DateField(), "the time of day"),
+        (models.DateField(), models.DateTimeField(), ""),
+        (models.FloatField(), money(8, 2), "decimal places"),
+        (money(22, 18), models.FloatField(), "the digits after the first 15"),
+        (money(8, 2), models.FloatField(), ""),
+        (char(), models.IntegerField(), "the spelling"),
+        (models.IntegerField(), char(), ""),
+        (models.IntegerField(), models.BooleanField(), "the difference"),
+        (models.BooleanField(), models.IntegerField(), ""),
+    ],
+)
+def test_dropped_detail_is_named(
+    books: Books, old: models.Field, new: models.Field, detail: str
+) -> None:
+    books.deploy(a=old)
+    output = change_type(new)
+    assert (f"drop {detail}" in output) == bool(detail)
+    assert ("midnight in UTC" in output) == isinstance(old, models.DateField)
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["to-number", "to-flag"])
+def test_flag_and_number_are_converted(books: Books, step: int) -> None:
+    old, new = [models.BooleanField, models.SmallIntegerField][::step]
+    books.deploy("'', '0'", "'', '1'", "'', NULL", a=old(null=True))
+    change_type(new(null=True))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, b) VALUES ('', '1')")
+    assert column("a") == [0, 1, None, 1]
+    migrate()
+    assert column("b") == [0, 1, None, 1]

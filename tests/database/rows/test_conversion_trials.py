@@ -1,0 +1,466 @@
+"""A conversion that would lose values or fail is refused, and can then be undone."""
+
+from contextlib import nullcontext
+from datetime import date
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import migrations as m
+from django.db.models import (
+    DateField,
+    DateTimeField,
+    F,
+    Field,
+    FloatField,
+    Func,
+    GeneratedField,
+    IntegerField,
+    Q,
+    TextField,
+    Value,
+)
+from django.db.models.expressions import RawSQL
+from django.db.models.functions import Cast, Coalesce, Left, Lower, Now, Random
+
+from syzygy.operations import Backfill, ConvertFields
+from tests.settings import VENDOR
+from tests.support.books import (
+    Books,
+    applied,
+    both_pipelines,
+    column,
+    drop_sync_triggers,
+    execute,
+    find_sync_triggers,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    only_servers,
+    query,
+    read_status,
+    rename_by_conversion,
+)
+from tests.support.fields import char
+from tests.support.interference import before_statement, other_session, press_ctrl_c
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+LOSSY = "lossy-conversion"
+TEXT = char(null=True)
+NUMBER = IntegerField(null=True)
+MOMENT = DateTimeField(null=True)
+
+
+def convert(field: Field, forwards: Any, backwards: Any) -> list[Any]:
+    """Return the operations that replace the field "a" with "b"."""
+    return [
+        m.AddField("Book", "b", field),
+        ConvertFields("Book", {"b": forwards}, {"a": backwards}),
+        m.RemoveField("Book", "a"),
+    ]
+
+
+TO_NUMBER = convert(NUMBER, Cast("a", NUMBER), Cast("b", TEXT))
+
+
+def deploy(books: Books, field: Field, *values: str) -> None:
+    """Add the field "a" in a rollout, which no later undo may revert."""
+    books.deploy()
+    books.add(m.AddField("Book", "a", field))
+    migrate(PRE)
+    migrate()
+    for value in values:
+        execute(f"INSERT INTO shop_book (title, a) VALUES ('', {value})")
+
+
+def assert_is_undone(before: object, first_step: list[str]) -> None:
+    """The old release can write, and the undo leaves its rows and its schema."""
+    execute("INSERT INTO shop_book (title, a) SELECT 'copy', a FROM shop_book")
+    execute("INSERT INTO shop_book (title) VALUES ('null')")
+    execute("UPDATE shop_book SET title = 'changed'")
+    values = column("a")
+    migrate("--undo", *first_step)
+    migrate("--undo")
+    assert column("a") == values
+    assert schema() == before
+    assert find_sync_triggers() == []
+    # On MySQL, an interrupted RunSQL stays on record.
+    kinds = {entry["kind"] for entry in read_status()["temporary"]}
+    assert kinds <= {"unfinished statement"}
+
+
+@pytest.mark.parametrize("follows_data_migration", [False, True])
+@pytest.mark.parametrize("answer", ["comment", "rows", "expressions", "undo"])
+def test_loss_is_refused(
+    books: Books, answer: str, follows_data_migration: bool
+) -> None:
+    deploy(books, TEXT, "'007'", "'012'", "'123'", "NULL")
+    before = schema()
+    if follows_data_migration:
+        books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
+    books.add(*TO_NUMBER)
+    for _ in range(2):
+        with pytest.raises(CommandError, match=LOSSY) as refusal:
+            migrate(PRE)
+        loss = "shop_book.a in 2 rows. In row 1, '007' comes back as '7'."
+        assert loss in str(refusal.value)
+    assert follows_data_migration or schema() == before
+    if answer == "undo":
+        assert_is_undone(before, [PRE])
+        return
+    if answer == "comment":
+        path = books.project.path("shop", f"{books.count:04}_step")
+        comment = str(refusal.value).split('"')[-2]
+        operation = "        syzygy.operations.ConvertFields("
+        path.write_text(path.read_text().replace(operation, f"{comment}\n{operation}"))
+    elif answer == "rows":
+        execute("UPDATE shop_book SET a = replace(a, '0', '')")
+    else:
+        padded = Func(
+            Cast(F("b") + 1000, TEXT), 2, function="substr", output_field=TEXT
+        )
+        books.correct(*convert(NUMBER, Cast("a", NUMBER), padded))
+    migrate(PRE)
+    migrate()
+    assert column("b") == [7, 12, 123, None]
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "operations", "shown"),
+    [
+        (TEXT, "'Ab'", convert(TEXT, Lower("a"), F("b")), "'Ab' comes back as 'ab'"),
+        (
+            NUMBER,
+            "NULL",
+            convert(NUMBER, Coalesce("a", 0), F("b")),
+            "NULL comes back as 0",
+        ),
+        (
+            MOMENT,
+            "'2026-03-01 23:00:00'",
+            convert(DateField(null=True), Cast("a", DateField()), Cast("b", MOMENT)),
+            "2026-03-01 23:00.* comes back as '?2026-03-01 00:00",
+        ),
+        (
+            TextField(null=True),
+            f"'{'x' * 500}end'",
+            convert(TextField(null=True), Left("a", 500), F("b")),
+            r" \.\.\.x{40}end' comes back as \.\.\.x{40}'",
+        ),
+    ],
+    ids=["case", "null", "time", "long"],
+)
+def test_refusal_shows_what_is_lost(
+    books: Books, field: Field, value: str, operations: list[Any], shown: str
+) -> None:
+    books.deploy(f"'', {value}", a=field)
+    books.add(*operations)
+    with pytest.raises(CommandError, match=shown):
+        migrate(PRE)
+    migrate()  # A laptop applies what production has applied.
+
+
+def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) -> None:
+    books.deploy("'', '7'", a=TEXT)
+    books.add(*TO_NUMBER)
+    migrate(PRE)
+    execute("UPDATE shop_book SET a = '008'")
+    drop_sync_triggers()
+    migrate(PRE)
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert column("a") == ["008"]
+
+
+@only_postgresql
+def test_expression_that_fails_on_the_way_back_is_a_loss(books: Books) -> None:
+    books.deploy("'', 0", a=NUMBER)
+    books.add(*convert(NUMBER, F("a"), F("b") * F("b") / F("b")))
+    with pytest.raises(CommandError, match=f"(?s){LOSSY}.*division by zero"):
+        migrate(PRE)
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("field", "value", "real_type"),
+    [(FloatField(null=True), "0.3", "real"), (MOMENT, "'2026-01-02'", "timestamp")],
+)
+def test_column_with_another_type_than_its_field_loses_nothing(
+    books: Books, field: Field, value: str, real_type: str
+) -> None:
+    books.deploy(f"'', {value}", a=field)
+    execute(f"ALTER TABLE shop_book ALTER a TYPE {real_type}")
+    books.add(*rename_by_conversion("a", "b", field))
+    migrate(PRE)
+    migrate()
+
+
+@only_servers
+@pytest.mark.parametrize("values", [[], ["1"]], ids=["empty", "filled"])
+@pytest.mark.parametrize(
+    "expressions",
+    [
+        (RawSQL("a", (), NUMBER), F("b")),
+        (RawSQL("shop_book.a", (), NUMBER), F("b")),
+        (F("a"), RawSQL("b", (), NUMBER)),
+    ],
+    ids=["forwards", "qualified", "backwards"],
+)
+def test_sync_trigger_that_cannot_run_is_not_created(
+    books: Books, values: list[str], expressions: tuple[Any, Any]
+) -> None:
+    deploy(books, NUMBER, *values)
+    before = schema()
+    books.add(*convert(NUMBER, *expressions))
+    with pytest.raises(CommandError, match=r'(?s)can\'t run.*F\("a"\)'):
+        migrate(PRE)
+    assert_is_undone(before, [PRE])
+    books.correct(*convert(NUMBER, Func("a", template="%(expressions)s"), F("b")))
+    migrate(PRE)
+    assert column("b") == column("a")
+
+
+@only_mysql
+def test_generated_key_in_an_expression_is_refused(books: Books) -> None:
+    books.deploy("'', 5", a=NUMBER)
+    books.add(*convert(NUMBER, F("a") + F("id"), F("b") - F("id")))
+    with pytest.raises(CommandError, match="0 in place of a new row's id"):
+        migrate(PRE)
+    migrate()
+    assert column("b") == [6]
+
+
+def test_random_expression_is_refused_although_a_loss_is_accepted(books: Books) -> None:
+    books.deploy("'', NULL", a=FloatField(null=True))
+    books.add(*convert(FloatField(null=True), Coalesce("a", Random()), F("b")))
+    books.project.ignore(LOSSY)
+    with pytest.raises(CommandError, match="must always give the same result"):
+        migrate(PRE)
+    assert column("a") == [None]
+
+
+@only_servers
+@both_pipelines
+def test_conversion_that_cannot_be_verified_is_undone(
+    books: Books, first_step: list[str]
+) -> None:
+    deploy(books, MOMENT, "NULL", "'2026-01-02'")
+    before = schema()
+    books.add(*convert(MOMENT, Coalesce("a", Now()), F("b")))
+    books.project.ignore(LOSSY)
+    for _ in range(2):
+        with pytest.raises(CommandError, match='first run "migrate --undo"'):
+            migrate(PRE)
+    assert column("a")[0] is None
+    assert_is_undone(before, first_step)
+
+
+@both_pipelines
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "SELECT 'before the field'",
+        "SELECT 'after the field'",
+        "CREATE TEMPORARY",
+        "CREATE TRIGGER .* INSERT",
+        r"UPDATE .shop_book. (?!.*1 = 0)",
+        r"SELECT .* WHERE \(CASE WHEN",
+    ],
+)
+def test_stopped_conversion_is_undone(
+    books: Books, statement: str, first_step: list[str]
+) -> None:
+    """The NULLs of the old field stay, although "backwards" would replace them."""
+    deploy(books, NUMBER, "NULL", "3")
+    before = schema()
+    addition, *contraction = convert(NUMBER, F("a"), Coalesce("b", 0))
+    books.add_pre_deploy(m.RunSQL("SELECT 'before the field'", ""))
+    books.add(addition)
+    books.add_pre_deploy(m.RunSQL("SELECT 'after the field'", ""))
+    books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
+    books.add(*contraction)
+    books.project.ignore(LOSSY)
+    with before_statement(statement, press_ctrl_c), pytest.raises(KeyboardInterrupt):
+        migrate(PRE)
+    assert_is_undone(before, first_step)
+
+
+@both_pipelines
+def test_undo_after_a_refusal_spares_the_live_release(
+    books: Books, first_step: list[str]
+) -> None:
+    deploy(books, NUMBER, "3")
+    books.add(m.RenameField("Book", "title", "name"))
+    with pytest.raises(CommandError, match="Nothing was applied"):
+        migrate(PRE)
+    with pytest.raises(CommandError, match='pass "--undo 1"'):
+        migrate("--undo", *first_step)
+    assert column("a") == [3]
+    migrate("--undo", "1", *first_step)
+    migrate("--undo", "1")
+    assert applied() == ["0001"]
+
+
+def in_zone(name: str, source: str, target: str) -> Func:
+    return Func(
+        name, Value(source), Value(target), function="CONVERT_TZ", output_field=MOMENT
+    )
+
+
+@pytest.fixture
+def _without_time_zones(database: None) -> None:
+    if query("SELECT CONVERT_TZ(NOW(), 'UTC', 'Europe/Berlin')") != [(None,)]:
+        pytest.skip("The server has its time zone tables.")
+
+
+@only_mysql
+@pytest.mark.usefixtures("_without_time_zones")
+@pytest.mark.parametrize("arguments", [[PRE], [], ["--plan"]], ids=str)
+def test_missing_time_zone_is_refused_before_any_change(
+    books: Books, arguments: list[str]
+) -> None:
+    books.deploy("'', '2026-01-01 12:00'", a=MOMENT)
+    books.add(m.AddField("Book", "size", NUMBER))
+    books.add(*convert(MOMENT, in_zone("a", "UTC", "Europe/Berlin"), F("b")))
+    books.project.ignore(LOSSY)
+    with pytest.raises(CommandError, match="time zone tables lack Europe/Berlin"):
+        migrate(*arguments)
+    assert schema() == schema("other")
+    books.correct(*convert(MOMENT, in_zone("a", "+00:00", "+01:00"), F("b")))
+    migrate()
+    assert column("hour(b)") == [13]
+
+
+@only_mysql
+@pytest.mark.usefixtures("_without_time_zones")
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Backfill("Book", "a", in_zone("a", "UTC", "Europe/Berlin"), where=Q()),
+        Backfill("Book", "title", "x", where=Q(a__date=date(2026, 1, 1))),
+    ],
+    ids=["value", "where"],
+)
+def test_backfill_with_a_missing_time_zone_is_refused(
+    books: Books, operation: Backfill
+) -> None:
+    books.deploy("'', '2026-01-01 12:00'", a=MOMENT)
+    books.add(operation, atomic=False)
+    with pytest.raises(CommandError, match="time zone tables lack"):
+        migrate()
+    assert column("hour(a)") == [12]
+    execute("DELETE FROM shop_book")
+    migrate()
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        pytest.param("MODIFY id enum('2', '1')", marks=only_mysql),
+        pytest.param("MODIFY id float", marks=only_mysql),
+        pytest.param("ALTER id TYPE real", marks=only_postgresql),
+    ],
+)
+def test_backfill_refuses_a_key_by_which_it_may_skip_rows(
+    books: Books, change: str
+) -> None:
+    books.deploy("'', NULL", a=NUMBER)
+    if VENDOR == "postgresql":
+        execute("ALTER TABLE shop_book ALTER id DROP IDENTITY")
+    execute(f"ALTER TABLE shop_book {change}")
+    books.add(Backfill("Book", "a", 1), atomic=False)
+    with pytest.raises(CommandError, match="Batches may skip rows"):
+        migrate()
+
+
+@only_mysql
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_backfill_leaves_the_old_column_alone(books: Books, is_cut: bool) -> None:
+    books.deploy("'', 'René  '", a=TEXT)
+    execute("ALTER TABLE shop_book CONVERT TO CHARACTER SET latin1")
+    execute("SET SESSION sql_mode = ''")
+    books.add(*convert(char(2 if is_cut else 5, null=True), Lower("a"), F("b")))
+    books.project.ignore(LOSSY)
+    with pytest.raises(CommandError, match="too long") if is_cut else nullcontext():
+        migrate(PRE)
+    assert column("a") == ["René  "]
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("field", "value", "setting", "expected"),
+    [
+        (DateField(null=True), "2026-01-02", "DateStyle = 'SQL, DMY'", "2026-01-02"),
+        (MOMENT, "2026-01-02 00:00Z", "TimeZone = 'Japan'", "2026-01-02 00:00:00+00"),
+        (FloatField(null=True), 0.1 + 0.2, "extra_float_digits = 0", str(0.1 + 0.2)),
+    ],
+)
+def test_cast_does_not_follow_the_session_of_a_client(
+    books: Books, field: Field, value: object, setting: str, expected: str
+) -> None:
+    books.deploy("'', NULL", a=field)
+    books.add(*convert(TextField(null=True), Cast("a", TextField()), Cast("b", field)))
+    migrate(PRE)
+    with other_session() as client:
+        client(f"SET {setting}; UPDATE shop_book SET a = '{value}'")
+    migrate()
+    assert column("b") == [expected]
+
+
+CAPITALIZE = {
+    "postgresql": (
+        "CREATE FUNCTION loud() RETURNS trigger LANGUAGE plpgsql AS "
+        "'BEGIN NEW.{0} := upper(NEW.{0}); RETURN NEW; END'; "
+        "CREATE TRIGGER loud BEFORE UPDATE ON shop_book "
+        "FOR EACH ROW EXECUTE FUNCTION loud()"
+    ),
+    "mysql": (
+        "CREATE TRIGGER loud BEFORE UPDATE ON shop_book "
+        "FOR EACH ROW SET NEW.{0} = upper(NEW.{0})"
+    ),
+    "sqlite": (
+        "CREATE TRIGGER loud AFTER UPDATE ON shop_book BEGIN "
+        "UPDATE shop_book SET {0} = upper(NEW.{0}) WHERE id = NEW.id; END"
+    ),
+}[VENDOR]
+
+
+@pytest.mark.parametrize("name", ["a", "b", "title"])
+def test_trigger_of_the_project_undoes_no_write(books: Books, name: str) -> None:
+    books.deploy("'', 'V'", a=TEXT)
+    addition, *contraction = rename_by_conversion("a", "b", TEXT)
+    books.add(addition)
+    books.add_pre_deploy(m.RunSQL([CAPITALIZE.format(name)]))
+    books.add(*contraction)
+    books.project.ignore("copy-then-drop")
+    if name == "b" or (name, VENDOR) == ("a", "sqlite"):
+        with pytest.raises(CommandError, match="The trigger loud sets a converted"):
+            migrate(PRE)
+        execute(f"DROP TRIGGER loud {'ON shop_book' if VENDOR == 'postgresql' else ''}")
+    migrate(PRE)
+    for written, value in zip("bbaa", "wxyz", strict=True):
+        execute(f"UPDATE shop_book SET {written} = '{value}'")
+        assert column("lower(a)") == column("lower(b)") == [value]
+
+
+def test_generated_columns_follow_the_writes_of_both_releases(books: Books) -> None:
+    def twice(name: str) -> Field:
+        return GeneratedField(
+            expression=F(name) * 2, output_field=NUMBER, db_persist=True
+        )
+
+    deploy(books, NUMBER, "1", "1", "1")
+    books.add(m.AddField("Book", "twice_a", twice("a")))
+    migrate()
+    addition, conversion, removal = rename_by_conversion("a", "b", NUMBER)
+    books.add(addition, m.AddField("Book", "twice_b", twice("b")))
+    books.add(conversion, m.RemoveField("Book", "twice_a"), removal)
+    migrate(PRE)
+    execute("UPDATE shop_book SET a = 2 WHERE id = 2")
+    execute("UPDATE shop_book SET b = 3 WHERE id = 3")
+    assert column("twice_a") == column("twice_b") == [2, 4, 6]
+    migrate()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert column("twice_a") == [2, 4, 6]
