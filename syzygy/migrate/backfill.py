@@ -22,7 +22,7 @@ from syzygy.analysis.states import ModelKey
 from syzygy.database.backends.statements import Access
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
-from syzygy.database.rows.batches import ALL_KEYS, KeyRange
+from syzygy.database.rows.batches import ALL_KEYS, KeyRange, has_rows
 from syzygy.database.rows.fields import Rows
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.steps.step import Step, StepKind, Steps
@@ -69,7 +69,7 @@ class Job:
         connection = self.loader.journal.connection
         app_label = self.migration.app_label
         rows = self.operation.find_rows(connection, app_label, self.state)
-        if rows is None or not rows.exists():
+        if rows is None or not has_rows(rows):
             return None
         return rows
 

@@ -61,12 +61,14 @@ def waiting_for_turn(
     quorum: Quorum,
     is_done: Callable[[], bool],
     say: Callable[[str], None],
-) -> Iterator[None]:
+    is_needless: Callable[[], bool],
+) -> Iterator[bool]:
     """Wait for the quorum, and then hold the migration lock during the block.
 
     The block has to make a new plan, because another process may have migrated in the
     meantime. ``is_done`` returns whether nothing is pending, in which case the quorum
-    isn't waited for. ``say`` prints a line of progress.
+    isn't waited for. ``say`` prints a line of progress. For ``is_needless`` and the
+    provided value, see ``migration_lock()``.
 
     Raises :class:`QuorumTimeout`, :class:`QuorumFailed`, and ``CommandError`` for wrong
     settings.
@@ -75,8 +77,8 @@ def waiting_for_turn(
         message = f"--quorum has to be at least 1, not {quorum.size}."
         raise CommandError(message, returncode=2)
     if quorum.size == 1:
-        with _locking_if_needed(connection, is_done, say):
-            yield
+        with _locking_if_needed(connection, is_done, say, is_needless) as has_turn:
+            yield has_turn
         return
 
     party = _create_party(connection, quorum)
@@ -84,11 +86,11 @@ def waiting_for_turn(
         if not connection.in_atomic_block:
             connection.close()  # The server may close the connection while it is idle.
         _wait_for_quorum(party, quorum, is_done, say)
-    with migration_lock(connection, say):
+    with migration_lock(connection, say, is_needless) as has_turn:
         # Raises QuorumFailed if the previous holder of the lock has failed.
         party.check_in()
         try:
-            yield
+            yield has_turn
         except Exception as error:
             one_line = " ".join(summarize(error).split())
             reason = f"{type(error).__name__}: {one_line}"
@@ -102,16 +104,18 @@ def _locking_if_needed(
     connection: BaseDatabaseWrapper,
     is_done: Callable[[], bool],
     say: Callable[[str], None],
-) -> Iterator[None]:
+    is_needless: Callable[[], bool],
+) -> Iterator[bool]:
     """Hold the migration lock. With nothing pending, do without a file to lock."""
     with ExitStack() as stack:
+        has_turn = True
         try:
-            stack.enter_context(migration_lock(connection, say))
+            has_turn = stack.enter_context(migration_lock(connection, say, is_needless))
         except LockUnavailable:
             # A server may lack a connection just because another process is migrating.
             if not get_backend(connection).migration_lock.is_file or not is_done():
                 raise
-        yield
+        yield has_turn
 
 
 def _create_party(connection: BaseDatabaseWrapper, quorum: Quorum) -> Party:

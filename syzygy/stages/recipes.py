@@ -42,6 +42,9 @@ syzygy.operations.
 A Backfill runs after the rollout, and its file needs atomic = False. Give it an
 expression on one row, or from_row=function. It must be idempotent. Don't keep a counter
 in memory, because the counter would start again after an interruption.
+After an interruption, "A row for each row", "Initialize", "Rewrite" and "Move" resume.
+The other recipes start again. "Large tables" in docs/data-migrations.rst has a form of
+"Derive" that resumes, and a much faster form of "A row for each row".
 Give a RunPython the reverse RunPython.noop, unless its recipe has a reverse.
 In a RunPython, pass the database that is being migrated to each query and transaction:
       alias = schema_editor.connection.alias
@@ -66,10 +69,14 @@ A row for each row: give each existing row a related row, such as a product's st
       stocks = apps.get_model("shop.Stock").objects.using(alias)
       no_key = schema_editor.connection.vendor == "postgresql"
       locking = products.select_for_update(no_key=no_key)
-      for pk in products.filter(stock=None).values_list("pk", flat=True):
-          with transaction.atomic(alias):
-              for product in locking.filter(pk=pk):
-                  stocks.get_or_create(product=product)
+      keys = products.filter(stock=None).order_by("-pk").values_list("pk", flat=True)
+      batch = list(keys[:1000])
+      while batch:
+          for pk in batch:
+              with transaction.atomic(alias):
+                  for product in locking.filter(pk=pk):
+                      stocks.get_or_create(product=product)
+          batch = list(keys.filter(pk__lt=batch[-1])[:1000])
   A million rows take about two hours, and longer over a network.
   If you can't edit the model, as with Django's User, use a receiver of post_save.
   Your code must:
@@ -187,11 +194,15 @@ Move to another model: use the same three releases, with the same stops.
   In release 1, replace the Backfill with a RunPython. Its file has atomic = False and
   stage = Stage.POST_DEPLOY:
       offers = apps.get_model("shop.Offer").objects.using(alias)
-      for pk in products.values_list("pk", flat=True):
-          with transaction.atomic(alias):
-              for product in products.select_for_update().filter(pk=pk):
-                  values = {"price": product.price}
-                  offers.update_or_create(product=product, defaults=values)
+      keys = products.order_by("-pk").values_list("pk", flat=True)
+      batch = list(keys[:1000])
+      while batch:
+          for pk in batch:
+              with transaction.atomic(alias):
+                  for product in products.select_for_update().filter(pk=pk):
+                      values = {"price": product.price}
+                      offers.update_or_create(product=product, defaults=values)
+          batch = list(keys.filter(pk__lt=batch[-1])[:1000])
   In release 2, the reverse of the post-deploy file is:
       UPDATE shop_product
       SET price = (SELECT price FROM shop_offer WHERE product_id = shop_product.id)

@@ -11,7 +11,8 @@ from django.core.management import CommandError
 from django.db import DatabaseError, connection
 from django.test.utils import CaptureQueriesContext
 
-from tests.support.books import Books, execute, migrate, query
+from tests.support.books import Books, execute, migrate, only_servers, query
+from tests.support.interference import before_statement, other_session
 from tests.support.recipes import (
     EARLIER_REQUEST,
     LATER_REQUEST,
@@ -40,6 +41,11 @@ def at_once(release: Release) -> Release:
     addition, backfill, *others = release.files
     early = backfill.replace(")]", ", stage=Stage.PRE_DEPLOY)]")
     return replace(release, files=[addition, early, backfill, *others])
+
+
+def for_large_tables(release: Release, heading: str) -> Release:
+    """Return a release whose second file is replaced with those below a heading."""
+    return replace(release, files=[release.files[0], *read_release(heading).files])
 
 
 def mark(new: Release) -> Recipe:
@@ -124,6 +130,7 @@ ADD_STOCK = read_release(
     read="row.stock.count if hasattr(row, 'stock') else None",
     write="row.save(); assign(row.get_stock(), 'count', value)",
 )
+ADD_MANY_STOCKS = for_large_tables(ADD_STOCK, "Many rows at a time")
 MARK = read_release("Mark", read="row.is_old", write="row.is_old = value; row.save()")
 INITIALIZE = read_release(
     "Initialize", read="row.position", write="row.position = value; row.save()"
@@ -145,11 +152,13 @@ CLEAN_UP = read_release("Clean up")
 
 RECIPES = {
     "a row for each row": add_rows(ADD_STOCK),
+    "many rows at a time": add_rows(ADD_MANY_STOCKS),
     "mark": mark(MARK),
     "initialize": initialize(INITIALIZE),
     "initialize at once": initialize(at_once(INITIALIZE)),
     "derive": derive(DERIVE),
     "derive at once": derive(at_once(DERIVE)),
+    "derive and resume": derive(for_large_tables(DERIVE, "A derivation that resumes")),
     "rewrite": rewrite(REWRITE),
     "move unchanging data": Recipe([OLD, COPY], has_writes_during_rollout=False),
     "move": Recipe([OLD, read_release("Move", 0, **CENTS)]),
@@ -452,6 +461,41 @@ def test_row_for_each_row_skips_the_rows_that_are_done(books: Books) -> None:
     assert query("SELECT COUNT(*) FROM shop_stock") == [(4,)]
 
 
+@pytest.mark.parametrize(
+    ("release", "table"),
+    [
+        (ADD_STOCK, "shop_stock"),
+        (ADD_MANY_STOCKS, "shop_stock"),
+        (DERIVE_OFFER, "shop_offer"),
+    ],
+    ids=["small", "large", "move"],
+)
+def test_loop_reaches_the_rows_of_each_batch(
+    books: Books, release: Release, table: str
+) -> None:
+    deployment = Deployment(books, Recipe([OLD, release]), turns=0)
+    for _ in range(5):
+        deployment.old.model.objects.create()
+    deployment.develop(release.edited("1000", "2"))
+    migrate()
+    assert query(f"SELECT COUNT(*) FROM {table}") == [(5,)]
+
+
+@only_servers
+def test_many_rows_at_a_time_return_to_a_locked_row(books: Books) -> None:
+    deployment = Deployment(books, add_rows(ADD_MANY_STOCKS), turns=0)
+    for _ in range(3):
+        deployment.old.model.objects.create()
+    deployment.write_files(ADD_MANY_STOCKS.files)
+    migrate("--pre-deploy")
+    with other_session() as client:
+        client("BEGIN")
+        client("UPDATE shop_product SET price = 1 WHERE id = 2")
+        with before_statement("INSERT.* INTO .shop_stock", lambda: client("COMMIT")):
+            migrate()
+    assert query("SELECT COUNT(*) FROM shop_stock") == [(3,)]
+
+
 def test_each_wrong_form_of_the_page_is_tested() -> None:
     tested = {
         *WRONG_FORMS,
@@ -481,7 +525,8 @@ def test_each_recipe_has_the_same_duties_on_the_page_and_in_the_explanation() ->
     part = PAGE[PAGE.index("\nSeed\n") : PAGE.index("\nWhat a rollback does\n")]
     _, *sections = re.split(r"\n(.+)\n[-~]{4,}\n", part)
     on_page = dict(zip(sections[::2], map(read_duties, sections[1::2]), strict=True))
-    assert set(re.findall(r"(?m)  `(.+)`_$", PAGE)) <= on_page.keys()
+    in_table = set(re.findall(r" `(.+)`_ +It ", PAGE))
+    assert {"Seed"} < in_table <= on_page.keys()
 
     paragraphs = check_migrations("--explain", "recipes").split("\n\n")
     explained = {

@@ -485,6 +485,43 @@ def test_quorum_is_waited_for_before_any_schema_is_changed(shop: Shop) -> None:
     assert find_tenants("name, phone") == TENANTS
 
 
+HOLD = """
+import time
+from pathlib import Path
+
+def hold(book):
+    Path("holding").touch()
+    while Path("hold").exists():
+        time.sleep(0.02)
+    return "filled"
+"""
+
+
+def test_urgent_fix_passes_the_backfill_of_a_tenant(shop: Shop) -> None:
+    shop.write("shop/holding.py", HOLD)
+    backfill = (
+        'Backfill("customer", "email", from_row="shop.holding.hold", where=models.Q())'
+    )
+    succeed(shop, "migrate")
+    add_migration(shop, "0004_fill", backfill)
+    path = shop.folder / "shop/migrations/0004_fill.py"
+    path.write_text(
+        path.read_text().replace("ConvertFields", "Backfill") + "    atomic = False\n"
+    )
+    execute("INSERT INTO acme.shop_customer (name, email) VALUES ('a', '')")
+    succeed(shop, "migrate --pre-deploy")
+    (shop.folder / "hold").touch()
+    with ThreadPoolExecutor() as pool:
+        job = pool.submit(succeed, shop, "migrate")
+        try:
+            wait_until((shop.folder / "holding").exists)
+            assert "Not waiting any longer" in succeed(shop, "migrate --pre-deploy")
+        finally:
+            (shop.folder / "hold").unlink()
+        job.result()
+    assert execute("SELECT email FROM acme.shop_customer") == [("filled",)]
+
+
 def test_wrong_settings_are_reported(shop: Shop) -> None:
     wrong = "from config.settings import *\nINSTALLED_APPS.reverse()\n"
     shop.write("config/reversed.py", wrong)

@@ -884,7 +884,7 @@ class Backend:
         """Make the connection ready for queries over ranges of primary keys."""
 
     def reading_all_rows(self) -> AbstractContextManager[object]:
-        """Keep the role's time limits from cancelling a query of a whole table."""
+        """Keep the role's time limits from cancelling a block that only reads."""
         return nullcontext()
 
     @contextmanager

@@ -125,12 +125,17 @@ def _get_holder(connection: BaseDatabaseWrapper) -> _Holder:
 
 @contextmanager
 def migration_lock(
-    connection: BaseDatabaseWrapper, say: Callable[[str], None]
-) -> Iterator[None]:
+    connection: BaseDatabaseWrapper,
+    say: Callable[[str], None],
+    is_needless: Callable[[], bool] = lambda: False,
+) -> Iterator[bool]:
     """Wait until no other process migrates this database, and take the lock.
 
     ``say`` prints a line of progress. The lock is released at the end of the block, or
     if the process dies. ``MIGRATION_LOCK = False`` turns it off.
+
+    Provides whether the block may migrate. That is false if ``is_needless``, which is
+    called again and again while another process has the lock, has ended the wait.
 
     Raises :class:`LockUnavailable`. If the lock is lost, the connection's next change
     or commit raises ``CommandError``.
@@ -138,7 +143,7 @@ def migration_lock(
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
     if holder in _migration_locks or not conf.get("MIGRATION_LOCK"):
-        yield
+        yield True
         return
     # A failure to connect has nothing to do with the lock.
     connection.ensure_connection()
@@ -149,10 +154,13 @@ def migration_lock(
             # The server may close the connection while it is idle.
             connection.close()
             while not lock.try_to_take():
+                if is_needless():
+                    yield False
+                    return
                 time.sleep(_RETRY_INTERVAL)
         _migration_locks[holder] = lock
         try:
-            yield
+            yield True
         finally:
             del _migration_locks[holder]
 

@@ -24,7 +24,7 @@ class Status(Enum):
     EXPANDING = "expanding"
     # Both releases can run. The rollout waits for "migrate".
     EXPANDED = "expanded"
-    # "migrate" has begun without a preceding "migrate --pre-deploy".
+    # "migrate" has begun without a successful "migrate --pre-deploy".
     APPLYING = "applying"
     COMPLETE = "complete"
     UNDOING = "undoing"

@@ -108,6 +108,11 @@ class RolloutTracker:
         release.
         """
         self._forget_deleted(known, has_pending=False)
+        for rollout in self.journal.get_open():
+            is_own = any(key in known for key in rollout.migrations)
+            if is_own and rollout.status is Status.EXPANDING:
+                # No older release may take this command for the failed --pre-deploy.
+                self.set_status([rollout], Status.APPLYING)
         migrations = {key: RolloutMigration() for key in self._find_unclaimed(running)}
         if migrations:
             self.current = self.journal.add(Status.APPLYING, migrations)

@@ -29,9 +29,11 @@ from syzygy.database.rows.batches import (
     ALL_KEYS,
     KeyRange,
     PartialBatch,
+    count_rows,
     get_db_table,
     run_in_batches,
     select_for_update,
+    without_indexes,
 )
 from syzygy.database.rows.fields import (
     Rows,
@@ -188,11 +190,11 @@ def _run_passes(
         partial_batch = set_field(batch)
         if partial_batch:
             batch = batch.filter(pk__lte=partial_batch.keys[-1])
-        computed_nulls += (batch & null_rows).count()
+        computed_nulls += (batch & without_indexes(null_rows)).count()
         return partial_batch
 
     run_in_batches(rows, set_and_count, before_batch=before_batch)
-    if null_rows.count() > computed_nulls:
+    if count_rows(null_rows) > computed_nulls:
         run_in_batches(null_rows, set_field, before_batch=before_batch)
 
 
@@ -209,7 +211,7 @@ def _set_value(selection: Rows, batch: Rows, name: str, value: object) -> None:
     locked_rows = select_for_update(batch, name)
     assignments = _read_assignments(locked_rows, name, value)
     changed_count = update(batch, {name: value})
-    still_selected = batch & selection
+    still_selected = batch & without_indexes(selection)
     _require_changed(still_selected, name, changed_count, assignments)
     if _may_read_field(batch, name, value):
         repeated = _evaluate_again(still_selected, name, value)
@@ -261,7 +263,7 @@ def _set_computed_values(
             if time.monotonic() >= deadline:
                 break
     updates.flush()
-    still_selected = batch & selection
+    still_selected = batch & without_indexes(selection)
     _require_changed(still_selected, name, updates.changed_count, assignments)
     if isinstance(compute, _WatchedFunction) and compute.may_read_field:
         repeated = _compute_again(still_selected, field, compute, assignments)

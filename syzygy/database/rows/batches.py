@@ -11,12 +11,13 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
 from django.db.backends.utils import split_identifier
 from django.db.models import Model, QuerySet
+from django.db.models.sql.where import WhereNode
 
 from syzygy.database.backends import errors, get_backend
 from syzygy.database.backends.replicas import poll_pause
@@ -112,6 +113,46 @@ class _RowIsLocked(Exception):
     """A batch was rolled back, because it would have had to wait for a client."""
 
 
+class _UnindexedConditions(WhereNode):
+    """Conditions for which the server uses neither an index nor statistics."""
+
+    def as_sql(self, compiler: Any, connection: Any) -> Any:
+        sql, params = super().as_sql(compiler, connection)
+        return f"CASE WHEN {sql} THEN TRUE ELSE FALSE END", params
+
+
+def without_indexes(rows: Rows) -> Rows:
+    """Return the same rows, which the server then finds by the keys of a batch alone.
+
+    The statistics of a column that is being backfilled are missing or wrong. If the
+    server expects few NULLs, it reads all of them from the column's index, each time.
+    """
+    rows = rows.all()
+    unindexed = _UnindexedConditions()
+    where = WhereNode([unindexed])
+    for condition in rows.query.where.children:
+        leaves = WhereNode([condition]).leaves()
+        if any(getattr(leaf, "contains_subquery", False) for leaf in leaves):
+            # Inside CASE, a subquery can't become a join, and may read its whole table.
+            where.children.append(condition)
+        else:
+            unindexed.children.append(condition)
+    rows.query.where = where
+    return rows
+
+
+def count_rows(rows: Rows) -> int:
+    """Return the number of rows, however long that takes."""
+    with get_backend(connections[rows.db]).reading_all_rows():
+        return rows.count()
+
+
+def has_rows(rows: Rows) -> bool:
+    """Return whether there is any row, however long that takes."""
+    with get_backend(connections[rows.db]).reading_all_rows():
+        return rows.exists()
+
+
 def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     rows: Rows,
     process: Callable[[Rows], object],
@@ -134,10 +175,10 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     Raises ``CommandError`` with the first row that the database rejects, or if a client
     keeps a row locked for too long.
     """
-    rows = _between(rows, within.after, within.last)
-    total = rows.count()
+    total = count_rows(_between(rows, within.after, within.last))
     if not total:
         return
+    rows = _between(without_indexes(rows), within.after, within.last)
     connection = connections[rows.db]
     get_backend(connection).prepare_backfill()
 

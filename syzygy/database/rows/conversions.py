@@ -240,7 +240,7 @@ class Conversion:
             rows = filter_nulls(rows, side)
         require_exact_key(rows)
         warning = self.backend.conversion_warning
-        if warning and rows.count() > batches.STRETCH:
+        if warning and batches.count_rows(rows) > batches.STRETCH:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
         try:
@@ -273,7 +273,7 @@ class Conversion:
         are NULL. Raises ``CommandError`` with the first row that the database rejects.
         """
         rows = self._get_rows()
-        if not rows.exists():
+        if not batches.has_rows(rows):
             return
         # A new database, whose migrations may create rows, has passed no guard.
         self.require_time_zones()

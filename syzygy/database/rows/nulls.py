@@ -26,6 +26,7 @@ from django.db.models.functions import Coalesce
 
 from syzygy.database.backends import get_backend
 from syzygy.database.rows.backfills import escape_percent
+from syzygy.database.rows.batches import has_rows
 from syzygy.database.rows.fields import Rows, filter_nulls, get_column
 from syzygy.database.rows.violations import (
     CannotCheck,
@@ -65,7 +66,7 @@ def check_backfill(
 
     backfilled_names = _get_names(values)
     for violation in _get_violations(backfilled_rows, backfilled_names):
-        if violation.rows.exists():
+        if has_rows(violation.rows):
             raise _make_error(model, values, violation.description)
 
     for field, sql in values.items():
@@ -171,7 +172,7 @@ def _find_rejecting_constraint(
     check = field.db_parameters(connection)["check"]
     if not check:
         return None
-    if _fails_check(connection, field, sql, check) and null_rows.exists():
+    if _fails_check(connection, field, sql, check) and has_rows(null_rows):
         return f"the check {check}"
     return None
 
@@ -197,7 +198,7 @@ def _violates_foreign_key(
     target = field.target_field.attname
     parent = parents.filter(**{target: _as_expression(sql)})
     orphans = null_rows.filter(~Exists(parent))
-    return orphans.exists()
+    return has_rows(orphans)
 
 
 def _as_expression(sql: str) -> RawSQL:

@@ -6,7 +6,9 @@ from itertools import pairwise
 
 from django.core.management import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
+from django.db import connections
 
+from syzygy.database.backends import get_backend
 from syzygy.database.rows import batches
 from syzygy.database.rows.batches import KeyRange
 from syzygy.database.rows.fields import Rows
@@ -20,7 +22,9 @@ def divide(rows: Rows) -> list[KeyRange]:
 
     The keys are JSON values. Raises ``CommandError`` if they can't be serialized.
     """
-    total = rows.count()
+    total = batches.count_rows(rows)
+    rows = batches.without_indexes(rows)
+    backend = get_backend(connections[rows.db])
     range_size = math.ceil(total / MAX_RANGES)
     range_size = max(range_size, batches.SMALLEST_BATCH)
     range_count = math.ceil(total / range_size)
@@ -29,7 +33,8 @@ def divide(rows: Rows) -> list[KeyRange]:
         remaining_rows = rows
         if bounds:
             remaining_rows = rows.filter(pk__gt=bounds[-1])
-        bound = batches.find_nth_key(remaining_rows, range_size)
+        with backend.reading_all_rows():
+            bound = batches.find_nth_key(remaining_rows, range_size)
         # Clients may have deleted rows since the count.
         if bound is not None:
             bounds.append(bound)

@@ -95,7 +95,8 @@ def find_unverified_row(
         table=backend.quote(table),
         condition=condition,
     )
-    rows = backend.query_rows(sql)
+    with backend.reading_all_rows():
+        rows = backend.query_rows(sql)
     if not rows:
         return None
     return format_key(tuple(rows[0]))

@@ -4,6 +4,7 @@ The steps skip the work that an earlier run has done.
 :mod:`~syzygy.migrate.online.planner` decides which objects a migration needs.
 """
 
+import time
 from dataclasses import replace
 from functools import partial
 
@@ -11,6 +12,7 @@ from django.db import IntegrityError, transaction
 
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends import timeouts
+from syzygy.database.backends.errors import Declined
 from syzygy.database.backends.postgresql import online, privileges, shadow_columns
 from syzygy.database.backends.postgresql.online import Build, CatalogObject
 from syzygy.database.backends.postgresql.shadow_columns import ShadowColumn
@@ -19,7 +21,9 @@ from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.records import Entry, EntryKind, EntryStatus
 from syzygy.migrate.online.prebuilt import PrebuiltObjects
 from syzygy.migrate.steps.step import Step, Steps
-from syzygy.utils.output import format_bytes
+from syzygy.utils.output import format_bytes, say
+
+_POLL_SECONDS = 1
 
 
 class Builder:
@@ -147,8 +151,12 @@ class Builder:
 
         def attempt() -> None:
             if build.is_index:
+                self._wait_for_earlier_build(build)
+                existing = self._find_objects(build)
+                if _is_complete(existing):
+                    return
                 # A build that has failed leaves an invalid index.
-                for leftover in self._find_objects(build):
+                for leftover in existing:
                     self.backend.execute_ddl(leftover.drop_sql)
             with without_time_limits(self.backend, is_atomic=not build.is_index):
                 self.backend.execute_ddl(build.validation)
@@ -160,6 +168,23 @@ class Builder:
             name = _strip_quotes(build.name)
             message = str(error).replace(build.temporary_name, name)
             raise IntegrityError(message) from error
+
+    def _wait_for_earlier_build(self, build: Build) -> None:
+        """Wait while the server goes on with the index of a command that was killed."""
+        try:
+            with self.backend.optional():
+                pid = online.find_building_process(self.backend, build)
+        except Declined:  # Some hosts hide the progress of other sessions.
+            return
+        if pid:
+            say(
+                f"Process {pid} is still building this index for an earlier command. "
+                f"Waiting for it. To start over, run: SELECT pg_cancel_backend({pid})"
+            )
+        while pid:
+            pid = online.find_building_process(self.backend, build)
+            # Also at the end, because a build stops reporting just before it commits.
+            time.sleep(_POLL_SECONDS)
 
     # Shadow columns.
 

@@ -2,12 +2,13 @@
 
 from enum import StrEnum
 
-from django.db.migrations import Migration
+from django.db.migrations import AddField, Migration
 
 from syzygy import conf
 from syzygy.analysis.description import Effect, describe, describe_parts, is_schema_only
 from syzygy.database.backends.statements import Obstacle
-from syzygy.stages.recipes import RISK_WITHOUT_LOCK
+from syzygy.migrate.transitional.defaults import needs_distinct_values
+from syzygy.stages.recipes import EXPLAIN_RECIPES, RISK_WITHOUT_LOCK
 from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
@@ -73,6 +74,21 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     if migration.atomic:
         return Obstacle("its migration also runs Python code or SQL", remedy)
     return Obstacle("its migration has atomic = False", remedy)
+
+
+def find_optional_unique_field(migration: Migration) -> Obstacle | None:
+    """Return an obstacle if a new field is backfilled inside its migration."""
+    for operation in migration.operations:
+        if not isinstance(operation, AddField):
+            continue
+        if operation.field.null and needs_distinct_values(operation.field):
+            return Obstacle(
+                f"its migration gives each row a distinct {operation.name}",
+                f"Add {operation.name} without its default. Fill it with a Backfill in "
+                "a second file, and set the default with an AlterField in a third. "
+                f'"Initialize" in "{EXPLAIN_RECIPES}" says what your code must do.',
+            )
+    return None
 
 
 def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:

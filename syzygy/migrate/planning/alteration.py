@@ -20,6 +20,7 @@ from syzygy.database.rows.defaults import get_purpose
 from syzygy.migrate.online.obstacles import (
     find_obstacle,
     find_obstacle_in_reverse,
+    find_optional_unique_field,
     suggest_separate_files,
 )
 from syzygy.migrate.online.planner import OnlinePlanner
@@ -245,7 +246,8 @@ class AlterationPlanner:
         if obstacle is None:
             return None
         # The remedy has to name the operations as the project has written them.
-        return find_obstacle(alteration.written_migration) or obstacle
+        written = alteration.written_migration
+        return find_obstacle(written) or find_optional_unique_field(written) or obstacle
 
     def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
         """Return an obstacle that advises separate files, unless it has a remedy."""

@@ -17,6 +17,7 @@ from syzygy.analysis.states import get_model
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
 from syzygy.database.journal.records import Entry, EntryKind
+from syzygy.database.rows.batches import has_rows
 from syzygy.database.rows.violations import CannotCheck, find_rows_against, get_sql
 from syzygy.migrate.planning import temporary
 from syzygy.migrate.planning.selection import Selection
@@ -208,7 +209,7 @@ def _check_constraint(
     violating_rows = find_rows_against(old, model._base_manager.using(alias))
 
     def run() -> None:
-        if violating_rows.exists():
+        if has_rows(violating_rows):
             query = get_sql(violating_rows, database.connection)
             raise IntegrityError(f"Rows violate {old}. This query finds them: {query}")
 

@@ -20,6 +20,7 @@ from syzygy.analysis.states import advance
 from syzygy.database.backends.errors import is_caused_by_rows
 from syzygy.database.journal.records import EntryKind
 from syzygy.database.rows import backfills
+from syzygy.database.rows.batches import has_rows
 from syzygy.database.rows.defaults import get_purpose
 from syzygy.database.rows.fields import get_field
 from syzygy.database.rows.violations import find_rounded, loses_decimal_places
@@ -344,7 +345,7 @@ class _Restorer:
             return
 
         def run() -> None:
-            if rounded_rows.exists():
+            if has_rows(rounded_rows):
                 raise DataError(f"{field.column} has values with more decimal places.")
 
         table = model._meta.db_table
@@ -361,7 +362,7 @@ def backfill_unique_fields(
 ) -> Steps:
     """Yield the backfills for those fields that need a distinct value in each row.
 
-    With ``is_optional``, the steps don't count for ``migrate --check``.
+    For ``is_optional``, see :class:`Step`.
     """
     owners = _get_owners(schema)
     for key in keys:

@@ -22,6 +22,7 @@ from syzygy.database.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.database.backends.errors import get_reason, is_cancellation
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
+from syzygy.database.journal.records import Status
 from syzygy.migrate.online.obstacles import ACCEPT_LOCK, LOCK_IS_ACCEPTED
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
@@ -182,9 +183,19 @@ def has_pending_changes(planner: Planner) -> bool:
     """Return whether a command would apply a migration, or change a table or a row."""
     if planner.schedule.migration_plan:
         return True
+    # An optional step has to have run once, for the rows from before its rollout.
+    unfinished = {
+        key
+        for rollout in planner.journal.get_open()
+        if rollout.status is Status.EXPANDING
+        for key in rollout.migrations
+    }
     preview = planner.for_preview()
     with closing(_preview(preview, validates=False)) as steps:
-        return any(step.is_pending_work for step in steps)
+        return any(
+            step.is_pending_work or (step.is_optional and step.owner in unfinished)
+            for step in steps
+        )
 
 
 def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:

@@ -50,7 +50,7 @@ class Step:
     is_atomic: bool = False
     # The descriptions of the operations by which the step destroys data.
     destructive_operations: Sequence[str] = ()
-    # An optional step doesn't count for "migrate --check".
+    # An optional step counts for "migrate --check" only until its stage has succeeded.
     is_optional: bool = False
     # Whether the step calls code of the project, which may take any amount of time.
     runs_python: bool = False

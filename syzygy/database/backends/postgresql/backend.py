@@ -25,6 +25,7 @@ from syzygy.database.backends.postgresql import (
     predictions,
     privileges,
     tenant_schemas,
+    timeouts,
 )
 from syzygy.database.backends.postgresql.advisory_locks import PostgreSQLMigrationLock
 from syzygy.database.backends.postgresql.editor import PostgreSQLEditor
@@ -329,6 +330,16 @@ class PostgreSQLBackend(Backend):
 
     def get_isolation_sql(self, level: str) -> list[str]:
         return [f"SET TRANSACTION ISOLATION LEVEL {level}"]
+
+    @contextmanager
+    def reading_all_rows(self) -> Iterator[None]:
+        is_nested = self.connection.in_atomic_block
+        with self.savepoint():
+            with timeouts.without_time_limits(self, is_atomic=True):
+                yield
+            if is_nested:
+                # Otherwise the limits would be off until the caller's transaction ends.
+                transaction.set_rollback(True, self.connection.alias)
 
     def _can_use_read_committed(self) -> bool:
         return True

@@ -10,13 +10,19 @@ The names of tables and columns in this module are quoted.
 import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import date, datetime
 from hashlib import sha256
 from typing import NamedTuple, TypeAlias
+from uuid import uuid4
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.backends.utils import split_identifier
+from django.db.models import Field
+from django.utils import timezone
 
+from syzygy.analysis.fields import is_automatic_timestamp
 from syzygy.analysis.sql.text import replace_name, unquote
+from syzygy.analysis.table_changes import NewColumn
 from syzygy.database.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.postgresql import tenant_schemas
@@ -66,6 +72,10 @@ _FIND_OBJECTS = """
             SELECT relnamespace = to_regnamespace(quote_ident(%s)) FROM pg_class
             WHERE oid = owner
         ) IS NOT FALSE
+"""
+_FIND_BUILDING_PROCESS = """
+    SELECT pid FROM pg_stat_progress_create_index JOIN pg_class ON oid = index_relid
+    WHERE datname = current_database() AND relid = to_regclass(%s) AND relname = %s
 """
 _FIND_COLUMN_COMMENT = """
     SELECT col_description(attrelid, attnum) FROM pg_attribute
@@ -173,6 +183,14 @@ def find_objects(
     return [CatalogObject(drop_sql, is_valid) for drop_sql, is_valid in rows]
 
 
+def find_building_process(backend: Backend, build: Build) -> int | None:
+    """Return the ID of the server process that is building an index, if any."""
+    pid: int | None = backend.query_value(
+        _FIND_BUILDING_PROCESS, build.table, build.temporary_name
+    )
+    return pid
+
+
 def exists(backend: Backend, forecast: Forecast, table: str) -> bool:
     """Return whether the catalog has a table, even if the plan renames the table."""
     current_name = forecast.get_current_name(unquote(table))
@@ -201,8 +219,20 @@ def get_column_mark(addition: Statement) -> str:
     """Return the mark of the column that one of Django's statements adds."""
     table, column = addition.column_key
     # The digest includes the parameters, because the rows get the default.
-    digest = sha256(addition.sql.encode()).hexdigest()
+    sql = addition.sql
+    change = addition.change
+    if isinstance(change, NewColumn) and _has_changing_default(change.field):
+        sql = addition.key  # The value of an earlier command is just as good.
+    digest = sha256(sql.encode()).hexdigest()
     return _get_mark_prefix(unquote(table), unquote(column)) + digest[:20]
+
+
+def _has_changing_default(field: Field) -> bool:
+    """Return whether the existing rows get the current time, or a random value."""
+    if not field.has_default():
+        return is_automatic_timestamp(field)
+    clocks = timezone.now, timezone.localdate, datetime.now, date.today
+    return field.default in (*clocks, uuid4)
 
 
 def _get_mark_prefix(table: str, column: str) -> str:

@@ -30,9 +30,10 @@ from syzygy.database.backends.postgresql.online import Recipe
 from syzygy.database.backends.postgresql.probe import IndexOrCheck
 from syzygy.database.backends.statements import Statement
 
-# The changes of type that preserve every value. For any other change, the sync trigger
-# may reject a write.
+# The changes of type that preserve every value, as a wider decimal does too. For any
+# other change, the sync trigger may reject a write.
 _LOSSLESS = {("smallint", "integer"), ("smallint", "bigint"), ("integer", "bigint")}
+_DECIMAL = re.compile(r"numeric\((?P<digits>\d+),(?P<places>\d+)\)")
 # The privileges on a sequence, apart from those of its owner.
 _FIND_GRANTS = """
     SELECT
@@ -168,6 +169,12 @@ class ShadowColumn:
     @property
     def can_reject_writes(self) -> bool:
         """Whether the old type has values that the sync trigger can't convert."""
+        old = _DECIMAL.fullmatch(self.old_type)
+        new = _DECIMAL.fullmatch(self.new.type)
+        if old and new:
+            more_places = int(new["places"]) - int(old["places"])
+            more_digits = int(new["digits"]) - int(old["digits"])
+            return not 0 <= more_places <= more_digits
         return (self.old_type, self.new.type) not in _LOSSLESS
 
     @property

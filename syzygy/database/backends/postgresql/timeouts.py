@@ -171,7 +171,7 @@ def limiting_all_lock_waits(backend: Backend, seconds: float) -> Iterator[None]:
 
 @contextmanager
 def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
-    """Keep the role's statement time limits from cancelling an online build.
+    """Keep the role's time limits from cancelling work on a whole table.
 
     With ``is_atomic``, the block may run in a transaction.
     """

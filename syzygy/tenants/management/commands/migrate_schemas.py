@@ -29,6 +29,7 @@ from syzygy.database.journal.tables import Journal
 from syzygy.management import next_commands
 from syzygy.management.base import DropInCommand, InterruptibleCommand
 from syzygy.management.commands import migrate
+from syzygy.migrate.passing import LockWatcher
 from syzygy.migrate.planning import waiting
 from syzygy.migrate.planning.undo import LAST
 from syzygy.migrate.steps.database import Database
@@ -335,7 +336,11 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         def is_done() -> bool:
             return not self._has_pending_work(self._survey())
 
-        with waiting_for_turn(self.connection, quorum, is_done, self._say):
+        # The public schema asks for its lock again, and then decides for itself.
+        watcher = LockWatcher(self.connection, options["stage"], is_done)
+        with waiting_for_turn(
+            self.connection, quorum, is_done, self._say, watcher.can_pass
+        ):
             options["quorum"] = 1
 
     def _wait_until_unused(self) -> None:
