@@ -4,12 +4,17 @@ from collections.abc import Iterator, Sequence
 from copy import copy
 from textwrap import indent
 
-from django.db.migrations import Migration
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.migrations import Migration, RenameModel
 
 from syzygy.checks.gaps import report_gaps
+from syzygy.checks.operation import LintedOperation, get_subjects
+from syzygy.checks.rows_at_stake import describe_renamed_models
 from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.stages.classifier import judge_rollouts
+from syzygy.stages.rules.verdicts import ADD_UNIQUE
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
 
@@ -24,8 +29,11 @@ def describe_stages(
     """
     stages = {each: getattr(each, "stage", None) for each in migrations}
     gaps = []
-    if any(stages.values()) and not only_declared:
+    subjects = []
+    if not only_declared and (any(stages.values()) or _renames_model(migrations)):
         schedule = _make_schedule(migrations)
+        backend = get_backend(connections[DEFAULT_DB_ALIAS])
+        subjects = get_subjects(schedule.judged, schedule.verdicts, backend)
         gaps = list(report_gaps(schedule, schedule.judged))
         for judged in schedule.judged:
             if judged.verdict.safe and not judged.first_part:
@@ -44,6 +52,34 @@ def describe_stages(
             "  If other migrations are pending, some of these edits may not work. "
             '"check_migrations" lists those that do.'
         )
+    yield from _describe_consequences(subjects)
+
+
+def _describe_consequences(subjects: Sequence[LintedOperation]) -> Iterator[str]:
+    kinds = sorted({name for each in subjects for name in _name_postponed(each)})
+    if kinds:
+        yield (
+            f"  The new release can't rely on the new {' or '.join(kinds)} "
+            'constraint until "migrate" has run.'
+        )
+    for warning in describe_renamed_models(subjects):
+        yield f"WARNING: {warning}"
+
+
+def _renames_model(migrations: Sequence[Migration]) -> bool:
+    operations = [operation for each in migrations for operation in each.operations]
+    return any(isinstance(operation, RenameModel) for operation in operations)
+
+
+def _name_postponed(subject: LintedOperation) -> Iterator[str]:
+    """Yield "NOT NULL" and "unique", if an operation adds them after the rollout."""
+    if subject.stage is not Stage.POST_DEPLOY:
+        return
+    for column in subject.altered_columns:
+        if column.old.null and not column.new.null:
+            yield "NOT NULL"
+    if any(change.code == ADD_UNIQUE.code for change in subject.verdict.changes):
+        yield "unique"
 
 
 def _make_schedule(migrations: Sequence[Migration]) -> Schedule:

@@ -23,7 +23,8 @@ About a whole rollout
     constraints, and ``foreign_keys.py`` about new keys. ``problems.py`` reports the
     errors of the stage classifier, and ``risks.py`` what a project has accepted.
 About rows
-    ``conversions.py`` finds the values that a conversion loses.
+    ``conversions.py`` finds the values that a conversion loses, and
+    ``rows_at_stake.py`` words the warnings that a deployment repeats.
 Advice
     ``splits.py`` for a mixed migration, and ``accepting.py`` for accepting an error.
 

@@ -14,7 +14,7 @@ from syzygy.checks.rollout import examine
 from syzygy.checks.source import get_path
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.recipes import ROWS_ARE_MISSED
+from syzygy.stages.recipes import IMPORT_STAGE, ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
 from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
 from syzygy.stages.stops import has_stop
@@ -178,7 +178,7 @@ def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
     if overrides:
         lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
     if overrides or any(acceptance.needs_stage for acceptance in acceptances):
-        lines.append('Stage needs "from syzygy import Stage".')
+        lines.append(IMPORT_STAGE)
     lines += _describe_risks(acceptances)
     return "\n".join(lines)
 

@@ -1,5 +1,6 @@
 """Find the data migrations that miss or overwrite what a release writes."""
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -21,6 +22,7 @@ from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.recipes import EXPLAIN_RECIPES
 from syzygy.stages.references import Mentions, read_mentions
+from syzygy.stages.reverse_copies import find_refills, find_reversed_code
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import format_names
@@ -122,6 +124,19 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
 
     Neither stage suits such a copy. Those with an ignore comment are left out.
     """
+    uses = [
+        use
+        for use in _find_copies(subject, drop)
+        if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
+    ]
+    return _prefer_evident(uses)
+
+
+def _prefer_evident(uses: list[Use]) -> list[Use]:
+    return [use for use in uses if not use.obstacle] or uses
+
+
+def _find_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     if _is_moved(subject, drop):
         return []
     # The drop needn't depend on a copy in another app, and is postponed in any case.
@@ -131,13 +146,45 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
         if other.is_data_migration
         and other.migration.app_label != subject.migration.app_label
     ]
-    uses = [
-        use
-        for use in _find_uses(subject, drop, later)
-        if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
+    uses = _find_uses(subject, drop, later)
+    return [use for use in uses if _is_plausible(use, subject)]
+
+
+def describe_unreversed_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
+    """Yield a warning for each copy of dropped values that isn't reversed."""
+    rollout = schedule.judged
+    refilled = [drop for judged in rollout for drop in find_refills(judged, rollout)]
+    verdicts = {key: verdict.reverse() for key, verdict in schedule.verdicts.items()}
+    sources = defaultdict(list)
+    for subject in get_subjects(rollout, verdicts, backend):
+        # A field that has only left the state still has its values.
+        if subject.description.is_separate:
+            continue
+        for drop in subject.drops:
+            for use in _prefer_evident(_find_copies(subject, drop)):
+                if drop not in refilled and _loses_copy_in_reverse(use.subject):
+                    sources[use.subject.migration].append(str(drop))
+    for migration, names in sources.items():
+        yield (
+            f"{migration} may have copied {format_names(names)}, and has no reverse "
+            "that copies the values back. The rollback drops their only copy, with the "
+            "new release's columns and tables. Save the values before its second "
+            "command."
+        )
+
+
+def _loses_copy_in_reverse(copy: LintedOperation) -> bool:
+    """Return whether an operation has no reverse, and may have filled new fields."""
+    reversed_operations = [
+        part.operation for part in find_reversed_code(copy.migration)
     ]
-    uses = [use for use in uses if _is_plausible(use, subject)]
-    return [use for use in uses if not use.obstacle] or uses
+    if copy.description.conversion or copy.operation in reversed_operations:
+        return False
+    new = copy.judged.new_release
+    mentions = read_mentions(copy.description, copy.judged)
+    if mentions.obstacle:
+        return bool(new.fields or new.models)
+    return _names_addition(mentions, copy.judged)
 
 
 def _is_plausible(use: Use, dropping: LintedOperation) -> bool:
@@ -196,8 +243,7 @@ def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[s
             "This rollout has both a data migration "
             f"({format_names(sorted(migrations))}) and a drop "
             f"({format_names(sorted(drops))}). If the data migration copies what is "
-            "dropped, writes during the rollout are lost. If it doesn't, you needn't "
-            f"do anything. [{COPY_THEN_DROP}]"
+            "dropped, writes during the rollout are lost. [{COPY_THEN_DROP}]"
         )
 
 

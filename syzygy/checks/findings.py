@@ -27,7 +27,7 @@ class Finding:
     rounds_values: bool = False
 
     # source.locate() sets the remaining fields.
-    operation: str = ""  # The result of Operation.describe().
+    operation: str = ""  # Its description.
     migration: str = ""
     position: int | None = None  # That of the operation, or None for the whole file.
     path: str = ""  # An absolute path, or "" if the cause is unknown.

@@ -10,6 +10,7 @@ from syzygy.checks.source import is_ignored, locate
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
@@ -133,7 +134,7 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     """Yield each edit that decides a replacement, with its consequence."""
     removing = _get_judged(schedule, replacement.removal)
     adding = _get_judged(schedule, replacement.addition)
-    yield 'Make one of these edits. Stage needs "from syzygy import Stage".'
+    yield f"Make one of these edits. {IMPORT_STAGE}"
     _, addition_stage = _get_stages(schedule, replacement)
     if abandoned := _find_abandoned_key(schedule, replacement):
         yield f"- Keep {abandoned} until a later release, and then choose a stage."

@@ -66,6 +66,14 @@ class PreDeployExecutor(Executor):
         if planner.schedule.judged and not planner.selection.only_records:
             yield from _describe_warnings(planner)
 
+    def find_notes(self) -> list[str]:
+        """Return the note about the data migrations of third-party apps, if any."""
+        planner = self.planner
+        if planner.schedule.is_backward or planner.selection.only_records:
+            return []
+        found = examine(planner.loader, planner.schedule, planner.connection)
+        return found.third_party_notes
+
 
 def _find_errors(found: RolloutFindings) -> list[Finding]:
     """Return the errors of the checks for which the command is refused.
@@ -91,6 +99,7 @@ def _describe_warnings(planner: PreDeployPlanner) -> Iterator[str]:
         Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
         for risk in risks
     )
+    yield from found.rows_at_stake
     yield from found.possible_copies
     if found.referenced_tables:
         deletions = describe_failing_deletions(found.referenced_tables)
@@ -141,8 +150,7 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     key = "findings", memo.identify(planner.selection.migrations), applied
     found = examine(loader, schedule, planner.connection)
     findings = memo.recall(key, partial(_find_errors, found))
-    # No comment can give a migration a stage.
-    problems = found.find_problems(findings, may_ignore=False)
+    problems = found.find_problems(findings)
     findings = [*findings, *problems]
     if not findings:
         return

@@ -2,22 +2,26 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 
+from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
 from syzygy import conf
 from syzygy.checks.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.checks.source import locate
 from syzygy.exceptions import AmbiguousStage
+from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
+from syzygy.operations import find_conversions
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.rules.verdicts import AMBIGUOUS, CONVERT
 from syzygy.stages.schedule import Problem, Schedule
+from syzygy.utils.output import format_database_options
 
 # The headline of a refusal names up to this many migrations.
 _NAMES_IN_HEADLINE = 3
 _UPGRADE_WITH_DOWNTIME = (
     "You can't edit the file of a third-party app. Stop the old release, run "
-    '"migrate" without --pre-deploy, and start the new release.'
+    '"migrate{options}" without --pre-deploy, and start the new release.'
 )
 
 
@@ -33,12 +37,32 @@ def report_kept_fields(
         yield from locate(kept, judged.migration, may_ignore=False)
 
 
+def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
+    """Yield an error for each conversion to a field that the rollout doesn't add."""
+    for migration in rollout:
+        for located in find_conversions([migration]):
+            operation = located.operation
+            strategy = ConvertFieldsStrategy(operation, located.model)
+            if strategy.are_new_fields_added_by(rollout):
+                continue
+            finding = Finding(
+                f"The old release also has {', '.join(operation.forwards)}, so "
+                '"migrate --pre-deploy" refuses the conversion.',
+                "Convert to a field that the same rollout adds. If the AddField isn't "
+                f'deployed yet, add "# syzygy: ignore[{CONVERT.code}]".',
+                is_error=True,
+                code=CONVERT.code,
+            )
+            position = list(migration.operations).index(operation)
+            yield from locate([finding], migration, position)
+
+
 def report_problems(
-    problems: Iterable[Problem], findings: Sequence[Finding], *, may_ignore: bool
+    problems: Iterable[Problem], findings: Sequence[Finding], alias: str
 ) -> Iterator[Finding]:
     """Yield the problems of a schedule that aren't among the findings already.
 
-    With ``may_ignore``, leave out those that a comment ignores.
+    No comment ignores them, because no comment can give a migration a stage.
     """
     reported = {(each.code, each.migration, each.position) for each in findings}
     for problem in problems:
@@ -49,9 +73,9 @@ def report_problems(
         code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
         fix = error.fix
         if refusal and conf.is_third_party(problem.migration.app_label):
-            fix = _UPGRADE_WITH_DOWNTIME
+            fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
         finding = Finding(error.reason, fix, is_error=True, code=code)
-        yield from locate([finding], problem.migration, may_ignore=may_ignore)
+        yield from locate([finding], problem.migration, may_ignore=False)
 
 
 def describe_errors(schedule: Schedule, errors: Sequence[Finding]) -> str:

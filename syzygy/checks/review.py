@@ -4,14 +4,22 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
 
 from syzygy import conf
-from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
+from syzygy.analysis.graph import (
+    MigrationKey,
+    find_exempt_migrations,
+    get_ancestry,
+    get_migration,
+)
+from syzygy.analysis.states import State
 from syzygy.checks import (
     conversions,  # noqa: F401 - registers its check, for get_explanations()
     locks,
@@ -20,20 +28,24 @@ from syzygy.checks.accepting import find_acceptances
 from syzygy.checks.edited import find_edited_migrations
 from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.checks.git import find_new
+from syzygy.checks.problems import report_deployed_targets
 from syzygy.checks.registry import CHECKS, check
 from syzygy.checks.risks import Risk
 from syzygy.checks.rollout import examine
 from syzygy.checks.source import locate
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
+from syzygy.database.journal.tables import Journal
 from syzygy.exceptions import StageError
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.planning.request import Request
 from syzygy.migrate.preview.dry_run import PlannedStep
 from syzygy.stages.classifier import JudgedMigration, judge_rollouts
 from syzygy.stages.destructive_sql import find_destructive_sql
-from syzygy.stages.rules.verdicts import SPLIT, Verdict
+from syzygy.stages.rules.verdicts import AMBIGUOUS, SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
+from syzygy.stages.squashed import find_early_squashes
+from syzygy.utils import internals
 
 THIRD_PARTY = "third-party"
 _ONE_FOR_EACH_FIX = {"irreversible", "long-lock", "undeclared-stage"}
@@ -54,6 +66,8 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     checked = _select_migrations(loader) - applied
     # No release is using a database without any applied migration.
     has_old_release = bool(applied)
+    if has_old_release:
+        checked |= _find_pending_squashes(loader, applied)
     review = _Review(connection, loader, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
     if has_old_release and loader.graph.nodes.keys() - applied:
@@ -65,6 +79,9 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             review.planned_steps = locks.read_steps(planner)
         review.report.findings.extend(_review_third_party(planner))
     report = review.run(checked, each_alone=False)
+    # After "migrate --pre-deploy", the new fields of a conversion are applied already.
+    if has_old_release and not report.errors and not Journal(connection).get_open():
+        review.add_deployed_targets(checked)
     if not has_old_release:
         report.referenced_tables.clear()  # Those of third-party apps are new as well.
     return report
@@ -75,9 +92,9 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     """A pending migration of a third-party app may break a release.
 
     By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. The
-    exception is ``copy-then-drop``, which is an error in any app. Only
-    ``check_migrations`` with a database finds either: ``--since`` and ``--all`` can't
-    see which migrations the upgrade of a dependency brings.
+    exception is ``copy-then-drop``, which is an error in any app. So is a migration
+    that the command refuses. Only ``check_migrations`` with a database finds these:
+    ``--since`` and ``--all`` can't see which migrations an upgrade brings.
     """
     found = examine(planner.loader, planner.schedule, planner.connection)
     yield from found.third_party_copies
@@ -91,8 +108,11 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
             lines[risk.migration] += [risk.reason, *risk.advice.splitlines()]
     fix = "If a release uses what it changes, upgrade the app in a maintenance window."
     for migration, reasons in lines.items():
-        finding = Finding("\n".join(reasons), fix, code=THIRD_PARTY)
-        yield from locate([finding], migration)
+        is_refused = any(
+            each.migration == migration for each in planner.schedule.problems
+        )
+        finding = Finding("\n".join(reasons), fix, is_refused, code=THIRD_PARTY)
+        yield from locate([finding], migration, may_ignore=not is_refused)
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
@@ -103,9 +123,19 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
     """
     loader = MigrationLoader(None)
     own_migrations = _get_own_migrations(loader)
-    checked = _select_migrations(loader) & find_new(own_migrations, ref)
+    new = find_new(own_migrations, ref)
+    replaced = {key for each in loader.replacements.values() for key in each.replaces}
+    deployed = {*loader.disk_migrations, *replaced} - new
+    if replaced & new:
+        # As in a deployment, the applied migrations decide whether a squash is used.
+        with internals.assuming_applied(deployed):
+            loader = MigrationLoader(connection)
+    checked = _select_migrations(loader) & new
+    checked |= _find_pending_squashes(loader, deployed)
     review = _Review(connection, loader, has_old_release=True)
     report = review.run(checked, each_alone=False)
+    if not report.errors:
+        review.add_deployed_targets(checked)
     report.findings.extend(find_edited_migrations(own_migrations, ref))
     return report
 
@@ -130,10 +160,34 @@ def _get_own_migrations(loader: MigrationLoader) -> dict[MigrationKey, Migration
 
 
 def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
-    """Return the project's own migrations that come after the baseline."""
+    """Return the project's own migrations that come after the baseline.
+
+    Raises ``CommandError`` if an app has conflicting migrations.
+    """
+    if conflicts := loader.detect_conflicts():
+        raise CommandError(
+            f"Conflicting migrations in {', '.join(conflicts)}: there are several leaf "
+            'nodes, so "migrate" refuses to run. Run "makemigrations --merge".'
+        )
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
     return own_keys - find_exempt_migrations(loader)
+
+
+def _find_pending_squashes(
+    loader: MigrationLoader, deployed: set[MigrationKey]
+) -> set[MigrationKey]:
+    """Return the project's squashes that run in place of the replaced migrations.
+
+    The checks skip them, but they need a stage like any other migration.
+    """
+    return {
+        key
+        for key, migration in _get_own_migrations(loader).items()
+        if migration.replaces
+        and key in loader.graph.nodes
+        and deployed.isdisjoint(migration.replaces)
+    }
 
 
 class _Review:
@@ -164,6 +218,10 @@ class _Review:
             self._add_rollout(rollout)
         return self.report
 
+    def add_deployed_targets(self, checked: Collection[MigrationKey]) -> None:
+        rollout = [get_migration(self.graph, key) for key in sorted(checked)]
+        self.report.findings.extend(report_deployed_targets(rollout))
+
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
         """Add the findings of the project's migrations. Each error fails the command.
 
@@ -172,18 +230,25 @@ class _Review:
         of the migrations. :func:`_review_third_party` adds the other apps.
         """
         schedule = make_schedule(self.graph, rollout)
-        if self.has_old_release:
-            problems = [*schedule.problems, *find_destructive_sql(schedule)]
-            schedule = schedule._replace(problems=problems)
-        found = examine(self.loader, schedule, self.connection, checked=rollout)
+        problems = [*schedule.problems, *find_destructive_sql(schedule)]
+        get_state = partial(self._get_state_before, rollout)
+        problems += find_early_squashes(
+            schedule, self.loader.disk_migrations, get_state
+        )
+        schedule = schedule._replace(problems=problems)
+        checked = [judged for judged in rollout if not judged.migration.replaces]
+        found = examine(self.loader, schedule, self.connection, checked)
         findings = [
             finding
             for finding in found.of_operations
             if finding.runs_python or not self._is_small(finding.locked_table)
         ]
         findings += [*found.gaps, *found.of_guards]
-        if self.has_old_release:
-            findings += found.find_problems(findings, may_ignore=True)
+        failing = {finding.migration for finding in findings if finding.is_error}
+        for finding in found.find_problems(findings):
+            fails_alone = finding.code == AMBIGUOUS and finding.migration not in failing
+            if self.has_old_release or fails_alone:
+                findings.append(finding)
         self.report.referenced_tables.update(found.referenced_tables)
         findings_by_migration = group_by_migration(findings)
         for judged in rollout:
@@ -198,6 +263,14 @@ class _Review:
             self.report.acceptances.extend(acceptances)
         elif self.has_old_release:
             self.report.possible_copies.extend(found.possible_copies)
+
+    def _get_state_before(self, rollout: Sequence[JudgedMigration]) -> ProjectState:
+        pending = {judged.key for judged in rollout}
+        state = State()
+        for key in get_ancestry(self.graph, self.graph.leaf_nodes()):
+            if key not in pending:
+                get_migration(self.graph, key).mutate_state(state, preserve=False)
+        return state
 
     def _add_migration(
         self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]

@@ -41,11 +41,12 @@ from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.output import cut_off, format_names
+from syzygy.utils.output import cut_off, format_database_options, format_names
 
 _STOP_OLD_RELEASE = (
     "If clients change this data, their writes during the rollout are lost. To avoid "
-    'that, stop the old release, and run "migrate" before you start the new release.'
+    'that, stop the old release, and run "migrate{options}" before you start the new '
+    "release."
 )
 
 
@@ -74,7 +75,9 @@ def find_exempt_copies(
                 [pair.copy.judged.key, pair.drop.judged.key]
             )
         if is_skipped:
-            yield Risk(pair.drop.migration, pair.describe(), _STOP_OLD_RELEASE)
+            options = format_database_options(connection.alias)
+            advice = _STOP_OLD_RELEASE.format(options=options)
+            yield Risk(pair.drop.migration, pair.describe(), advice)
 
 
 def find_risks(schedule: Schedule, history: History) -> Iterator[Risk]:

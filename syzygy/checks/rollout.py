@@ -11,11 +11,14 @@ from functools import cached_property
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
-from syzygy.checks.copies import describe_possible_copies
+from syzygy.analysis.graph import find_baseline
+from syzygy.checks import rows_at_stake
+from syzygy.checks.copies import describe_possible_copies, describe_unreversed_copies
 from syzygy.checks.findings import Finding
 from syzygy.checks.foreign_keys import find_referenced_tables
 from syzygy.checks.gaps import report_gaps
 from syzygy.checks.linter import is_overruled, lint, select_own
+from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.per_operation.backfills import report_empty_backfills
 from syzygy.checks.problems import report_kept_fields, report_problems
 from syzygy.checks.risks import Risk, find_exempt_copies, find_risks
@@ -30,8 +33,8 @@ from syzygy.stages.schedule import Schedule
 class RolloutFindings:
     """What is known against a schedule. Each kind is found when it is first read.
 
-    Nothing here sends a query. ``checked`` are the migrations that the project has to
-    correct: its own, after the baseline.
+    Only a third party's copy causes a query. ``checked`` are the migrations that the
+    project has to correct: its own, after the baseline.
     """
 
     loader: MigrationLoader
@@ -71,15 +74,10 @@ class RolloutFindings:
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))
 
-    def find_problems(
-        self, reported: Sequence[Finding], *, may_ignore: bool
-    ) -> list[Finding]:
-        """Return why no stage or no order is safe, unless ``reported`` says so.
-
-        With ``may_ignore``, leave out the problems that a comment ignores.
-        """
-        problems = self.schedule.problems
-        return list(report_problems(problems, reported, may_ignore=may_ignore))
+    def find_problems(self, reported: Sequence[Finding]) -> list[Finding]:
+        """Return why no stage or no order is safe, unless ``reported`` says so."""
+        alias = self.connection.alias
+        return list(report_problems(self.schedule.problems, reported, alias))
 
     def find_risks(self, history: History) -> list[Risk]:
         """Return what may break a release, although the project has to accept it."""
@@ -95,6 +93,32 @@ class RolloutFindings:
         """One line if the rollout has both a data migration and a drop."""
         backend = get_backend(self.connection)
         return list(describe_possible_copies(self.schedule, backend))
+
+    @cached_property
+    def rows_at_stake(self) -> list[str]:
+        """The warnings about data migrations and renames that can cost rows."""
+        if self.schedule.is_backward:
+            backend = get_backend(self.connection)
+            return list(describe_unreversed_copies(self.schedule, backend))
+        subjects = self._subjects_after_baseline
+        return [
+            *rows_at_stake.describe_own_data_migrations(subjects),
+            *rows_at_stake.describe_renamed_models(subjects),
+        ]
+
+    @cached_property
+    def third_party_notes(self) -> list[str]:
+        """One line if third-party apps have data migrations without a stage."""
+        subjects = self._subjects_after_baseline
+        return list(rows_at_stake.describe_third_party_data_migrations(subjects))
+
+    @cached_property
+    def _subjects_after_baseline(self) -> list[LintedOperation]:
+        baseline = find_baseline(self.loader)
+        rollout = [each for each in self.schedule.judged if each.key not in baseline]
+        return get_subjects(
+            rollout, self.schedule.verdicts, get_backend(self.connection)
+        )
 
     @cached_property
     def referenced_tables(self) -> set[str]:

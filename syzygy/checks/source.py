@@ -7,7 +7,8 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RunPython
+from django.db.migrations.operations.base import Operation
 
 from syzygy import conf
 from syzygy.checks.findings import Finding
@@ -44,7 +45,7 @@ def locate(
     if position is None:
         description = f"Migration {migration}"
     else:
-        description = migration.operations[position].describe()
+        description = _name_operation(migration.operations[position])
     for finding in findings:
         if not may_ignore or finding.code not in ignored_codes:
             yield replace(
@@ -55,6 +56,14 @@ def locate(
                 path=get_path(migration.__module__),
                 line=line,
             )
+
+
+def _name_operation(operation: Operation) -> str:
+    """Return Django's description, which for a ``RunPython`` gets its function."""
+    description = operation.describe()
+    if type(operation) is RunPython and hasattr(operation.code, "__name__"):
+        return f"{description} ({operation.code.__name__})"
+    return description
 
 
 def is_ignored(code: str, migration: Migration, position: int) -> bool:

@@ -18,8 +18,12 @@ from syzygy.checks.operation import (
 from syzygy.checks.source import locate
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
+from syzygy.database.journal.records import Status
+from syzygy.database.journal.tables import Journal
+from syzygy.stages.rules.verdicts import FALLBACK
 from syzygy.stages.schedule import Schedule, add_dependencies
 from syzygy.stages.stops import has_stop
+from syzygy.utils.output import format_database_options, format_names
 
 
 def report_third_party_copies(
@@ -62,8 +66,19 @@ def find_refused(
     return [
         pair
         for pair in find_copies_and_drops(dropping)
-        if pair.has_third_party and _may_lose_data(pair, schedule)
+        if pair.has_third_party
+        and _may_lose_data(pair, schedule)
+        and not _continues_installation(pair.drop, loader)
     ]
+
+
+def _continues_installation(drop: LintedOperation, loader: MigrationLoader) -> bool:
+    """Return whether an interrupted command has created the tables of a drop's app."""
+    last = Journal(drop.backend.connection).get_last()
+    if last is None or last.status is not Status.EXPANDING:
+        return False
+    created = {key for key, record in last.migrations.items() if not record.is_faked}
+    return created.issuperset(loader.graph.root_nodes(drop.migration.app_label))
 
 
 def _is_running(subject: LintedOperation, schedule: Schedule) -> bool:
@@ -110,10 +125,11 @@ def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> list[str]:
     # In another order, a command would revert what the previous one has applied.
     late_copies.sort(key=lambda copy: len(copy.earlier))
     keys = dict.fromkeys(copy.judged.key for copy in late_copies)
-    commands = [f'"migrate {app_label} {name}", then ' for app_label, name in keys]
+    options = format_database_options(pairs[0].drop.backend.connection.alias)
+    commands = [f'"migrate {app} {name}{options}", then ' for app, name in keys]
     return [
-        f'Stop the old release, run {"".join(commands)}"migrate" without --pre-deploy, '
-        "and start the new release.",
+        f'Stop the old release, run {"".join(commands)}"migrate{options}" without '
+        "--pre-deploy, and start the new release.",
         "The price is downtime. Nothing is lost.",
     ]
 
@@ -154,11 +170,19 @@ def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list
             setting,
             "A real copy would run after its drop, and all its data would be lost.",
         ]
+    price = "What clients write to the copied data during the rollout is lost."
+    breaking = [
+        str(judged.migration)
+        for judged in schedule.judged
+        if schedule.verdicts[judged.key].code == FALLBACK
+        or any(item.verdict.renamed_tables for item in judged.operations)
+    ]
+    if breaking:
+        price += f" Requests may still fail because of {format_names(breaking)}."
     return [
         "If nothing is copied, or no client changes the data, add to the settings:",
         setting,
-        "No request fails. What clients write to the copied data during the rollout is "
-        "lost.",
+        price,
     ]
 
 

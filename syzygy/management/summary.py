@@ -17,8 +17,9 @@ from django.db.migrations.state import ProjectState
 from syzygy.constants import Stage
 from syzygy.database.backends.errors import Declined
 from syzygy.database.journal.records import Entry
-from syzygy.database.rows.violations import describe_violations
+from syzygy.database.rows.violations import count_violations
 from syzygy.management.next_commands import NextCommands
+from syzygy.management.violating_rows import describe_violating_rows
 from syzygy.migrate.executor import Executor
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.undo import LAST, Undo, find_staying_clean_ups
@@ -80,6 +81,8 @@ class Summary:
         if self.options["verbosity"] and not self.options["check_unapplied"]:
             self.print_outcome()
             self.warn_of_postponed_locks()
+            of_rows = [each for each in self._violating_rows if "WARNING" in each]
+            warnings = [*warnings, *of_rows]
         postponed = self._destructive_by_postponed
         if not plan and not postponed:
             return
@@ -234,10 +237,14 @@ class Summary:
                 is_shortened = True
             name = str(migration).ljust(width)
             self.stdout.write(f"  {name}    {', '.join(operations)}")
-            if not is_backward:
-                self._print_violations(migration.app_label, migration.operations)
         if is_shortened and not self.options["plan"]:
             self.stdout.write("  With -v 2, all operations are listed.")
+        for heading, lines in self._violating_rows.items():
+            self._print_lines([heading, *(f"    {line}" for line in lines)])
+
+    @cached_property
+    def _violating_rows(self) -> dict[str, list[str]]:
+        return describe_violating_rows(self.planner, has_run=not self.options["plan"])
 
     def _may_shorten(self, migration: Migration) -> bool:
         if self._is_complete:
@@ -267,8 +274,8 @@ class Summary:
         """Print the existing rows that violate the constraints of the operations."""
         state = self.planner.state
         connection = self.planner.connection
-        for line in describe_violations(app_label, operations, state, connection):
-            self._print_warning(f"      {line}")
+        for counted in count_violations(app_label, operations, state, connection):
+            self._print_warning(f"      {counted.line}")
 
     def _print_changes_of_newer_release(self) -> None:
         """Print the temporary changes for migrations that this release doesn't have."""

@@ -66,6 +66,10 @@ class Executor(ExecutorHooks):
         """Yield what the user has to know before the first step."""
         yield from self.planner.find_warnings()
 
+    def find_notes(self) -> list[str]:
+        """Return what the user should know, but can do little about."""
+        return []
+
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""
         state = options["state"]
@@ -75,6 +79,8 @@ class Executor(ExecutorHooks):
             timeouts.is_database_new = self.database.backend.is_empty()
         for warning in self.find_warnings():
             output.say(f"WARNING: {warning}")
+        for note in self.find_notes():
+            output.say(f"Note: {note}")
         self._check_long_locks(state)
         self._run_all(self.planner.steps(state))
         self._record_replacements()

@@ -16,7 +16,7 @@ from syzygy.analysis.description import FieldOrModel, describe_parts, is_schema_
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.locks import ROW_LOCKS
 from syzygy.database.backends import errors, timeouts
-from syzygy.database.rows.violations import describe_violations
+from syzygy.database.rows.violations import count_violations
 from syzygy.migrate import progress
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import PlannedStep
@@ -287,9 +287,10 @@ class Reporter:
     def _name_violating_rows(self, migration: Migration) -> Iterator[str]:
         try:
             state = self.planner.history.get_state()
-            yield from describe_violations(
+            for counted in count_violations(
                 migration.app_label, migration.operations, state, self.connection
-            )
+            ):
+                yield counted.line
         except Exception as error:  # noqa: BLE001 - the step's error matters more
             yield f"Syzygy can't name the rows: {type(error).__name__}: {error}"
 

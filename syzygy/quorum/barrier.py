@@ -61,7 +61,7 @@ def waiting_for_turn(
     quorum: Quorum,
     is_done: Callable[[], bool],
     say: Callable[[str], None],
-    is_needless: Callable[[], bool],
+    is_needless: Callable[[], bool] = lambda: False,
 ) -> Iterator[bool]:
     """Wait for the quorum, and then hold the migration lock during the block.
 

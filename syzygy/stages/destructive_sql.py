@@ -9,7 +9,9 @@ from syzygy import conf
 from syzygy.analysis.description import Description
 from syzygy.analysis.sql.actions import find_destructive_keyword
 from syzygy.exceptions import AmbiguousStage
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.registry import has_project_rule
+from syzygy.stages.rules.verdicts import KEEP_COLUMN
 from syzygy.stages.schedule import Problem, Schedule
 
 
@@ -27,6 +29,8 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
         for position, item in enumerate(judged.operations):
             if not item.verdict.safe:  # The operation is refused anyway.
                 continue
+            if item.verdict.code == KEEP_COLUMN.code:  # It only drops NOT NULL.
+                continue
             evidence = _find_evidence(item.description)
             if evidence and schedule.is_running(judged, position):
                 error = _destructive_sql_error(migration, evidence)
@@ -42,7 +46,7 @@ def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStag
     fix = (
         "If the old release uses what the operation changes, "
         "add stage = Stage.POST_DEPLOY to the migration. "
-        "Otherwise add stage = Stage.PRE_DEPLOY."
+        f"Otherwise add stage = Stage.PRE_DEPLOY. {IMPORT_STAGE}"
     )
     return AmbiguousStage(migration, reason, fix)
 

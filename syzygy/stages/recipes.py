@@ -7,6 +7,8 @@ summarize ``docs/data-migrations.rst``, whose code the tests deploy.
 
 EXPLAIN_RECIPES = "check_migrations --explain recipes"
 CHOOSE_RECIPE = f'Choose the recipe for its purpose from "{EXPLAIN_RECIPES}".'
+# It belongs to any advice that shows a stage, for a file that may not import the class.
+IMPORT_STAGE = 'Stage needs "from syzygy import Stage".'
 EFFECTS_OF_STAGES = (
     "Before the rollout, a data migration misses what the old release writes later. "
     "After the rollout, it can overwrite what the new release has written."

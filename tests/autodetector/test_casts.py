@@ -1,7 +1,8 @@
-"""``makemigrations`` writes only casts with a meaning, and says what they drop."""
+"""``makemigrations`` writes only casts with a meaning, and says what to expect."""
 
 from importlib import invalidate_caches
 from io import StringIO
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -79,3 +80,20 @@ def test_flag_and_number_are_converted(books: Books, step: int) -> None:
     assert column("a") == [0, 1, None, 1]
     migrate()
     assert column("b") == [0, 1, None, 1]
+
+
+@pytest.mark.parametrize(
+    ("options", "kinds"),
+    [
+        ({"default": 0}, "NOT NULL"),
+        ({"null": True, "unique": True}, "unique"),
+        ({"default": 0, "unique": True}, "NOT NULL or unique"),
+        ({"null": True, "db_index": True}, ""),
+    ],
+)
+def test_postponed_constraint_is_announced(
+    books: Books, options: Any, kinds: str
+) -> None:
+    books.deploy(a=models.IntegerField(null=True))
+    output = change_type(models.IntegerField(**options), db_column=None)
+    assert output.count(f"can't rely on the new {kinds}") == bool(kinds)

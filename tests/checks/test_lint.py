@@ -609,7 +609,8 @@ def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(
     write(
         shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]"
     )
-    assert codes("--all") == set()
+    # "migrate --pre-deploy" still needs a stage.
+    assert "error[rename-field]" not in run("--all", status=1)
 
 
 def test_github_and_gitlab_reports_give_the_file_and_the_line(

@@ -8,7 +8,7 @@ from textwrap import dedent
 from typing import Any
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
 from django.db import DatabaseError, connection
 from django.db import migrations as m
@@ -16,6 +16,7 @@ from django.db.models import Index, IntegerField, UniqueConstraint
 
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -462,3 +463,45 @@ def test_index_by_sql_gets_no_guessed_query(shop: Books) -> None:
     output = migrate("--pre-deploy")
     assert "shop.0002_step may prepare the rows" in output
     assert "SELECT" not in output
+
+
+def test_data_migrations_get_one_note(shop: Books) -> None:
+    write(shop, 2, SAVE)
+    write(shop, 3, SAVE)
+    for output in (migrate("--pre-deploy", "--plan"), migrate("--pre-deploy")):
+        [line] = re.findall(r".*undeclared-stage.*", output)
+        assert line.startswith("Note: ")
+        assert "shop.0002_step, shop.0003_step" in line
+
+
+def test_ignore_setting_names_the_files_that_still_break_requests(shop: Books) -> None:
+    write_upgrade(shop, "three files")
+    assert "may still fail" not in refusal()
+    write(shop, 2, f'm.RenameField("book", "title", "name"), {ADD}')
+    assert "may still fail because of shop.0002_step" in refusal()
+
+
+def test_way_with_downtime_migrates_the_refused_database(shop: Books) -> None:
+    write_upgrade(shop, "three files")
+    with pytest.raises(CommandError) as error:
+        migrate("--pre-deploy", "--database", "other")
+    [options] = re.findall('Stop the old release, run "migrate(.*?)"', str(error.value))
+    migrate(*options.split())
+    assert column("total", "other") == [1]
+    assert applied() == ["0001"]
+
+
+def test_interrupted_installation_is_finished(shop: Books) -> None:
+    migrate("shop", "zero")
+    shop.project.add("press", "0001_initial", [])
+    migrate("press")
+    write_upgrade(shop, "three files")
+    with (
+        before_statement("ALTER.*total", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate("--pre-deploy")
+    migrate("--pre-deploy")
+    execute(NEW_INSERT)
+    migrate()
+    assert column("total") == [3]

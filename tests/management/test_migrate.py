@@ -810,8 +810,14 @@ def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
     ]
     shop.add("shop", "0002_squashed", both, replaces=replaces, dependencies=parents)
     migrate("shop")
+    replaced = shop.path("shop", "0003_add")
+    source = replaced.read_text()
+    replaced.unlink()
     with pytest.raises(CommandError, match="0002_squashed is a squashed migration"):
         migrate(undo=start)
+    shop.write("shop", "0003_add", source)
+    shop.path("shop", "0002_squashed").unlink()
+    migrate(undo=start)
 
 
 def test_help_begins_with_the_two_stages(project: Project) -> None:

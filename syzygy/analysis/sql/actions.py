@@ -135,6 +135,10 @@ _QUERY = r"^(?:SELECT|WITH|INSERT|UPDATE|DELETE)\b"
 _PLAIN_KEY = rf"^({NAME})(?: ASC| DESC)?$"
 _STRICTER_OPTION = re.compile(r"\b(?:NOT DISTINCT|DEFERRABLE)\b", re.IGNORECASE)
 _INNERMOST_PARENTHESES = re.compile(r"\([^()]*\)")
+_RELAXES_COLUMN = (
+    rf"^ALTER (?:COLUMN )?({NAME}) (?:DROP NOT NULL|SET DEFAULT\b(?! NULL))"
+    rf"|^MODIFY (?:COLUMN )?({NAME}) .*(?:(?<! NOT) NULL| DEFAULT)\b"
+)
 _DESTRUCTIVE_KEYWORD = re.compile(r"\b(?:DROP|RENAME|TRUNCATE)\b", re.IGNORECASE)
 
 
@@ -327,6 +331,22 @@ def find_altered_defaults(sql: SQL) -> Iterator[tuple[str, str]]:
         for string in statement.strings:
             if "DEFAULT" in string.upper():
                 yield from find_altered_defaults(string)
+
+
+def find_relaxed_columns(sql: SQL) -> set[tuple[str, str]]:
+    """Return the lower-case tables and columns that a ``RunSQL`` makes optional.
+
+    Returns none if the SQL does anything else.
+    """
+    columns = set()
+    for statement in parse(sql):
+        for action in statement.get_actions() or [statement]:
+            match = action.search(_RELAXES_COLUMN)
+            if not match:
+                return set()
+            column = unquote(action.unmask(match[1] or match[2]))
+            columns.add((get_plain_name(statement.table).lower(), column.lower()))
+    return columns
 
 
 def deletes_rows(sql: SQL) -> bool:

@@ -1,5 +1,6 @@
 """Renders whole states, and reuses the classes of the models that haven't changed."""
 
+from collections.abc import Iterator
 from typing import Any
 
 from django.db.migrations.state import ModelState, ProjectState, StateApps
@@ -71,7 +72,17 @@ def _has_all_targets(state: State) -> bool:
     """Return whether no relation waits for a model. A clone would never resolve it."""
     targets = {key for model in state.models.values() for key in get_targets(model)}
     missing = targets - state.models.keys()
+    if missing:
+        missing -= set(_find_join_tables(state))
     return all(app_label in state.real_apps for app_label, _ in missing)
+
+
+def _find_join_tables(state: State) -> Iterator[ModelKey]:
+    """Yield the automatic models of many-to-many fields, which no state lists."""
+    for (app_label, model_name), model in state.models.items():
+        for name, field in model.fields.items():
+            if field.many_to_many and not getattr(field.remote_field, "through", None):
+                yield app_label, f"{model_name}_{name}".lower()
 
 
 def _update_classes(last: State, state: State) -> StateApps:

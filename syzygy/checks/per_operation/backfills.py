@@ -208,6 +208,11 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
                 " If its condition selects at most one of these rows, add "
                 '"# syzygy: ignore[shared-key]".'
             )
+        else:
+            reason += (
+                " If the table has at most one such row, add "
+                '"# syzygy: ignore[shared-key]".'
+            )
         yield Finding(reason, fix, is_error=True)
 
 

@@ -22,14 +22,16 @@ from syzygy.stages.references import read_mentions
 from syzygy.stages.rules.verdicts import (
     AMBIGUOUS,
     OPAQUE,
+    PREPARE,
     UNKNOWN,
 )
 
+UNDECLARED_STAGE = "undeclared-stage"
 _CHOOSE_STAGE = f"{EFFECTS_OF_STAGES}\n{CHOOSE_RECIPE}"
 _VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
 
 
-@check("undeclared-stage")
+@check(UNDECLARED_STAGE)
 def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
     """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
 
@@ -57,11 +59,16 @@ def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
     yield from _check_stage_of_previous_migration(subject)
 
 
+def lacks_stage(subject: LintedOperation) -> bool:
+    """Return whether Python code or SQL runs in a stage that Syzygy has to assume."""
+    if subject.judged.verdict.is_declared or not subject.runs_python_or_sql:
+        return False
+    return subject.verdict.code in {OPAQUE.code, PREPARE.code, UNKNOWN.code}
+
+
 def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
     judged = subject.judged
-    if judged.verdict.is_declared or not subject.runs_python_or_sql:
-        return
-    if subject.verdict.code not in {OPAQUE.code, UNKNOWN.code}:
+    if not lacks_stage(subject):
         return
     if any(other.runs_python_or_sql for other in subject.earlier_in_migration):
         return  # One finding is enough for a migration.
@@ -74,9 +81,10 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
     if _only_seeds_new_models(subject, old_models):
         return
     stage = judged.verdict.stage or subject.verdict.stage
-    yield Finding(
-        f"The migration declares no stage, so it runs {stage}.", _CHOOSE_STAGE
-    )
+    reason = f"The migration declares no stage, so it runs {stage}."
+    if subject.verdict.code == PREPARE.code:
+        reason += " The new release starts on uncorrected rows."
+    yield Finding(reason, _CHOOSE_STAGE)
 
 
 def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) -> bool:
@@ -194,6 +202,11 @@ def report_copies(
     """
     for pair in find_copies_and_drops(subjects):
         reason = pair.describe()
+        if pair.is_drop_first:
+            reason += (
+                " Even with downtime, the drop would come first, so make it depend on "
+                "the copy."
+            )
         yield (
             pair.drop,
             Finding(reason, WAYS_TO_MOVE, is_error=True, code=COPY_THEN_DROP),
@@ -257,9 +270,9 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
         ]
     """
     if subject.description.is_sql:
-        argument = "reverse_sql=RunSQL.noop"
+        argument = "reverse_sql=migrations.RunSQL.noop"
     elif subject.description.is_python:
-        argument = "reverse_code=RunPython.noop"
+        argument = "reverse_code=migrations.RunPython.noop"
     else:
         return
     if subject.operation.reversible:

@@ -14,13 +14,16 @@ from syzygy.checks.registry import check
 from syzygy.constants import Stage
 from syzygy.stages.recipes import KEEP_RELEASES_APART
 
+RENAME_CONTENT_TYPE = "rename-content-type"
 
-@check("rename-content-type")
+
+@check(RENAME_CONTENT_TYPE)
 def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
     """Django renames the model's content type, which the old release looks up by name.
 
     For the rest of the rollout, users of the old release lose their permissions on the
-    model, and the old release can't follow generic relations to it.
+    model, and the old release can't follow generic relations to it. The generic
+    relations that the old release creates meanwhile stay broken after the rollout.
 
     Bad, even if the table keeps its name::
 
@@ -39,7 +42,10 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
     if not apps.is_installed("django.contrib.contenttypes"):
         return
     yield Finding(
-        reason="The old release loses the model's permissions and generic relations.",
+        reason=(
+            "The old release loses the model's permissions and generic relations. The "
+            "generic relations that it creates meanwhile stay broken for good."
+        ),
         fix="If the old release needs them, keep the class name, and set verbose_name.",
     )
 

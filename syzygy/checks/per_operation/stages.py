@@ -9,6 +9,7 @@ from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
 from syzygy.constants import Stage
 from syzygy.stages.classifier import advise_on_file
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.verdicts import (
     ALTER_TYPE,
     DECLARED,
@@ -195,7 +196,8 @@ def _check_pre_deploy_sql(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def _suggest_stage(stage: Stage) -> str:
-    return f"Move the operation to a migration with stage = Stage.{stage.name}."
+    declaration = f"stage = Stage.{stage.name}"
+    return f"Move the operation to a migration with {declaration}. {IMPORT_STAGE}"
 
 
 @check("staged-rename")

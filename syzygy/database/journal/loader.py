@@ -21,6 +21,7 @@ from syzygy.constants import Stage
 from syzygy.database.journal.records import RolloutMigration, Status
 from syzygy.database.journal.tables import Journal
 from syzygy.stages.ordering import can_swap, may_overtake
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.skipping import has_overtaken, restore_skipped
 from syzygy.stages.split import (
     FirstPart,
@@ -44,8 +45,9 @@ class _Files(NamedTuple):
 class Loader(MigrationLoader):
     """Loads the migrations, some of which may be applied out of order, or in part."""
 
-    # Django's stubs have the wrong type for the records.
+    # Django's stubs have the wrong type for the records, and lack the option.
     applied_migrations: dict[MigrationKey, Any]
+    replace_migrations: bool
 
     @cached_property
     def journal(self) -> Journal:
@@ -69,10 +71,23 @@ class Loader(MigrationLoader):
     def build_graph(self) -> None:
         """Build the graph, in which a partially applied migration has two nodes."""
         super().build_graph()
+        if not self.replace_migrations:
+            self._remove_squashes()
         if self.connection is not None and self.applied_migrations:
             self._restore_first_parts()
         if has_overtaken(self.graph, self.applied_migrations):
             self.graph = restore_skipped(self.graph, self.applied_migrations)
+
+    def _remove_squashes(self) -> None:
+        """Remove the squashed migrations, because the target is one that they replace.
+
+        Django keeps both forms in the graph then, and would apply both to the state.
+        """
+        replaced = {key for each in self.replacements.values() for key in each.replaces}
+        for key, squashed in self.replacements.items():
+            has_files = self.graph.nodes.keys() >= set(squashed.replaces)
+            if has_files and key not in replaced:
+                self.graph.remove_replacement_node(key, squashed.replaces)
 
     def _restore_first_parts(self) -> None:
         for key, recorded in self.journal.get_first_parts().items():
@@ -270,7 +285,8 @@ def _make_renamed_error(
         "If the file was renamed, restore its name.\n"
         f"If {name} is a new clean-up, move its operations to the beginning of the "
         "pending migration that needs them, and delete its file. Give that migration "
-        "stage = Stage.POST_DEPLOY and atomic = False."
+        "stage = Stage.POST_DEPLOY and atomic = False. "
+        f"{IMPORT_STAGE}"
     )
 
 

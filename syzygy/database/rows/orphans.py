@@ -6,7 +6,7 @@ from typing import Any
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Exists, ForeignKey, Model, OuterRef
 
-from syzygy.database.rows.violations import Violation, describe_violation
+from syzygy.database.rows.violations import Violation, count_violation
 
 
 def describe_orphans(
@@ -23,7 +23,8 @@ def describe_orphans(
         fields = field.remote_field.through._meta.local_fields
     for foreign_key in fields:
         if isinstance(foreign_key, ForeignKey):
-            yield from describe_violation(_get_orphans(foreign_key), connection)
+            for counted in count_violation(_get_orphans(foreign_key), connection):
+                yield counted.line
 
 
 def _get_orphans(field: Any) -> Violation:

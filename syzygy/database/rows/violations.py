@@ -3,7 +3,8 @@
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any
+from enum import Enum, auto
+from typing import Any, NamedTuple
 
 from django.core.exceptions import (
     EmptyResultSet,
@@ -29,6 +30,7 @@ from django.db.models import (
     TextField,
     UniqueConstraint,
 )
+from django.db.models.expressions import ExpressionList
 from django.db.models.functions import Cast, Length, Round
 
 from syzygy.analysis.column_types import can_store, get_kind, get_size
@@ -43,6 +45,7 @@ from syzygy.database.backends.errors import (
     get_reason,
 )
 from syzygy.database.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
+from syzygy.stages.unsupported import is_unsupported
 
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
 # rollout.
@@ -66,32 +69,52 @@ class CannotCheck(Exception):
     """
 
 
+class Outcome(Enum):
+    """What the existing rows mean for an operation."""
+
+    FAILS = auto()
+    ROUNDS = auto()
+    NOT_COUNTED = auto()
+    NO_QUERY = auto()  # The table doesn't have the operation's fields yet.
+
+
+class CountedRows(NamedTuple):
+    """A line with the number of some rows and their query, and what they mean."""
+
+    line: str
+    outcome: Outcome
+
+
 @dataclass(frozen=True)
 class Violation:
     """A query for the rows or groups of duplicates that would fail a migration."""
 
     description: str
     rows: Rows
+    outcome: Outcome = Outcome.FAILS
 
 
-def describe_violations(
+def count_violations(
     app_label: str,
     operations: Iterable[Operation],
     state: ProjectState,
     connection: BaseDatabaseWrapper,
-) -> Iterator[str]:
-    """Yield a line for each new constraint that existing rows violate.
+) -> Iterator[CountedRows]:
+    """Yield the existing rows that violate each new constraint.
 
-    Each line has the number of these rows, and a query that finds them. ``state``
-    describes the current schema of the database.
+    ``state`` describes the current schema of the database.
     """
     for operation in flatten(operations):
+        if not isinstance(operation, AddConstraint | AlterField | AlterUniqueTogether):
+            continue
+        if is_unsupported(getattr(operation, "constraint", None), connection):
+            continue
         key = model_key(operation, app_label)
         if key is None or key not in state.models:
             continue
         model = state.apps.get_model(*key)
         if operation.allow_migrate_model(connection.alias, model):
-            yield from _describe_operation(operation, model, connection)
+            yield from _count_for_operation(operation, model, connection)
 
 
 def find_queries(
@@ -115,21 +138,35 @@ def find_queries(
         return []
 
 
-def _describe_operation(
+def find_restricted_fields(operation: Operation) -> set[str]:
+    """Return the names of the fields whose values may make an operation fail."""
+    if isinstance(operation, AlterField):
+        return {operation.name}
+    if isinstance(operation, AlterUniqueTogether):
+        return {name for names in operation.option_value or () for name in names}
+    if isinstance(operation, AddConstraint):
+        constraint = operation.constraint
+        expressions = ExpressionList(*get_expressions(constraint))
+        return Q(get_condition(constraint), expressions).referenced_base_fields
+    return set()
+
+
+def _count_for_operation(
     operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
-) -> Iterator[str]:
+) -> Iterator[CountedRows]:
     try:
         for violation in _get_violations(operation, model):
-            yield from describe_violation(violation, connection)
+            yield from count_violation(violation, connection)
     except _INVALID_QUERY as error:
         reason = get_reason(error)
-        yield f"Rows that would stop this migration can't be counted yet: {reason}"
+        line = f"Rows that would stop this migration can't be counted yet: {reason}"
+        yield CountedRows(line, Outcome.NO_QUERY)
 
 
-def describe_violation(
+def count_violation(
     violation: Violation, connection: BaseDatabaseWrapper
-) -> Iterator[str]:
-    """Yield a line with the number of rows and their query, unless there are none."""
+) -> Iterator[CountedRows]:
+    """Yield the number of rows and their query, unless there are none."""
     table = violation.rows.model._meta.db_table
     try:
         query = get_sql(violation.rows, connection)
@@ -137,9 +174,10 @@ def describe_violation(
         return
     count = _describe_count(query, connection)
     if count is not None:
-        yield (
+        yield CountedRows(
             f"{violation.description} in {table}: {count}. "
-            f"This query finds them: {query}"
+            f"This query finds them: {query}",
+            violation.outcome if count.isdecimal() else Outcome.NOT_COUNTED,
         )
 
 
@@ -212,7 +250,7 @@ def _get_field_violations(
     if rounded_keys is not None:
         places = _get_decimal_places(new_field)
         description = f"Values of {column} with more than {places} decimal places"
-        yield Violation(description, rounded_keys)
+        yield Violation(description, rounded_keys, Outcome.ROUNDS)
 
     is_limited_text = get_kind(new_field) == "text" and new_field.max_length
     if is_limited_text and not can_store(new_field, old_field):

@@ -40,7 +40,7 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps, make_check_step
 
 _REMOVE_OR_CONVERT = (
-    "Remove that cause while you migrate. Or, unless the field is a key or has a "
+    "Remove that cause with an earlier command. Or, unless the field is a key or has a "
     "db_default, add a field of the new type, and use ConvertFields."
 )
 

@@ -12,7 +12,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History, Loader
 from syzygy.migrate.planning.request import Goal, Request
-from syzygy.migrate.planning.undo import Undo, plan_undo
+from syzygy.migrate.planning.undo import Undo, plan_undo, splits_squash
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.stages.schedule import Schedule, make_schedule
@@ -91,6 +91,10 @@ def select(
     """
     targets = list(targets)
     if undo:
+        if splits_squash(undo, history.loader):
+            # Django does the same for a target that is replaced.
+            history.loader.replace_migrations = False
+            history.loader.build_graph()
         migration_plan = plan_undo(undo, history)
     else:
         overtaken = _find_overtaken(history.loader, targets)

@@ -126,6 +126,23 @@ def _parse_time(text: str) -> datetime:
     return time
 
 
+def splits_squash(undo: Undo, loader: Loader) -> bool:
+    """Return whether an undo needs the replaced migrations in place of a squashed one.
+
+    That is the case if the squash also has migrations of earlier rollouts. It is
+    impossible if files are gone, or if these rollouts have run a squash as a whole.
+    """
+    keys = undo.migrations.keys()
+    if not keys.isdisjoint(loader.replacements):
+        return False
+    for key, squashed in loader.replacements.items():
+        replaced = set(squashed.replaces)
+        is_split = not keys.isdisjoint(replaced) and not keys >= replaced
+        if is_split and key in loader.graph.nodes:
+            return loader.disk_migrations.keys() >= replaced
+    return False
+
+
 def plan_undo(undo: Undo, history: History) -> MigrationPlan:
     """Return the migration plan that reverts these rollouts."""
     loader = history.loader

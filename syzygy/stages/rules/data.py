@@ -6,21 +6,24 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.description import Description
-from syzygy.analysis.fields import find_model, get_column
+from syzygy.analysis.fields import find_field, find_model, get_column, get_table
 from syzygy.analysis.sql.actions import (
     DDLKind,
     UniqueIndex,
     find_additions,
+    find_relaxed_columns,
     find_unique_indexes,
     only_adds_unique_indexes,
 )
 from syzygy.analysis.sql.text import get_scripts
 from syzygy.constants import Stage
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.registry import Context, judge, rule
 from syzygy.stages.rules.verdicts import (
     ADD_UNIQUE,
     DROP_BY_SQL,
     IMPLIED_UNIQUE,
+    KEEP_COLUMN,
     NO_EFFECT,
     OBEYED_UNIQUE_BY_SQL,
     OPAQUE,
@@ -47,6 +50,8 @@ def _run_python(operation: ops.RunPython, context: Context) -> Verdict:
 def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]:
     if not operation.sql:
         return NO_EFFECT
+    if _keeps_removed_columns(context):
+        return KEEP_COLUMN
     description = context.description
     actions = description.ddl_actions
     renames = {DDLKind.RENAME_TABLE, DDLKind.RENAME_COLUMN}
@@ -67,6 +72,32 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
         if index_verdict:
             return index_verdict
     return _refuse_mixture(described, context) or described or OPAQUE
+
+
+def _keeps_removed_columns(context: Context) -> bool:
+    """Return whether fields leave the state, and SQL only makes their columns optional.
+
+    A relation doesn't count: its constraint would keep the new release from deleting.
+    """
+    description = context.description
+    if not description.state_operations:
+        return False
+    scripts = description.database_operations or [description]
+    relaxed = [find_relaxed_columns(script.sql) for script in scripts]
+    if not all(relaxed):
+        return False
+    for part in description.state_operations:
+        if not isinstance(part.operation, ops.RemoveField) or part.model is None:
+            return False
+        name = part.operation.name
+        field = find_field(context.state, *part.model, name)
+        if field is None or field.is_relation:
+            return False
+        table = get_table(part.model, context.state.models)
+        column = table.lower(), get_column(name, field).lower()
+        if not field.null and not any(column in columns for columns in relaxed):
+            return False
+    return True
 
 
 def _judge_with_drop(
@@ -106,7 +137,8 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
         f"  File 1, with stage = Stage.PRE_DEPLOY: add {added}\n"
         f"  File 2, with stage = Stage.POST_DEPLOY: drop {dropped}\n"
         "If the new release needs nothing that the operation adds, set "
-        "stage = Stage.POST_DEPLOY in this migration instead.",
+        "stage = Stage.POST_DEPLOY in this migration instead. "
+        f"{IMPORT_STAGE}",
         traits=Trait.FIXED_IN_FILE | Trait.MIXED,
     )
 
@@ -213,6 +245,8 @@ def _custom_operation(
 def _separate_database_and_state(
     operation: ops.SeparateDatabaseAndState, context: Context
 ) -> Verdict | list[Verdict]:
+    if _keeps_removed_columns(context):
+        return KEEP_COLUMN
     description = context.description
     database_verdicts = _judge_nested(description.database_operations, context)
     state_verdicts = _judge_nested(description.state_operations, context)

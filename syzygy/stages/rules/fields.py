@@ -27,7 +27,7 @@ from syzygy.analysis.fields import (
     has_through_model,
 )
 from syzygy.constants import Stage
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN_RECIPES, IMPORT_STAGE
 from syzygy.stages.rules.constraints import judge_unique
 from syzygy.stages.rules.models import (
     TABLE_IS_RENAMED,
@@ -56,6 +56,13 @@ from syzygy.stages.rules.verdicts import (
 # The fix for changes that no SQL expression can convert.
 _CONVERT_IN_APPLICATION = (
     f'Add another field, and follow "Move in three releases" in "{EXPLAIN_RECIPES}".'
+)
+_REGENERATE = (
+    "Give the field another name. Or, if the old field is generated too, remove it and "
+    "add it in one migration. The old release then reads the new values, and on MySQL "
+    f"fails between the two statements. {IMPORT_STAGE} Add to that migration's class:\n"
+    "  # syzygy: ignore[replace-field, wrong-stage]\n"
+    "  stage = Stage.PRE_DEPLOY"
 )
 _OVERRIDE_TYPE = (
     "If both releases can use the same column, use syzygy.operations.AlterField."
@@ -208,6 +215,8 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "the values of the old field are lost. If the release that removes the old "
             "field is already deployed, run migrate first."
         )
+        if field.generated:
+            fix = _REGENERATE
         return unsafe(
             "replace-field", reason, fix, traits=Trait.LOSES_DATA | Trait.NAME_TAKEN
         )

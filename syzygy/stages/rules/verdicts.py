@@ -302,6 +302,7 @@ CONVERT = post(
     "convert-fields",
     "During the rollout, sync triggers convert between the old and new fields.",
 )
+KEEP_COLUMN = pre("keep-column", "The new release omits the column, which stays.")
 OPAQUE = pre(
     "opaque", "RunPython and RunSQL run before the rollout, unless a stage is declared."
 )

@@ -460,6 +460,31 @@ def test_reused_class_has_the_current_fields_and_relations(shop: Books) -> None:
     assert query("SELECT id FROM shop_book") == []
 
 
+def note_link(apps: Any, editor: Any) -> None:
+    link, shelf = apps.get_model("shop.Link"), apps.get_model("shop.Shelf")
+    book = link._meta.get_field("book").related_model
+    notes.append(link._meta.concrete_model is shelf.books.through)
+    notes.append(book is apps.get_model("shop.Book"))
+    notes.append(sorted(field.name for field in book._meta.get_fields()))
+
+
+@both_pipelines
+def test_proxy_of_a_join_table_has_the_classes_of_django(
+    shop: Books, first_step: list[str]
+) -> None:
+    """django-pghistory creates such a proxy to track a many-to-many field."""
+    shop.add(create("Shelf", books=models.ManyToManyField("shop.Book")))
+    shop.add(m.CreateModel("Link", [], {"proxy": True}, bases=("shop.shelf_books",)))
+    compare_with_django()
+    for operation in (
+        ADD_N,
+        m.AddField("Shelf", "by", link_to("Book", null=True, related_name="+")),
+    ):
+        shop.add_pre_deploy(operation, DeleteBooks())
+        shop.add_pre_deploy(m.RunPython(note_link))
+    compare_with_django(first_step)
+
+
 def test_unrelated_models_are_not_rendered_for_each_custom_operation(
     shop: Books,
 ) -> None:

@@ -40,14 +40,15 @@ def describe_unusable_table(loader: Loader, models: ProjectState) -> str | None:
         problem = _find_column_problem(connection, model)
         if problem:
             newer_migration = newer_migrations[app_label]
+            options = format_database_options(connection.alias)
             return (
                 f"This release can't write to {table}, because {problem}. The database "
                 f"has applied {newer_migration}, which this release doesn't have.\n"
                 "To roll back, first run this with the newer release: "
-                "migrate --pre-deploy --undo\n"
-                "To revert a rename, then also run: migrate --undo\n"
+                f"migrate --pre-deploy --undo{options}\n"
+                f"To revert a rename, then also run: migrate --undo{options}\n"
                 "If other migrations have replaced that migration: "
-                f"migrate {app_label} --prune"
+                f"migrate {app_label} --prune{options}"
             )
     return None
 

@@ -47,6 +47,7 @@ from syzygy.migrate.transitional.strategies.base import PlannedRollout
 from syzygy.operations import ConvertFields, find_conversions
 from syzygy.stages.kept_fields import find_kept_fields
 from syzygy.stages.ordering import may_overtake
+from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
 from syzygy.utils.output import format_database_options, format_migration
@@ -80,7 +81,7 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
     for key in find_missing_files(undo, loader):
         replacement = find_replacement(loader, key)
         for squashed_key in find_squashes(loader, key):
-            _refuse_squash_of_earlier(loader, undo, loader.replacements[squashed_key])
+            _refuse_squash_of_earlier(undo, loader.replacements[squashed_key])
             if squashed_key == replacement:
                 break
         if replacement is None and not undo.accepts_missing_file(key):
@@ -91,14 +92,13 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
             )
 
 
-def _refuse_squash_of_earlier(loader: Loader, undo: Undo, squashed: Migration) -> None:
+def _refuse_squash_of_earlier(undo: Undo, squashed: Migration) -> None:
     if undo.migrations.keys() >= set(squashed.replaces):
         return
-    options = format_database_options(loader.journal.connection.alias)
     raise CommandError(
         f"{squashed} is a squashed migration. Reverting it would also revert "
-        "migrations of earlier rollouts. Nothing was undone. Revert each app "
-        f'separately: "migrate APP NAME{options}".'
+        "migrations of earlier rollouts. Nothing was undone. Run the command with a "
+        "commit that has the replaced files, without the squash."
     )
 
 
@@ -208,10 +208,11 @@ def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
     partially_applied = squashed.intersection(journal.get_first_parts())
     if partially_applied:
         name = format_migration(min(partially_applied))
+        options = format_database_options(journal.connection.alias)
         raise CommandError(
             f"{name} is partially applied, and this release has squashed it. "
-            'Nothing was applied. Run "migrate" with a release from before the '
-            "squash first."
+            f'Nothing was applied. Run "migrate{options}" with a release from before '
+            "the squash first."
         )
 
 
@@ -285,7 +286,7 @@ def refuse_irreversible(selection: Selection) -> None:
         return
     lines.append(
         "Nothing was undone. To keep the effect of such an operation, give it "
-        "reverse_code=RunPython.noop or reverse_sql=RunSQL.noop."
+        "reverse_code=migrations.RunPython.noop or reverse_sql=migrations.RunSQL.noop."
     )
     if selection.undo:
         lines.append(
@@ -353,15 +354,13 @@ def refuse_index_on_text(history: History, schedule: Schedule) -> None:
                 "was applied.\n"
                 "Remove the index in a migration of its own before that one, with "
                 "stage = Stage.PRE_DEPLOY. The old release then runs without the index."
+                f" {IMPORT_STAGE}"
             )
-
-
-# A database that releases use, in "migrate --pre-deploy".
 
 
 def refuse_missing_time_zones(history: History, schedule: Schedule) -> None:
     """Refuse a conversion that would give NULL for lack of MySQL's time zone tables."""
-    connection = history.loader.journal.connection
+    connection = history.connection
     if connection.vendor != "mysql" or not find_conversions(schedule.selected):
         return
     state = history.get_state([(migration, True) for migration in schedule.selected])
@@ -374,6 +373,9 @@ def refuse_missing_time_zones(history: History, schedule: Schedule) -> None:
                 if conversion is not None:
                     conversion.require_time_zones()
             operation.state_forwards(app_label, state)
+
+
+# A database that releases use, in "migrate --pre-deploy".
 
 
 def refuse_unusable_table(

@@ -6,7 +6,9 @@ That happens if migrations are rewritten, faked, or recorded without the journal
 from collections.abc import Collection, Iterator
 from datetime import datetime
 
+from django.apps import apps
 from django.db.migrations import AddField
+from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import find_field
 from syzygy.analysis.graph import MigrationKey, find_squashes
@@ -161,9 +163,11 @@ def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
         # A forged entry may spell a model's column with quotes, or in capitals.
         return ColumnOrTable(quote(name.table).lower(), quote(name.column).lower())
 
-    models = loader.project_state()
-    # The first set has unmanaged models, and the second all columns of join tables.
-    names = find_declared_columns(models) | find_tables_and_columns(models)
+    names: Names = set()
+    # If files were deleted too soon, only models.py still has a table.
+    for models in (loader.project_state(), ProjectState.from_apps(apps)):
+        # The first set has unmanaged models, and the second the columns of join tables.
+        names |= find_declared_columns(models) | find_tables_and_columns(models)
     declared = {normalize(name) for name in names}
     tables = {name.table for name in declared}
     unused = set()

@@ -46,7 +46,7 @@ class ConvertFieldsStrategy(Strategy):
             "can't tell whether a release means to write the old or the new fields. "
             "Nothing was applied.\n"
             "Convert to a field that the same rollout adds. Or stop the old release, "
-            'and run "migrate" without --pre-deploy.'
+            "and run the command without --pre-deploy."
         )
 
     def relax(self, context: RelaxContext) -> Elements:

@@ -1,0 +1,161 @@
+"""If ``check_migrations`` passes, ``--pre-deploy`` refuses only for the database."""
+
+import ast
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db.models import IntegerField
+
+from tests.checks.test_lint import commit, git
+from tests.support import ROOT
+from tests.support.books import Books, migrate
+from tests.support.plugin import require_program
+from tests.support.sources import refusal, write
+
+# Each guard of the package, by what it needs besides the files of the rollout.
+GUARDS = {
+    "nothing, so that an example below has it": {
+        "refuse_ambiguous_schedule",
+        "refuse_conversion_of_kept_field",
+        "refuse_empty_backfill",
+        "refuse_incompatible_operations",
+    },
+    "an option, such as --undo or --fake-initial": {
+        "refuse_both_directions",
+        "refuse_irreversible",
+        "refuse_losing_temporary_changes",
+        "refuse_place",
+        "refuse_undo_of_dependency",
+        "refuse_undo_of_earlier_release",
+        "refuse_undo_of_other_history",
+        "refuse_undo_without_files",
+        "refuse_unknown_option",
+        "refuse_unrecorded_tables",
+        "require_restored",
+    },
+    "the journal, or the applied migrations": {
+        "refuse_altering",
+        "refuse_mismatched_journal",
+        "refuse_renamed_migration",
+        "refuse_squash_of_unfinished",
+        "refuse_unusable_table",
+        "require_postponed",
+    },
+    "the server, its catalog or its privileges": {
+        "refuse_conflicting_triggers",
+        "refuse_index_on_text",
+        "refuse_missing_privileges",
+        "refuse_missing_time_zones",
+        "require_exact_key",
+        "require_time_zones",
+        "require_time_zones_for",
+        "require_visible_rows",
+        "require_working_triggers",
+    },
+    "the rows": {"describe_refused_locks", "refuse_losses", "require_repeatable"},
+}
+
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+RENAME = 'm.RenameField("book", "pages", "leaves")'
+CONVERT = 'ConvertFields("book", {"X": models.F("pages")}, {"pages": models.F("X")})'
+FILL = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
+IGNORE = "# syzygy: ignore[ambiguous-plan, ambiguous-stage, rename-field]"
+# The operations and the attributes of each file.
+ONE_FILE = {
+    "mixed": [(f"{ADD}, {DROP}", "")],
+    "unsafe and ignored": [(RENAME, IGNORE)],
+    "sql that drops": [('m.RunSQL("DROP VIEW IF EXISTS titles", "")', "")],
+    "kept field": [(f"{ADD}, {CONVERT.replace('X', 'total')}", "")],
+    "empty backfill": [('Backfill("book", "title", "a")', "atomic = False")],
+    "taken column": [(f"{DROP}, {ADD.replace('null', 'db_column=PAGES, null')}", "")],
+}
+ROLLOUTS = {
+    **ONE_FILE,
+    "order": [(DROP, ""), ("RequiredStop()", "")],
+    "order and ignored": [(DROP, ""), ("RequiredStop()", IGNORE)],
+    "deployed target": [(f"{CONVERT.replace('X', 'size')}, {DROP}", "")],
+}
+
+
+def test_each_guard_is_listed() -> None:
+    """A new guard that the files alone can answer needs a check, and an example."""
+    names = set()
+    for folder in ("checks", "database", "migrate"):
+        for path in (ROOT / "syzygy" / folder).rglob("*.py"):
+            nodes = ast.walk(ast.parse(path.read_text()))
+            names |= {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
+    prefixes = "refuse_", "require_", "describe_refused_"
+    guards = {name for name in names if name.startswith(prefixes)}
+    assert guards == set().union(*GUARDS.values())
+
+
+@pytest.fixture
+def shop(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
+    require_program("git")
+    books.deploy(pages=IntegerField(null=True), size=IntegerField(null=True))
+    monkeypatch.chdir(books.project.folder)
+    git("init")
+    commit()
+    return books
+
+
+def is_green(*arguments: str) -> bool:
+    try:
+        call_command("check_migrations", *arguments, stdout=StringIO())
+    except (CommandError, SystemExit):
+        return False
+    return True
+
+
+def test_ordinary_rollout_is_green(shop: Books) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, f"{CONVERT.replace('X', 'total')}, {DROP}")
+    assert is_green("--since", "HEAD")
+    assert is_green("--all")
+    migrate("--pre-deploy")
+    assert is_green()
+
+
+@pytest.mark.parametrize("name", ROLLOUTS)
+def test_refused_rollout_is_not_green(shop: Books, name: str) -> None:
+    for number, (operations, attributes) in enumerate(ROLLOUTS[name], start=2):
+        write(shop, number, operations, attributes, head='PAGES = "pages"')
+    refusal()
+    assert not is_green("--since", "HEAD")
+    assert not is_green()
+    assert name not in ONE_FILE or not is_green("--all")
+
+
+def test_two_leaves_are_not_green(shop: Books) -> None:
+    write(shop, 2, ADD)
+    source = shop.project.path("shop", "0002_step").read_text()
+    shop.project.write("shop", "0002_other", source.replace("total", "sum"))
+    assert "Conflicting migrations" in refusal()
+    assert not any([is_green(), is_green("--all"), is_green("--since", "HEAD")])
+
+
+@pytest.mark.parametrize(
+    ("first", "operations", "attributes", "is_deployable"),
+    [
+        ("0001", RENAME, "", False),
+        ("0001", DROP, "", True),
+        ("0002", DROP, "", False),
+        ("0002", FILL, "stage = Stage.POST_DEPLOY", False),
+        ("0002", ADD.replace("total", "sum"), "", True),
+    ],
+)
+def test_squash_hides_no_refusal(
+    shop: Books, first: str, operations: str, attributes: str, is_deployable: bool
+) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, operations, attributes)
+    call_command(
+        "squashmigrations", "shop", first, "0003", interactive=False, verbosity=0
+    )
+    assert is_green("--since", "HEAD") == is_green() == is_deployable
+    if is_deployable:
+        migrate("--pre-deploy")
+    else:
+        refusal()

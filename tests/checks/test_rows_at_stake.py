@@ -1,0 +1,148 @@
+"""The log of a deployment and of a rollback names what can cost rows."""
+
+import re
+from io import StringIO
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db.migrations import RenameModel
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import IntegerField
+
+from tests.support.books import Books, column, migrate, query
+from tests.support.fields import money
+from tests.support.sources import check_migrations, write
+
+PRE = "--pre-deploy"
+CODE = "[undeclared-stage]"
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+FILL = 'm.RunSQL("UPDATE shop_book SET pages = id", "")'
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
+UNIQUE = 'm.AlterUniqueTogether("book", {("title",)})'
+CREATE = 'm.CreateModel("Shelf", [("id", models.IntegerField(primary_key=True))])'
+POST = "stage = Stage.POST_DEPLOY"
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 1", "'a', NULL", pages=IntegerField(null=True))
+    return books
+
+
+def plan_and_run(*arguments: str) -> list[str]:
+    return [migrate(PRE, "--plan", *arguments), migrate(PRE, *arguments)]
+
+
+def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
+    write(shop, 2, FILL)
+    write(shop, 3, CREATE)
+    write(shop, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
+    assert "starts on uncorrected rows" in check_migrations()
+    for output in plan_and_run():
+        assert output.count(CODE) == 1
+        assert "writes later: shop.0002_step\n" in output
+        assert "uncorrected rows: shop.0004_step\n" in output
+    assert CODE not in migrate()
+
+
+@pytest.mark.parametrize(
+    ("operations", "attributes"),
+    [
+        (FILL, "stage = Stage.PRE_DEPLOY"),
+        (FILL, "# syzygy: ignore[undeclared-stage]"),
+        ('m.RunSQL("CREATE INDEX by_pages ON shop_book (pages)")', ""),
+        ('m.RunSQL("INSERT INTO shop_shelf VALUES (1)")', ""),
+        ('Backfill("book", "pages", 1)', "atomic = False"),
+    ],
+    ids=["declared", "ignored", "schema", "new-table", "backfill"],
+)
+def test_other_migration_gets_no_warning(
+    shop: Books, operations: str, attributes: str
+) -> None:
+    write(shop, 2, CREATE)
+    write(shop, 3, operations, attributes)
+    assert CODE not in migrate(PRE)
+
+
+def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
+    settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
+    migrate()
+    state = MigrationLoader(None).project_state()
+    RenameModel("Book", "Work").state_forwards("shop", state)
+    state.models["shop", "work"].options["db_table"] = "shop_book"
+    written = StringIO()
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        call_command("makemigrations", "shop", interactive=False, stdout=written)
+    for output in [written.getvalue(), *plan_and_run()]:
+        assert output.count("stay broken for good") == 1
+
+
+@pytest.mark.parametrize("is_dropped", [True, False])
+@pytest.mark.parametrize("reverse", ["", "UPDATE shop_book SET pages = total"])
+def test_rollback_warns_if_it_would_drop_the_only_copy(
+    shop: Books, reverse: str, is_dropped: bool
+) -> None:
+    write(shop, 2, ADD)
+    accepted = "stage = Stage.PRE_DEPLOY  # syzygy: ignore[copy-then-drop]"
+    write(
+        shop,
+        3,
+        f'm.RunSQL("UPDATE shop_book SET total = pages", "{reverse}")',
+        accepted,
+    )
+    write(shop, 4, 'm.RemoveField("book", "pages")')
+    migrate(PRE)
+    if is_dropped:
+        migrate()
+    outputs = plan_and_run("--undo")
+    is_lost = column("pages") != [1, None]
+    assert is_lost == (is_dropped and not reverse)
+    assert ["only copy" in output for output in outputs] == [is_lost, is_lost]
+    assert column("total") == [1, None]  # They can still be saved.
+
+
+@pytest.mark.parametrize("restriction", [REQUIRE, UNIQUE])
+def test_rows_that_will_stop_migrate_are_announced(
+    shop: Books, restriction: str
+) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, 'Backfill("book", "total", 1)', "atomic = False")
+    write(shop, 4, restriction)
+    for output in plan_and_run():
+        assert "WARNING: Existing rows will stop shop.0004_step." in output
+        [sql] = re.findall("This query finds them: (.*)", output)
+        assert len(query(sql)) == 1
+    with pytest.raises(CommandError):
+        migrate()
+
+
+@pytest.mark.parametrize(
+    ("correction", "attributes", "notes"),
+    [
+        ('Backfill("book", "pages", 1)', "atomic = False", []),
+        (FILL, POST, ["Note"]),
+        (REQUIRE.replace("()", "(default=1)"), "", ["Note"]),
+    ],
+    ids=["backfill", "data-migration", "default"],
+)
+def test_rows_that_are_corrected_first_get_no_warning(
+    shop: Books, correction: str, attributes: str, notes: list[str]
+) -> None:
+    write(shop, 2, correction, attributes)
+    write(shop, 3, REQUIRE, POST)
+    for output in plan_and_run():
+        assert re.findall(r"(\w+): Existing rows", output) == notes
+    migrate()
+
+
+def test_rounded_values_are_not_said_to_stop_migrate(books: Books) -> None:
+    books.deploy("'a', 1.25", price=money(5, 2))
+    field = "models.DecimalField(max_digits=4, decimal_places=1)"
+    write(books, 2, f'm.AlterField("book", "price", {field})')
+    output = migrate(PRE)
+    assert "will round existing values" in output
+    assert "will stop" not in output
+    migrate()

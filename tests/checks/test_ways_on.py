@@ -1,0 +1,156 @@
+"""Careful migrations aren't refused, and the way on that a refusal names works."""
+
+import re
+from unittest.mock import patch
+
+import pytest
+from django.core.management import call_command
+from django.db import IntegrityError
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import IntegerField
+
+from tests.settings import VENDOR
+from tests.support.books import Books, applied, column, execute, migrate, only_servers
+from tests.support.schema import schema
+from tests.support.sources import check_migrations, refusal, remove, write
+
+PRE = "--pre-deploy"
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+ALLOW_NULL = (
+    "MODIFY pages int NULL" if VENDOR == "mysql" else "ALTER pages DROP NOT NULL"
+)
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 3", pages=IntegerField())
+    return books
+
+
+@only_servers
+@pytest.mark.parametrize("change", [ALLOW_NULL, "ALTER COLUMN pages SET DEFAULT 0"])
+@pytest.mark.parametrize(
+    "template",
+    [
+        'm.SeparateDatabaseAndState([m.RunSQL("{}", "")], [{}])',
+        'm.RunSQL("{}", "", state_operations=[{}])',
+    ],
+)
+def test_removal_that_keeps_its_column_blocks_nothing(
+    shop: Books, template: str, change: str
+) -> None:
+    write(
+        shop,
+        2,
+        template.format("ALTER TABLE shop_book ALTER title SET DEFAULT ''", DROP),
+    )
+    assert "will apply:\n  shop.0002_step" in migrate(PRE, "--plan")
+    write(shop, 2, template.format(f"ALTER TABLE shop_book {change}", DROP))
+    write(shop, 3, ADD)
+    for arguments in ([PRE], []):
+        migrate(*arguments)
+        execute("INSERT INTO shop_book (title, pages) VALUES ('old', 3)")
+        execute("INSERT INTO shop_book (title, total) VALUES ('new', 1)")
+    assert column("pages").count(3) == 3
+
+
+@pytest.mark.parametrize(
+    "constraint",
+    [
+        'm.AddConstraint("shelf", models.UniqueConstraint(fields=["n"], name="one"))',
+        'm.AlterUniqueTogether("shelf", {("n",)})',
+    ],
+)
+def test_new_table_overtakes_with_its_constraint(shop: Books, constraint: str) -> None:
+    write(shop, 2, 'm.RunSQL("CREATE UNIQUE INDEX one_size ON shop_book (pages)", "")')
+    fields = '("id", models.AutoField(primary_key=True)), ("n", models.IntegerField())'
+    write(shop, 3, f'm.CreateModel("Shelf", [{fields}]), {constraint}')
+    migrate(PRE)
+    assert applied() == ["0001", "0003"]
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_shelf (n) VALUES (1), (1)")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_shared_key_names_the_comment_for_a_table_without_duplicates(
+    shop: Books,
+) -> None:
+    write(shop, 2, 'm.AddField("book", "n", models.IntegerField(default=0))')
+    unique = 'm.AlterUniqueTogether("book", {("n",)})'
+    write(shop, 3, unique)
+    [comment] = re.findall(r'"(# syzygy: .*?)"', refusal())
+    write(shop, 3, unique, comment)
+    migrate(PRE)
+    migrate()
+
+
+def test_generated_field_is_replaced_with_the_printed_lines(shop: Books) -> None:
+    add = (
+        'm.AddField("book", "sides", models.GeneratedField(db_persist=True, '
+        'expression=models.F("pages") * {}, output_field=models.IntegerField()))'
+    )
+    write(shop, 2, add.format(1))
+    migrate()
+    operations = f'm.RemoveField("book", "sides"), {add.format(2)}'
+    write(shop, 3, operations)
+    message = refusal()
+    assert "are lost" not in message
+    lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
+    write(shop, 3, operations, "\n    ".join(lines))
+    assert "error[" not in check_migrations()
+    migrate(PRE)
+    assert column("sides") == [6]
+
+
+@pytest.mark.parametrize(
+    "operation", ["m.RunPython(print{})", 'm.RunSQL("SELECT 1"{})']
+)
+def test_advised_reverse_needs_only_the_usual_import(
+    shop: Books, operation: str
+) -> None:
+    write(shop, 2, operation.format(""))
+    [argument] = re.findall(r"reverse_\w+=\S+", check_migrations())
+    write(
+        shop,
+        2,
+        operation.format(f", {argument}"),
+        head="from django.db import migrations",
+    )
+    migrate()
+    migrate("--undo")
+
+
+@pytest.mark.parametrize("target", [["--undo"], ["shop", "0002_step"]], ids=str)
+@pytest.mark.parametrize("operation", [DROP, ADD.replace("total", "size")])
+def test_release_with_a_migration_and_its_squash_is_rolled_back(
+    shop: Books, operation: str, target: list[str]
+) -> None:
+    write(shop, 2, ADD)
+    migrate()
+    before = schema()
+    write(shop, 3, operation)
+    squash = "shop 0002 0003 --noinput --squashed-name both"
+    call_command("squashmigrations", *squash.split(), verbosity=0)
+    for _ in range(2):
+        migrate(PRE)
+        migrate()
+        assert schema() != before
+        migrate(*target, PRE)
+        execute("INSERT INTO shop_book (title, pages, total) VALUES ('old', 1, 1)")
+        migrate(*target)
+        assert schema() == before
+    assert column("total") == [None, 1, 1]
+
+
+def test_table_of_a_model_is_not_advised_to_be_dropped(shop: Books) -> None:
+    write(shop, 2, DROP)
+    migrate(PRE)
+    models = MigrationLoader(None).project_state()
+    remove(shop, 1, 2)
+    with patch.object(ProjectState, "from_apps", return_value=models):
+        output = migrate()
+    assert "stays as it is" in output
+    assert "DROP TABLE" not in output
