@@ -304,11 +304,13 @@ class Triggers(Part):
     resolves_bare_columns = False
     # Whether the trigger for INSERT sees the key that the database generates.
     sees_generated_keys = True
-    # The query for the name and the code of each BEFORE UPDATE trigger of a table.
-    sql_find_code = ""
 
     def find_on(self, table: str) -> list[str]:
         """Return the names of all triggers on a table."""
+        raise self._unsupported()
+
+    def read_code(self, table: str) -> dict[str, str]:
+        """Return the code of the triggers that can change an updated row, by name."""
         raise self._unsupported()
 
     def find_conflicting(
@@ -327,7 +329,7 @@ class Triggers(Part):
     def _find_matching(self, table: str, pattern: str) -> list[str]:
         return [
             name
-            for name, code in self.backend.query_rows(self.sql_find_code, table)
+            for name, code in self.read_code(table).items()
             if SYNC_TRIGGER_PREFIX not in name
             and re.search(pattern, code, re.IGNORECASE | re.MULTILINE)
         ]

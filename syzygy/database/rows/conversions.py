@@ -273,18 +273,33 @@ class Conversion:
         are NULL. Raises ``CommandError`` with the first row that the database rejects.
         """
         rows = self._get_rows()
+        if only_empty:
+            rows = filter_nulls(rows, side)
         if not batches.has_rows(rows):
             return
         # A new database, whose migrations may create rows, has passed no guard.
         self.require_time_zones()
-        if only_empty:
-            rows = filter_nulls(rows, side)
         update_batch = partial(timestamps.update, values=side)
         with ExitStack() as stack:
             if self._has_any_trigger():
-                # It would take a shortened value for a release's, and copy it back.
+                # It would copy back any value that it wouldn't have computed itself.
+                self._require_same_expressions(side)
                 stack.enter_context(self.backend.storing_strictly())
             batches.run_in_batches(rows, update_batch)
+
+    def _require_same_expressions(self, side: Side) -> None:
+        """Raise ``CommandError`` if a side was edited after its triggers were made."""
+        triggers = self.backend.triggers
+        assignments = self._get_assignments(side, triggers.sql_assign, alias="new")
+        for name, code in triggers.read_code(self.table).items():
+            is_current = all(assignment in code for assignment in assignments)
+            if self._get_trigger_prefix() in name and not is_current:
+                raise CommandError(
+                    f"The sync triggers of {self.table} have other expressions than "
+                    "the migration. The backfill hasn't run.\n"
+                    "Restore the earlier expressions. To change them, undo the rollout "
+                    "first."
+                )
 
     def get_backfill_sql(self, side: Side) -> str:
         """Return the UPDATE of :meth:`backfill`, without the conditions of a batch."""

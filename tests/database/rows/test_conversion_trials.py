@@ -1,11 +1,14 @@
 """A conversion that would lose values or fail is refused, and can then be undone."""
 
-from contextlib import nullcontext
+from collections.abc import Iterator
+from contextlib import nullcontext, suppress
 from datetime import date
+from functools import partial
 from typing import Any
 
 import pytest
 from django.core.management import CommandError
+from django.db import OperationalError, connection
 from django.db import migrations as m
 from django.db.models import (
     DateField,
@@ -21,7 +24,16 @@ from django.db.models import (
     Value,
 )
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Cast, Coalesce, Left, Lower, Now, Random
+from django.db.models.functions import (
+    Cast,
+    Coalesce,
+    Concat,
+    Left,
+    Lower,
+    Now,
+    Random,
+    Substr,
+)
 
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
@@ -43,6 +55,8 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session, press_ctrl_c
+from tests.support.kills import before_each_change
+from tests.support.sampling import Examples
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -284,6 +298,63 @@ def test_stopped_conversion_is_undone(
     with before_statement(statement, press_ctrl_c), pytest.raises(KeyboardInterrupt):
         migrate(PRE)
     assert_is_undone(before, first_step)
+
+
+@both_pipelines
+@pytest.mark.parametrize("null", [False, True])
+def test_conversion_is_undone_after_each_of_its_changes(
+    books: Books, examples: Examples, null: bool, first_step: list[str]
+) -> None:
+    field = IntegerField(null=null, default=0, db_index=True)
+    books.deploy("'', 3", a=field)
+    before = schema()
+    books.add(*convert(field, F("a") + 1, F("b") - 1))
+    changes: list[str] = []
+    with before_each_change(changes.append):
+        migrate(PRE)
+    migrate("--undo")
+
+    def stop(remaining: Iterator[int], change: str) -> None:
+        if next(remaining, None) is None:
+            raise OperationalError("The disk is full.")
+
+    for count in examples.choose(range(len(changes)), 2):
+        with (
+            suppress(CommandError),
+            before_each_change(partial(stop, iter(range(count)))),
+        ):
+            migrate(PRE)
+        connection.close()
+        execute(f"UPDATE shop_book SET a = {count}")
+        if "apply " in str(read_status()["temporary"]):
+            # On MySQL, any migration that has stopped halfway has to be finished first.
+            migrate(PRE, "shop", "0002_step")
+        output = migrate("--undo", *first_step) + migrate("--undo")
+        assert column("a") == [count]
+        assert (schema(), find_sync_triggers()) == (before, []), output
+
+
+@both_pipelines
+def test_backfill_does_not_run_under_the_triggers_of_other_expressions(
+    books: Books, first_step: list[str]
+) -> None:
+    def prefix_with(text: str) -> list[Any]:
+        forwards = Concat(Value(text), "a", output_field=TEXT)
+        return convert(TEXT, forwards, Substr("b", len(text) + 1))
+
+    books.deploy("'', 'value'", a=TEXT)
+    books.add(*prefix_with("é'\\%"))
+    backfill = r"UPDATE .shop_book. (?!.*1 = 0)"
+    for _ in range(2):
+        with before_statement(backfill, press_ctrl_c), pytest.raises(KeyboardInterrupt):
+            migrate(PRE)
+    books.correct(*prefix_with("x"))
+    with pytest.raises(CommandError, match="have other expressions"):
+        migrate(*first_step)
+    assert column("a") == ["value"]
+    migrate("--undo")
+    migrate(PRE)
+    assert column("b") == ["xvalue"]
 
 
 @both_pipelines

@@ -76,11 +76,9 @@ _FIND_TRIGGERS = """
     SELECT trigger_name FROM information_schema.triggers
     WHERE trigger_schema = database() AND event_object_table = %s
 """
-_FIND_TRIGGER_CODE = """
-    SELECT trigger_name, action_statement FROM information_schema.triggers
-    WHERE trigger_schema = database() AND event_object_table = %s
-        AND action_timing = 'BEFORE' AND event_manipulation = 'UPDATE'
-"""
+_FIND_UPDATE_TRIGGERS = (
+    f"{_FIND_TRIGGERS} AND action_timing = 'BEFORE' AND event_manipulation = 'UPDATE'"
+)
 _FIND_SYNC_TRIGGERS = """
     SELECT 1 FROM information_schema.triggers
     WHERE trigger_schema = database() AND trigger_name LIKE concat(%s, '%%')
@@ -194,11 +192,18 @@ class MySQLTriggers(Triggers):
     """Two triggers for each conversion, which run as the account that creates them."""
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
-    sql_find_code = _FIND_TRIGGER_CODE
     sees_generated_keys = False
 
     def find_on(self, table: str) -> list[str]:
         return self.backend.query_values(_FIND_TRIGGERS, table)
+
+    def read_code(self, table: str) -> dict[str, str]:
+        code = {}
+        for name in self.backend.query_values(_FIND_UPDATE_TRIGGERS, table):
+            # information_schema has the strings of the code without their escapes.
+            [row] = self.backend.query_rows(f"SHOW CREATE TRIGGER {self.quote(name)}")
+            code[name] = row[2]
+        return code
 
     def are_visible(self, table: str) -> bool:
         return not privileges.find_missing(self.backend, table, ["TRIGGER"])

@@ -74,13 +74,12 @@ class PostgreSQLTriggers(Triggers):
 
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
-    sql_find_code = _FIND_CODE
 
     def find_on(self, table: str) -> list[str]:
         return self.backend.query_values(_FIND_NAMES, self.quote(table))
 
-    def _find_matching(self, table: str, pattern: str) -> list[str]:
-        return super()._find_matching(self.quote(table), pattern)
+    def read_code(self, table: str) -> dict[str, str]:
+        return dict(self.backend.query_rows(_FIND_CODE, self.quote(table)))
 
     def find_missing_privilege(self, table: str) -> str | None:
         table = self.quote(table)

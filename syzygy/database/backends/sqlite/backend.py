@@ -27,9 +27,6 @@ _FIND_VIEWS = "SELECT name FROM sqlite_master WHERE type = 'view'"
 _FIND_SYNC_TRIGGERS = (
     "SELECT 1 FROM sqlite_master WHERE type = 'trigger' AND name LIKE %s || '%%'"
 )
-_FIND_TRIGGER_CODE = (
-    "SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND tbl_name = %s"
-)
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
@@ -62,12 +59,14 @@ class SQLiteTriggers(Triggers):
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
-    sql_find_code = _FIND_TRIGGER_CODE
     resolves_bare_columns = True
 
     def find_on(self, table: str) -> list[str]:
+        return list(self.read_code(table))
+
+    def read_code(self, table: str) -> dict[str, str]:
         objects = read_objects(self.backend, table)
-        return [name for kind, name, _ in objects if kind == "trigger"]
+        return {name: sql for kind, name, sql in objects if kind == "trigger"}
 
     def find_conflicting(
         self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
