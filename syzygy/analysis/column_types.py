@@ -29,7 +29,7 @@ WIDENED_TYPES = {
     *(name for name in _INTEGER_BITS if not name.endswith("AutoField")),
 }
 
-# The kinds between which a cast keeps the meaning of a value, in both directions.
+# The kinds that can be cast to each other, possibly with a loss.
 _RELATED_KINDS = [
     {"integer", "decimal", "FloatField"},
     {"integer", "BooleanField"},

@@ -163,15 +163,20 @@ def describe_casts(conversion: operations.ConvertFields) -> Iterator[str]:
                 zone = connections[DEFAULT_DB_ALIAS].timezone_name
                 yield f"For the casts, a day begins at midnight in {zone}."
             detail = _find_dropped_detail(old, new)
-        case [Cast(output_field=IntegerField()), Case()]:
-            detail = "the difference between some numbers"
+        case [Cast(), Case() as flag] if _is_flag(flag):
+            detail = "the difference between numbers that become the same flag"
         case _:
             return
     if detail:
         yield (
-            f'It may drop {detail}. "migrate --pre-deploy" refuses that for the '
-            "existing rows. [lossy-conversion]"
+            f'It may drop {detail}. "migrate --pre-deploy" refuses the conversion if '
+            "an existing row is affected. [lossy-conversion]"
         )
+
+
+def _is_flag(expression: Case) -> bool:
+    # The property "output_field" would fail for an expression that declares none.
+    return isinstance(vars(expression).get("output_field"), BooleanField)
 
 
 def _find_dropped_detail(old: Field, new: Field) -> str | None:

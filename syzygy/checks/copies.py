@@ -168,8 +168,8 @@ def describe_unreversed_copies(schedule: Schedule, backend: Backend) -> Iterator
         yield (
             f"{migration} may have copied {format_names(names)}, and has no reverse "
             "that copies the values back. The rollback drops their only copy, with the "
-            "new release's columns and tables. Save the values before its second "
-            "command."
+            "new release's columns and tables. Back up the values before you finish "
+            "the rollback."
         )
 
 
@@ -243,7 +243,7 @@ def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[s
             "This rollout has both a data migration "
             f"({format_names(sorted(migrations))}) and a drop "
             f"({format_names(sorted(drops))}). If the data migration copies what is "
-            "dropped, writes during the rollout are lost. [{COPY_THEN_DROP}]"
+            f"dropped, writes during the rollout are lost. [{COPY_THEN_DROP}]"
         )
 
 

@@ -91,10 +91,10 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
 def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     """A pending migration of a third-party app may break a release.
 
-    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. The
-    exception is ``copy-then-drop``, which is an error in any app. So is a migration
-    that the command refuses. Only ``check_migrations`` with a database finds these:
-    ``--since`` and ``--all`` can't see which migrations an upgrade brings.
+    By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Two
+    cases are errors: ``copy-then-drop``, and a migration with no safe stage or order.
+    Only ``check_migrations`` with a database finds these: ``--since`` and ``--all``
+    can't see which migrations the upgrade of a dependency brings.
     """
     found = examine(planner.loader, planner.schedule, planner.connection)
     yield from found.third_party_copies

@@ -44,8 +44,8 @@ syzygy.operations.
 A Backfill runs after the rollout, and its file needs atomic = False. Give it an
 expression on one row, or from_row=function. It must be idempotent. Don't keep a counter
 in memory, because the counter would start again after an interruption.
-After an interruption, "A row for each row", "Initialize", "Rewrite" and "Move" resume.
-The other recipes start again. "Large tables" in docs/data-migrations.rst has a form of
+After an interruption, "A row for each row", "Initialize", "Rewrite" and ConvertFields
+resume. The others start again. "Large tables" in docs/data-migrations.rst has a form of
 "Derive" that resumes, and a much faster form of "A row for each row".
 Give a RunPython the reverse RunPython.noop, unless its recipe has a reverse.
 In a RunPython, pass the database that is being migrated to each query and transaction:

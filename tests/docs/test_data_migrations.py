@@ -525,7 +525,7 @@ def test_each_recipe_has_the_same_duties_on_the_page_and_in_the_explanation() ->
     part = PAGE[PAGE.index("\nSeed\n") : PAGE.index("\nWhat a rollback does\n")]
     _, *sections = re.split(r"\n(.+)\n[-~]{4,}\n", part)
     on_page = dict(zip(sections[::2], map(read_duties, sections[1::2]), strict=True))
-    in_table = set(re.findall(r" `(.+)`_ +It ", PAGE))
+    in_table = set(re.findall(r" `(.+)`_  +[A-Z]", PAGE))
     assert {"Seed"} < in_table <= on_page.keys()
 
     paragraphs = check_migrations("--explain", "recipes").split("\n\n")

@@ -40,8 +40,8 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps, make_check_step
 
 _REMOVE_OR_CONVERT = (
-    "Remove that cause with an earlier command. Or, unless the field is a key or has a "
-    "db_default, add a field of the new type, and use ConvertFields."
+    "Remove that cause by hand, or in an earlier rollout. Or, unless the field is a "
+    "key or has a db_default, add a field of the new type, and use ConvertFields."
 )
 
 

@@ -60,9 +60,9 @@ _CONVERT_IN_APPLICATION = (
 _REGENERATE = (
     "Give the field another name. Or, if the old field is generated too, remove it and "
     "add it in one migration. The old release then reads the new values, and on MySQL "
-    f"fails between the two statements. {IMPORT_STAGE} Add to that migration's class:\n"
+    "fails between the two statements. Add to that migration's class:\n"
     "  # syzygy: ignore[replace-field, wrong-stage]\n"
-    "  stage = Stage.PRE_DEPLOY"
+    f"  stage = Stage.PRE_DEPLOY\n{IMPORT_STAGE}"
 )
 _OVERRIDE_TYPE = (
     "If both releases can use the same column, use syzygy.operations.AlterField."

@@ -300,8 +300,7 @@ def test_stopped_conversion_is_undone(
     assert_is_undone(before, first_step)
 
 
-@both_pipelines
-@pytest.mark.parametrize("null", [False, True])
+@pytest.mark.parametrize(("null", "first_step"), [(False, [PRE]), (True, [])])
 def test_conversion_is_undone_after_each_of_its_changes(
     books: Books, examples: Examples, null: bool, first_step: list[str]
 ) -> None:

@@ -218,7 +218,7 @@ def test_causes_outside_of_the_migration_can_be_removed(
     assert "Remove MIGRATION_ONLINE_DDL from the settings" in refusal()
     del settings.MIGRATION_ONLINE_DDL
     execute("GRANT SELECT (pages) ON shop_book TO PUBLIC")
-    assert "Remove that cause with an earlier command" in refusal()
+    assert "Remove that cause by hand" in refusal()
     execute("REVOKE SELECT (pages) ON shop_book FROM PUBLIC")
     deploy()
 

@@ -247,7 +247,7 @@ def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
 def refuse_undo_of_earlier_release(loader: Loader, selection: Selection) -> None:
     """Refuse a bare ``--undo`` by a release whose own rollout has never begun.
 
-    A refused ``--pre-deploy`` records no rollout, so the last one is still live.
+    Most refusals of ``--pre-deploy`` record no rollout, so the last one is still live.
     """
     undo = selection.undo
     if undo is None or undo.argument != LAST or not undo.migrations:
@@ -263,7 +263,8 @@ def refuse_undo_of_earlier_release(loader: Loader, selection: Selection) -> None
             raise CommandError(
                 f"{migration} isn't deployed, so {undo.describe()} may belong to an "
                 "earlier release that is still running. Nothing was undone.\n"
-                "A refused deployment needs no undo. To revert that rollout anyway, "
+                "If the deployment has applied nothing, you need no undo. "
+                "To revert that rollout anyway, "
                 f'pass "--undo {rollout.id}".'
             )
 
