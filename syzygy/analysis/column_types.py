@@ -246,6 +246,11 @@ def can_cast(old: Field, new: Field) -> bool:
     if hasattr(old, "srid") and hasattr(new, "srid"):
         return bool(old.srid == new.srid)
     kinds = {get_kind(old), get_kind(new)}
+    is_postgresql = connections[DEFAULT_DB_ALIAS].vendor == "postgresql"
+    if kinds == {"text", "GenericIPAddressField"}:
+        return not is_postgresql  # Its cast appends a netmask.
+    if kinds == {"text", "UUIDField"}:
+        return is_postgresql  # Other databases may store a UUID without its hyphens.
     if len(kinds) == 1 or "text" in kinds:
         return True
     return any(kinds <= related for related in _RELATED_KINDS)

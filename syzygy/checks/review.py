@@ -92,7 +92,7 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     """A pending migration of a third-party app may break a release.
 
     By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Two
-    cases are errors: ``copy-then-drop``, and a migration with no safe stage or order.
+    cases are errors: ``copy-then-drop``, and a migration that can't be scheduled.
     Only ``check_migrations`` with a database finds these: ``--since`` and ``--all``
     can't see which migrations the upgrade of a dependency brings.
     """

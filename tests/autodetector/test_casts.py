@@ -11,8 +11,14 @@ from django.db import models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
+from tests.settings import VENDOR
 from tests.support.books import Books, column, execute, migrate
 from tests.support.fields import char, money
+
+# A field whose cast to text isn't the text that Django reads.
+SPELLED_OTHERWISE = (
+    models.GenericIPAddressField if VENDOR == "postgresql" else models.UUIDField
+)
 
 
 def change_type(field: models.Field, db_column: str | None = "b") -> str:
@@ -36,6 +42,7 @@ def change_type(field: models.Field, db_column: str | None = "b") -> str:
         (models.IntegerField(), models.DurationField()),
         (models.DateTimeField(), models.TimeField()),
         (models.IntegerField(), models.UUIDField()),
+        (SPELLED_OTHERWISE(), char(50)),
     ],
 )
 def test_cast_without_a_meaning_is_neither_advised_nor_written(

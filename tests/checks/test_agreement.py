@@ -44,6 +44,7 @@ GUARDS = {
     },
     "the server, its catalog or its privileges": {
         "refuse_conflicting_triggers",
+        "refuse_edited_fields",
         "refuse_index_on_text",
         "refuse_missing_privileges",
         "refuse_missing_time_zones",

@@ -4,17 +4,26 @@ A trial only reads. It needs only the columns of one side, from which a subquery
 computes the other side. So ``migrate`` can refuse a conversion before its first change.
 """
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.core.management import CommandError
 from django.db.models import AutoField, Field
 from django.db.models.sql import Query
 
+from syzygy.analysis.column_types import find_custom_classes, get_kind, get_size
 from syzygy.database.backends.errors import Declined
 from syzygy.database.rows.conversions import Conversion, Side
 from syzygy.database.rows.fields import get_column, get_key_columns
 from syzygy.database.rows.verification import find_unverified_row, format_key
 from syzygy.utils import internals
+
+# By the kind of a field: what introspection calls the columns that keep its detail.
+_EXACT_TYPES = {
+    "text": {"CharField", "TextField"},
+    "decimal": {"DecimalField"},
+    "FloatField": {"FloatField"},
+    "DateTimeField": {"DateTimeField"},
+}
 
 
 class Loss(NamedTuple):
@@ -94,6 +103,39 @@ def refuse_conflicting_triggers(conversion: Conversion) -> None:
             "Drop that trigger until the conversion has ended, and run the command "
             "again."
         )
+
+
+def refuse_edited_fields(conversion: Conversion) -> None:
+    """Raise ``CommandError`` if a new column may round the values of its own field.
+
+    Its ``AddField`` was edited after it had run, for example to avoid a loss. A sync
+    trigger would copy the rounded values back.
+    """
+    columns = conversion.backend.read_table(conversion.table).columns
+    for field in conversion.get_fields(conversion.forwards):
+        column = columns.get(get_column(field))
+        if column and _may_round(conversion, column, field):
+            raise CommandError(
+                f"{conversion.table}.{column.name} was added with another type than "
+                "its field has now. The old fields are unchanged.\n"
+                "Undo the rollout, and then run the command again."
+            )
+
+
+def _may_round(conversion: Conversion, column: Any, field: Field) -> bool:
+    """Compare a field with the ``FieldInfo`` of its column."""
+    kind = get_kind(field)
+    if kind not in _EXACT_TYPES or find_custom_classes(field, {"db_type"}):
+        return False
+    introspection = conversion.connection.introspection
+    try:
+        column_type = introspection.get_field_type(column.type_code, column)
+    except KeyError:  # Django knows the columns of all these fields.
+        return True
+    if column_type not in _EXACT_TYPES[kind]:
+        return True
+    places = get_size(field, "decimal_places")
+    return column.scale is not None and column.scale < places
 
 
 def require_repeatable(conversion: Conversion, side: Side) -> None:

@@ -307,7 +307,10 @@ class Synchronizer:
         if not gets_triggers or conversion.is_backfilled(self.database.journal):
             return
         conversion_trials.require_repeatable(conversion, added_side)
-        if self._refuse_losses and not is_backward:
+        if is_backward:
+            return
+        conversion_trials.refuse_edited_fields(conversion)
+        if self._refuse_losses:
             written = self.loader.disk_migrations[owner]
             position = list(written.operations).index(operation)
             self._refuse_losses(conversion, written, position)

@@ -53,7 +53,7 @@ from tests.support.books import (
     read_status,
     rename_by_conversion,
 )
-from tests.support.fields import char
+from tests.support.fields import char, money
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.kills import before_each_change
 from tests.support.sampling import Examples
@@ -173,6 +173,25 @@ def test_refusal_shows_what_is_lost(
     with pytest.raises(CommandError, match=shown):
         migrate(PRE)
     migrate()  # A laptop applies what production has applied.
+
+
+@only_servers
+@pytest.mark.parametrize("first_field", [money(9, 2, null=True), NUMBER])
+def test_field_that_is_widened_after_its_column_was_added_is_refused(
+    books: Books, first_field: Field
+) -> None:
+    books.deploy("'', 1.125", a=FloatField(null=True))
+    books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
+    books.add(*convert(first_field, F("a"), F("b")))
+    with pytest.raises(CommandError, match=LOSSY):
+        migrate(PRE)
+    books.correct(*convert(money(9, 4, null=True), F("a"), F("b")))
+    with pytest.raises(CommandError, match="was added with another type"):
+        migrate(PRE)
+    migrate("--undo")
+    migrate(PRE)
+    migrate()
+    assert column("b") == [1.125]
 
 
 def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) -> None:
