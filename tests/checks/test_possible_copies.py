@@ -57,6 +57,7 @@ def test_one_line_names_both(books: Books, files: Files) -> None:
     assert label == "Note"
     assert "shop.0003_step" in line
     assert "shop.book.pages" in line
+    assert "[copy-then-drop]" in line
     assert f"::notice::{line}" in check_migrations("--format=github")
     assert migrate("--pre-deploy").count(f"WARNING: {line}") == 1
 

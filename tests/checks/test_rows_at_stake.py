@@ -135,6 +135,7 @@ def test_rows_that_are_corrected_first_get_no_warning(
     write(shop, 3, REQUIRE, POST)
     for output in plan_and_run():
         assert re.findall(r"(\w+): Existing rows", output) == notes
+        assert ("Rows with NULL" in output) == bool(notes)
     migrate()
 
 
