@@ -121,7 +121,7 @@ def test_query_of_all_rows_has_no_statement_timeout(books: Books, name: str) -> 
     timeouts = {}
 
     def note_timeout(run: Any, sql: str, *arguments: Any) -> Any:
-        is_limited = re.search(r'"id" (>|<|=|IN)|ORDER BY|1 = 0', sql)
+        is_limited = re.search(r'"id" (>|<|=|IN)|ORDER BY|1 = 0|book" LIMIT 1', sql)
         if re.match(r'SELECT .* FROM "shop_book"', sql) and not is_limited:
             [(timeouts[sql],)] = query("SHOW statement_timeout")
         return run(sql, *arguments)

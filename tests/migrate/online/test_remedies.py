@@ -100,7 +100,7 @@ def deploy() -> None:
             "Move the change to the schema to a migration of its own",
             [
                 (sql("ALTER TABLE shop_book ADD n int"), ""),
-                (sql("UPDATE shop_book SET n = 1"), ""),
+                (sql("UPDATE shop_book SET n = 1"), "stage = Stage.PRE_DEPLOY"),
             ],
         ),
         (
