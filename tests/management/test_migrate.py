@@ -149,13 +149,15 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
     found = re.findall(
         r"(.+: \d+)\. This query finds them: (.+)", capsys.readouterr().out
     )
-    assert [problem.strip() for problem, _ in found] == [
+    expected = [
         "Rows violating no_other in shop_product: 1",
         "Duplicates violating only_one in shop_product: 1",
         "Rows with NULL for name in shop_product: 2",
         "Duplicates of name, size in shop_product: 1",
-        "Duplicates violating any_case in shop_product: 1",
     ]
+    if connection.features.supports_expression_indexes:  # Or else Django omits it.
+        expected.append("Duplicates violating any_case in shop_product: 1")
+    assert [problem.strip() for problem, _ in found] == expected
     for problem, query in found:
         with connection.cursor() as cursor:
             cursor.execute(query)

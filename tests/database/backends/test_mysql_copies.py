@@ -21,8 +21,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import CASCADE, Field, Q, Value
 from django.db.models.functions import Lower
 
+from syzygy import Stage
 from syzygy.database.backends.errors import DEADLOCK, get_code
-from syzygy.operations import Backfill
+from syzygy.operations import AlterField, Backfill
 from tests.support import ROOT
 from tests.support.books import (
     Books,
@@ -256,7 +257,12 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
 ) -> None:
     make_large(books, settings, x=old)
-    books.add(alter(new), comment="# syzygy: ignore[alter-type, ambiguous-stage]")
+    books.add(alter(new))
+    if "error[alter-type]" in check_migrations("--all"):
+        books.correct(
+            AlterField("Book", "x", new, Stage.PRE_DEPLOY),
+            comment="# syzygy: ignore[alter-type]",
+        )
     advice = 'add db_column="x_new" to the field, and run makemigrations again'
     if advised:
         assert ("or a BigIntegerField" in migrate("--plan")) != copies_online()
@@ -347,6 +353,7 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
     assert sorted(announced) == ["shop_book", "shop_shelf", "shop_shelf_books"]
     migrate()
     books.add(m.RenameModel("Book", "Volume"), comment="# syzygy: ignore[rename-model]")
+    books.declare_pre_deploy("shop", "0003_step")
     assert "to check a foreign key to shop_book again" in check_migrations("--all")
 
 
