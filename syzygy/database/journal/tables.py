@@ -206,7 +206,8 @@ class Journal:
 
     def _fetch(self, rows: QuerySet[Model]) -> list[Row]:
         """Run a query as raw SQL, which ORM caches such as django-cachalot pass on."""
-        if not self.exists():
+        # Another command may have created the tables since _select() missed them.
+        if rows.query.is_empty():
             return []
         compiler = rows.query.get_compiler(connection=self.connection)
         sql, params = compiler.as_sql()

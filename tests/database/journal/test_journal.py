@@ -6,6 +6,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import count
 from typing import Any
 
 import pytest
@@ -26,6 +27,7 @@ from django.db.models.functions import Cast
 from django.test.utils import CaptureQueriesContext
 
 from syzygy.database.journal.lock import migration_lock
+from syzygy.database.journal.tables import Journal
 from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
@@ -651,3 +653,21 @@ def test_owner_gets_grants_if_it_cannot_own_the_journal(
     with connected(shop, assume_role=second):
         migrate()
     assert_finished(shop)
+
+
+@pytest.mark.parametrize("moment", range(4))
+def test_journal_can_be_read_while_another_command_creates_it(
+    books: Books, moment: int
+) -> None:
+    books.deploy("'a'")
+    Journal(connection).drop_tables_if_empty()
+    assert not Journal(connection).exists()
+    statements = count()
+
+    def create_journal(run: Any, *arguments: Any) -> Any:
+        if next(statements) == moment:
+            Journal(connection).ensure_tables()
+        return run(*arguments)
+
+    with connection.execute_wrapper(create_journal):
+        assert Journal(connection).get_open() == []
