@@ -16,7 +16,7 @@ from contextlib import (
 )
 from threading import Timer
 
-from django.db import OperationalError, transaction
+from django.db import InterfaceError, OperationalError, transaction
 
 from syzygy.analysis.sql.transactions import TransactionControl, get_control
 from syzygy.database.backends import errors
@@ -125,7 +125,8 @@ def _scope_of_lock(holder: Backend) -> Iterator[None]:
     finally:
         # A session that has ended has no locks. The next check or attempt reports that.
         if not session.closed:
-            with suppress(OperationalError):
+            # psycopg2 raises InterfaceError if it has just found the session closed.
+            with suppress(InterfaceError, OperationalError):
                 holder.execute("ROLLBACK")
 
 
