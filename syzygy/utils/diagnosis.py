@@ -12,7 +12,7 @@ from types import FrameType
 
 from django.core.exceptions import FieldDoesNotExist, FieldError, ImproperlyConfigured
 from django.core.management import CommandError
-from django.db import DatabaseError, Error
+from django.db import Error
 from django.db.migrations import Migration, exceptions
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
@@ -164,7 +164,8 @@ def _get_notes(error: BaseException) -> list[str]:
 
 def _explain(error: Exception) -> list[str] | None:
     """Return the lines of a message, or ``None`` if the error needs its traceback."""
-    if isinstance(error, DatabaseError):
+    # For a lost connection, psycopg2 may raise an error that isn't a DatabaseError.
+    if isinstance(error, Error):
         return _explain_database_error(error)
     message = _explain_known_error(error) or _explain_by_origin(error)
     if not message:
@@ -172,7 +173,7 @@ def _explain(error: Exception) -> list[str] | None:
     return [message, *_get_notes(error)]
 
 
-def _explain_database_error(error: DatabaseError) -> list[str]:
+def _explain_database_error(error: Error) -> list[str]:
     reason = describe_first_error(error) + _get_server_message(error)
     origin = find_origin(error)
     if not origin.label:
@@ -199,7 +200,7 @@ def describe_first_error(error: BaseException) -> str:
     return f"{type(first).__name__}: {first}\n"
 
 
-def _get_server_message(error: DatabaseError) -> str:
+def _get_server_message(error: Error) -> str:
     if not error.args:
         return str(error).strip()
     # MySQL's driver passes the error's number as the first argument.
