@@ -12,20 +12,13 @@ nothing, and exits with status 1 if a page is out of date.
 """
 
 import argparse
-import ast
 import inspect
 import os
-import pkgutil
 import re
 import sys
 import textwrap
 from collections.abc import Iterator
-from importlib import import_module
-from itertools import groupby
-from operator import attrgetter
 from pathlib import Path
-from types import ModuleType
-from typing import NamedTuple
 
 import django
 
@@ -43,11 +36,9 @@ from django.core.management import (  # noqa: E402
     load_command_class,
 )
 
-from syzygy import conf, operations  # noqa: E402
-from syzygy.checks import system as checks  # noqa: E402
+from syzygy import conf  # noqa: E402
+from syzygy.checks.explanations import read_rules, read_system_checks  # noqa: E402
 from syzygy.checks.review import get_explanations  # noqa: E402
-from syzygy.stages import rules  # noqa: E402
-from syzygy.stages.rules.verdicts import AMBIGUOUS  # noqa: E402
 
 COMMAND = "python docs/generate.py"
 GENERATED = re.compile(
@@ -96,8 +87,18 @@ def describe_settings() -> Iterator[str]:
 
 
 def describe_checks() -> Iterator[str]:
-    """Yield a section for each check of ``check_migrations``, without its examples."""
-    for code, explanation in sorted(get_explanations().items()):
+    """Yield a section for each check of ``check_migrations``."""
+    yield from describe_codes(get_explanations())
+
+
+def describe_rules() -> Iterator[str]:
+    """Yield a section for each rule that finds an operation unsafe."""
+    yield from describe_codes(read_rules())
+
+
+def describe_codes(explanations: dict[str, str]) -> Iterator[str]:
+    """Yield a section for each code, without its bad and good examples."""
+    for code, explanation in sorted(explanations.items()):
         yield format_heading(code, "~")
         text, _, _ = explanation.partition("\n\nBad")
         yield text.strip()
@@ -105,13 +106,7 @@ def describe_checks() -> Iterator[str]:
 
 def describe_system_checks() -> Iterator[str]:
     """Yield a list item for each code that the docstring of a system check has."""
-    descriptions = {}
-    for name, function in vars(checks).items():
-        if name.startswith("check_"):
-            docstring = inspect.getdoc(function)
-            _, *pieces = re.split(r"^([EW]\d{3}): ", docstring, flags=re.MULTILINE)
-            descriptions.update(zip(pieces[::2], pieces[1::2], strict=True))
-    for code, description in sorted(descriptions.items()):
+    for code, description in sorted(read_system_checks().items()):
         yield wrap(f"``syzygy.{code}``: {description}", bullet="- ")
 
 
@@ -158,63 +153,6 @@ def format_usage(option: argparse.Action) -> str:
     if option.nargs == argparse.OPTIONAL:
         return f"{flag} [{value}]"
     return f"{flag} {value}"
-
-
-class Rule(NamedTuple):
-    """The code and the reason of a verdict that an operation is unsafe."""
-
-    code: str
-    reason: str
-
-
-def describe_rules() -> Iterator[str]:
-    """Yield a definition for each code, with the reasons that have this code."""
-    found = pkgutil.walk_packages(rules.__path__, f"{rules.__name__}.")
-    modules = [import_module(module.name) for module in found]
-    modules.append(operations)  # It has the rules of Syzygy's own operations.
-    all_rules = {rule for module in modules for rule in find_rules(module)}
-    for code, group in groupby(sorted(all_rules), key=lambda rule: rule.code):
-        if code == AMBIGUOUS:
-            continue  # Its whole reason is computed. The check "unsafe" explains it.
-        reasons = "\n\n".join(wrap(rule.reason, INDENT) for rule in group)
-        yield f"``{code}``\n{reasons}"
-
-
-def find_rules(module: ModuleType) -> Iterator[Rule]:
-    """Yield a rule for each call of ``unsafe()`` in a module."""
-    tree = ast.parse(inspect.getsource(module))
-    nodes = sorted(ast.walk(tree), key=lambda node: getattr(node, "lineno", 0))
-    # The text that each variable was last assigned, up to the current line.
-    variables = {
-        name: value for name, value in vars(module).items() if isinstance(value, str)
-    }
-    for node in nodes:
-        if isinstance(node, ast.Assign):
-            name = ast.unparse(node.targets[0])
-            variables[name] = read_text(node.value, variables)
-        elif isinstance(node, ast.Call) and ast.unparse(node.func) == "unsafe":
-            code, reason, *_ = node.args
-            yield Rule(read_code(code, module), read_text(reason, variables))
-
-
-def read_code(node: ast.expr, module: ModuleType) -> str:
-    """Return a code that is a literal, or a name such as ``CONVERT.code``."""
-    if isinstance(node, ast.Constant):
-        return str(node.value)
-    return attrgetter(ast.unparse(node))(module)
-
-
-def read_text(node: ast.expr, variables: dict[str, str]) -> str:
-    """Return the text of an expression, with ``…`` for what is computed."""
-    if isinstance(node, ast.Constant):
-        return str(node.value)
-    if isinstance(node, ast.Name):
-        return variables.get(node.id, "…")
-    if isinstance(node, ast.FormattedValue):
-        return read_text(node.value, variables)
-    if isinstance(node, ast.JoinedStr):
-        return "".join(read_text(value, variables) for value in node.values)
-    return "…"
 
 
 def describe_manifests() -> Iterator[str]:

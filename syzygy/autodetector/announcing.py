@@ -2,14 +2,14 @@
 
 from collections.abc import Iterator, Sequence
 from copy import copy
-from textwrap import indent
+from dataclasses import replace
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.migrations import Migration, RenameModel
 
 from syzygy.checks.gaps import report_gaps
 from syzygy.checks.operation import LintedOperation, get_subjects
-from syzygy.checks.rows_at_stake import describe_renamed_models
+from syzygy.checks.rows_at_stake import diagnose_renamed_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
@@ -17,6 +17,12 @@ from syzygy.stages.classifier import judge_rollouts
 from syzygy.stages.rules.verdicts import ADD_UNIQUE
 from syzygy.stages.schedule import Schedule, make_schedule
 from syzygy.stages.split import get_key
+from syzygy.utils.diagnostics import Level, render
+
+_OTHERS_MAY_BE_PENDING = (
+    "If other migrations are pending, some of these edits may not work. "
+    '"check_migrations" lists those that do.'
+)
 
 
 def describe_stages(
@@ -45,14 +51,18 @@ def describe_stages(
         elif stage:
             when = "before" if Stage(stage) is Stage.PRE_DEPLOY else "after"
             yield f"  {migration}  {Stage(stage)}: {when} the rollout"
-        for finding in findings:
-            yield indent(finding.details, "    ")
-    if gaps:
-        yield (
-            "  If other migrations are pending, some of these edits may not work. "
-            '"check_migrations" lists those that do.'
-        )
     yield from _describe_consequences(subjects)
+    # The files are written, so the gaps are errors only for the other commands.
+    warnings = [
+        replace(
+            gap.diagnose(),
+            level=Level.WARNING,
+            location=gap.migration,
+            advice=f"{gap.fix}\n{_OTHERS_MAY_BE_PENDING}",
+        )
+        for gap in gaps
+    ]
+    yield from render([*warnings, *diagnose_renamed_models(subjects)])
 
 
 def _describe_consequences(subjects: Sequence[LintedOperation]) -> Iterator[str]:
@@ -62,8 +72,6 @@ def _describe_consequences(subjects: Sequence[LintedOperation]) -> Iterator[str]
             f"  The new release can't rely on the new {' or '.join(kinds)} "
             'constraint until "migrate" has run.'
         )
-    for warning in describe_renamed_models(subjects):
-        yield f"WARNING: {warning}"
 
 
 def _renames_model(migrations: Sequence[Migration]) -> bool:

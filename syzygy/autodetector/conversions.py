@@ -33,7 +33,9 @@ from syzygy.analysis.column_types import (
 from syzygy.analysis.fields import find_field, get_column
 from syzygy.analysis.states import ModelKey, model_key
 from syzygy.analysis.table_changes import is_referenced
+from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.exceptions import Refused
+from syzygy.stages.rules.verdicts import ALTER_TYPE, unsafe
 
 _CONVERT_BY_HAND = (
     "Give the new field another name, and write a ConvertFields operation."
@@ -71,16 +73,11 @@ def _rewrite_alteration(
     model = app_label, model_name
     states = state, _apply_constraint_changes(migration, model, state)
     if all(is_referenced(name, old_field, model, each) for each in states):
-        raise Refused(
-            f"{operation.describe()}: "
-            "an index, a constraint or a foreign key refers to the field.\n"
-            f"{_CONVERT_BY_HAND}"
+        raise _refuse(
+            operation, "An index, a constraint or a foreign key refers to the field."
         )
     if not can_cast(old_field, operation.field):
-        raise Refused(
-            f"{operation.describe()}: no cast converts between the two types.\n"
-            f"{_CONVERT_BY_HAND}"
-        )
+        raise _refuse(operation, "No cast converts between the two types.")
     return _make_conversion(operation, old_field)
 
 
@@ -191,3 +188,8 @@ def _find_dropped_detail(old: Field, new: Field) -> str | None:
     if new_kind == "FloatField" and is_long:
         return "the digits after the first 15"
     return None
+
+
+def _refuse(operation: Operation, reason: str) -> Refused:
+    verdict = unsafe(ALTER_TYPE, reason, _CONVERT_BY_HAND)
+    return refuse_changes([diagnose_unsafe(operation, verdict)])

@@ -18,6 +18,7 @@ from syzygy.analysis.description import Description, get_parts
 from syzygy.analysis.fields import get_options
 from syzygy.analysis.graph import MigrationKey
 from syzygy.autodetector.conversions import add_conversions
+from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.autodetector.renames import RenameDetector, keep_tables
 from syzygy.constants import Stage
 from syzygy.exceptions import Refused
@@ -38,6 +39,7 @@ from syzygy.stages.rules.verdicts import (
     describe_failure,
 )
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import Diagnostic, Level
 
 # The variants of Django's operations that take a stage, by the name of the class.
 _STAGED_OPERATIONS: dict[str, type[Operation]] = {
@@ -115,7 +117,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         self.migrations: dict[str, list[Migration]] = {
             app_label: [] for app_label in found
         }
-        self.refusals: list[str] = []
+        self.refusals: list[Diagnostic] = []
         # The migrations that are written in place of each detected one.
         self._replacements: dict[MigrationKey, list[Migration]] = {}
 
@@ -132,7 +134,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             self._add_migrations(judged)
 
         if self.refusals:
-            raise Refused("\n\n".join(self.refusals))
+            raise refuse_changes(self.refusals)
         return self.migrations
 
     def _add_migrations(self, whole: JudgedMigration) -> None:
@@ -183,8 +185,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         answer = self._ask_for_stage(operation, verdict)
         if answer == _Answer.QUIT:
             # Carry on, so that the error lists all unsafe changes.
-            refusal = _describe_refusal(operation, verdict)
-            self.refusals.append(refusal)
+            self.refusals.append(_diagnose_refusal(operation, verdict))
         stage = Stage.POST_DEPLOY
         if answer == _Answer.PRE_DEPLOY:
             stage = Stage.PRE_DEPLOY
@@ -204,7 +205,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         questioner = self.questioner
         is_interactive = isinstance(questioner, InteractiveMigrationQuestioner)
         if is_interactive and class_name in _STAGED_OPERATIONS:
-            question = _describe_unsafe(operation, verdict)
+            question = str(diagnose_unsafe(operation, verdict))
             choices = _get_choices(verdict)
             answer = internals.ask_for_choice(questioner, question, choices)
             if answer == _Answer.QUIT:
@@ -230,10 +231,14 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             if judged.verdict.required
         ]
         listing = "; ".join(descriptions)
-        self.refusals.append(
-            f"No rollout can apply these changes in order: {listing}.\n"
-            "Make the changes in two releases."
+        refusal = Diagnostic(
+            Level.ERROR,
+            code="ambiguous-plan",
+            location=app_label,
+            reason=f"No rollout can apply these changes in order: {listing}.",
+            advice="Make the changes in two releases.",
         )
+        self.refusals.append(refusal)
 
     def _add_migration(
         self, judged_operations: list[JudgedOperation], detected: Migration
@@ -325,20 +330,16 @@ def _get_choices(verdict: Verdict) -> list[str]:
     return list(choices.values())
 
 
-def _describe_unsafe(operation: Operation, verdict: Verdict) -> str:
-    return f"{operation.describe()}: no stage is safe. {verdict.reason}\n{verdict.fix}"
-
-
-def _describe_refusal(operation: Operation, verdict: Verdict) -> str:
-    text = _describe_unsafe(operation, verdict)
+def _diagnose_refusal(operation: Operation, verdict: Verdict) -> Diagnostic:
+    fix = verdict.fix
     if type(operation).__name__ in _RENAME_QUESTIONS:
         # Without a terminal, a removal next to a similar addition is taken for a
         # rename.
-        text += (
+        fix += (
             "\nIf nothing was renamed, run makemigrations twice: "
             "first add, then remove. That drops the old values."
         )
-    return text
+    return diagnose_unsafe(operation, verdict._replace(fix=fix))
 
 
 def _with_stage(operation: Operation, stage: Stage) -> Operation:

@@ -23,6 +23,7 @@ from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.rules.verdicts import FALLBACK, Verdict
 from syzygy.stages.split import get_first_part_key, get_graph_key
+from syzygy.utils.diagnostics import make_error
 
 _CLASS_LINE = "\n\nclass Migration(migrations.Migration):\n"
 _IMPORTS = re.compile(r"(?:^(?:from|import) .*\n)+", re.MULTILINE)
@@ -48,10 +49,12 @@ def refuse_optimization(original: Migration, optimized: Migration) -> None:
     """Raise :class:`Refused` if the optimized file would lose a declaration."""
     loss = _find_loss(original, optimized)
     if loss:
-        raise Refused(
-            f"Can't optimize {original}: {loss}\n"
-            "No file was changed. Leave the migration as it is, or edit it by hand."
+        error = make_error(
+            f"Can't optimize {original}. No file was changed.",
+            "Leave the migration as it is, or edit it by hand.",
+            reason=loss,
         )
+        raise Refused(str(error))
 
 
 def refuse_updates(
@@ -76,10 +79,12 @@ def refuse_updates(
         if not problem and (_get_declared_stage(original) or not allows_unsafe):
             problem = _find_conflict(_judge(original, state), _judge(updated, state))
         if problem:
-            raise Refused(
-                f"Can't update {original}: {problem}\n"
-                "No file was changed. Run makemigrations without --update."
+            error = make_error(
+                f"Can't update {original}. No file was changed.",
+                "Run makemigrations without --update.",
+                reason=problem,
             )
+            raise Refused(str(error))
 
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:

@@ -14,21 +14,20 @@ from syzygy.checks.rollout import examine
 from syzygy.checks.source import get_path
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.recipes import IMPORT_STAGE, ROWS_ARE_MISSED
+from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
 from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
 from syzygy.stages.stops import has_stop
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
 _OLD_RELEASE_FAILS = "The old release may fail until it is replaced."
 _NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
-_DROPPED_IN_USE = (
-    "A column or table is dropped while the old release uses it. "
-    "The old release fails on it until it is replaced."
-)
+_DROPPED_IN_USE = "Until it is replaced, the old release fails on what is dropped."
 _WRITES_REJECTED = "The database may reject writes of the old release."
 _COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
+_IMPORT_COMMENT = "# from syzygy import Stage"
 
 # The errors that have an offer. A test pastes each offer, and deploys it while both
 # releases write. Any other error could cost more than the offer says, such as a command
@@ -166,41 +165,45 @@ def _find_risks(
     return risks or {failure: []}
 
 
-def describe_acceptances(acceptances: Sequence[Acceptance]) -> str:
-    """Return what to write to accept errors, and then what the project gives up."""
-    lines = ["To accept these risks instead, write the following."]
-    overrides = []
-    for acceptance in acceptances:
-        if acceptance.codes or acceptance.needs_stage:
-            lines += _describe_edit(acceptance)
-        if acceptance.needs_override:
-            overrides.append(f'    "{acceptance.migration}": Stage.PRE_DEPLOY,')
+def offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
+    """Return what a project gives up if it accepts errors, and then what to write."""
+    edits = [
+        _describe_edit(each) for each in acceptances if each.codes or each.needs_stage
+    ]
+    overrides = [
+        f'"{each.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
+        for each in acceptances
+        if each.needs_override
+    ]
     if overrides:
-        lines += ["In MIGRATION_STAGES_OVERRIDE, in the settings:", *overrides]
-    if overrides or any(acceptance.needs_stage for acceptance in acceptances):
-        lines.append(IMPORT_STAGE)
-    lines += _describe_risks(acceptances)
+        code = as_code("\n".join(overrides))
+        edits.append(f"MIGRATION_STAGES_OVERRIDE, in the settings:\n{code}")
+    lines = [
+        *_describe_risks(acceptances),
+        f"To accept these risks, add to {edits[0]}",
+        *(f"And to {edit}" for edit in edits[1:]),
+    ]
+    headline = "You can deploy without a fix, at this price:"
+    return Diagnostic(Level.NOTE, headline, reason="\n".join(lines))
+
+
+def _describe_edit(acceptance: Acceptance) -> str:
+    lines = [f"the class in {shorten_path(acceptance.path)}:"]
+    if acceptance.codes:
+        lines.append(f"  # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
+    if acceptance.needs_stage:
+        lines.append(f"  stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}")
     return "\n".join(lines)
 
 
-def _describe_edit(acceptance: Acceptance) -> Iterator[str]:
-    yield f"In the class Migration of {shorten_path(acceptance.path)}:"
-    if acceptance.codes:
-        yield f"    # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason."
-    if acceptance.needs_stage:
-        yield "    stage = Stage.PRE_DEPLOY"
-
-
-def _describe_risks(acceptances: Iterable[Acceptance]) -> Iterator[str]:
-    places: dict[str, list[str]] = {}
+def _describe_risks(acceptances: Sequence[Acceptance]) -> Iterator[str]:
+    """Yield each consequence once, with the fields, tables or migrations concerned."""
+    concerned: dict[str, list[str]] = {}
     for acceptance in acceptances:
+        # The name of the only migration goes without saying.
+        own_name = [acceptance.migration] if len(acceptances) > 1 else []
         for risk, names in acceptance.risks.items():
-            place = acceptance.migration
-            if names:
-                place += f": {', '.join(dict.fromkeys(names))}"  # Without duplicates.
-            places.setdefault(risk, []).append(place)
-    yield "You then accept these consequences:"
-    for risk, migrations in places.items():
-        yield f"  {risk}"
-        for migration in migrations:
-            yield f"    {migration}"
+            concerned.setdefault(risk, []).extend(names or own_name)
+    for risk, names in concerned.items():
+        listing = ", ".join(dict.fromkeys(names))  # Without duplicates.
+        yield f"- {risk.removesuffix('.')} ({listing})." if names else f"- {risk}"

@@ -1,23 +1,26 @@
 """Report a conversion that loses values. Unlike other checks, this one reads rows."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 
-from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations import Migration
 
+from syzygy.analysis.naming import name_operation
 from syzygy.checks.findings import Finding
 from syzygy.checks.registry import check
 from syzygy.checks.source import is_ignored
 from syzygy.database.backends import errors
 from syzygy.database.rows.conversion_trials import Loss, find_losses
 from syzygy.database.rows.conversions import Conversion
+from syzygy.utils.diagnostics import make_refusal
 from syzygy.utils.output import pluralize
 
 LOSSY_CONVERSION = "lossy-conversion"
 _FIX = (
-    "Correct the expressions or the rows. If these values may be lost, add the comment "
-    f'"# syzygy: ignore[{LOSSY_CONVERSION}]" above ConvertFields.'
+    "Correct the expressions or the rows.\n"
+    'If these values may be lost, add the comment "# syzygy: '
+    f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.'
 )
 # The characters of a long value that are shown on each side of the first difference.
 _CONTEXT = 40
@@ -27,13 +30,19 @@ _CONTEXT = 40
 def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Finding]:
     """The ``backwards`` expressions of a conversion don't restore the existing values.
 
-    So the new fields lack something that is lost when the old fields are dropped, such
-    as the time of a datetime, the zeros of "007", or the difference between NULL and a
-    default. Correct the expressions or the rows. If the loss is intended, put the
-    ignore comment above ``ConvertFields``.
+    So some information is lost when the old fields are dropped, such as the time of a
+    datetime, the zeros of "007", or the difference between NULL and a default. Correct
+    the expressions or the rows. If the loss is intended, put the ignore comment above
+    ``ConvertFields``.
 
     ``migrate --pre-deploy`` finds this error in the real rows, and ``rehearse`` in
     generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
+
+    For example, a stock of 25 comes back as 20 here::
+
+        ConvertFields(
+            "product", {"tens": F("stock") / 10}, {"stock": F("tens") * 10}
+        )
     """
     table = conversion.table
     try:
@@ -56,20 +65,21 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
     if is_ignored(LOSSY_CONVERSION, migration, position):
         return
     for finding in report_losses(conversion, is_converted=False):
-        raise CommandError(
-            f"{migration}: The conversion would lose values. [{finding.code}]\n"
-            f"{finding.reason}\nThe old fields are unchanged. {finding.fix}"
-        )
+        operation = name_operation(migration.operations[position])
+        located = replace(finding, migration=str(migration), operation=operation)
+        raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 
 def _describe_loss(table: str, loss: Loss) -> str:
     before = _format_value(loss.before)
     after = _format_value(loss.after)
     difference = _find_difference(before, after)
+    before = _shorten(before, difference)
+    after = _shorten(after, difference)
+    rows = pluralize(loss.row_count, "row")
     return (
-        f'"backwards" doesn\'t restore {table}.{loss.column} in '
-        f"{pluralize(loss.row_count, 'row')}. In row {loss.key}, "
-        f"{_shorten(before, difference)} comes back as {_shorten(after, difference)}."
+        f'"backwards" doesn\'t restore {table}.{loss.column} in {rows}. In row '
+        f"{loss.key}, {before} comes back as {after}."
     )
 
 

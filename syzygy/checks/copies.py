@@ -20,30 +20,29 @@ from syzygy.database.backends.base import Backend
 from syzygy.migrate.transitional.strategies.models import is_moved
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN
 from syzygy.stages.references import Mentions, read_mentions
 from syzygy.stages.reverse_copies import find_refills, find_reversed_code
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 COPY_THEN_DROP = "copy-then-drop"
+SAFE_WAYS_TO_MOVE = (
+    "Move the values with a recipe, which says what your code must do:\n"
+    "  - In one rollout with ConvertFields, if SQL on one row converts both ways, and "
+    f'no relation moves: "{EXPLAIN} move".\n'
+    f'  - For any data: "{EXPLAIN} move-in-three-releases".\n'
+    'To lose nothing, you can also stop the old release, and run "migrate" before you '
+    "start the new release. A later drop alone doesn't help."
+)
 WAYS_TO_MOVE = (
-    "A copy before the rollout misses what the old release writes later. A copy after "
-    "it overwrites what the new release has written.\n"
-    "Moving the drop to a later release doesn't help: the old release's writes are "
-    "still never copied. Nothing is lost if you stop the old release, and run "
-    '"migrate" before you start the new release. Without downtime, there are three '
-    "ways to move the values:\n"
-    "  - ConvertFields takes one rollout, but needs sync triggers, and SQL on one row "
-    "for both directions. It can't move a relation.\n"
-    "  - You can move any data in three releases. In the first two, your code must "
-    "write both the old and the new form. A RequiredStop keeps the releases apart.\n"
-    "  - If no client changes the data during a rollout, copy it before the rollout, "
-    f'with "# syzygy: ignore[{COPY_THEN_DROP}]". What clients write during the '
-    "rollout is then lost.\n"
-    f'"{EXPLAIN_RECIPES}" has their steps, and says what your code must do. If nothing '
-    "is copied, the comment is enough."
+    f"{SAFE_WAYS_TO_MOVE}\n"
+    "If nothing is copied, or no client changes the data, keep the files, and run any "
+    "copy before the rollout. What clients write to copied data during the rollout is "
+    "then lost. To accept that, add:\n"
+    f"  # syzygy: ignore[{COPY_THEN_DROP}]"
 )
 
 
@@ -122,7 +121,7 @@ def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDr
 def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     """Return the data migrations that may copy what an operation drops.
 
-    Neither stage suits such a copy. Those with an ignore comment are left out.
+    Neither stage is safe for such a copy. Those with an ignore comment are left out.
     """
     uses = [
         use
@@ -150,7 +149,9 @@ def _find_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     return [use for use in uses if _is_plausible(use, subject)]
 
 
-def describe_unreversed_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
+def diagnose_unreversed_copies(
+    schedule: Schedule, backend: Backend
+) -> Iterator[Diagnostic]:
     """Yield a warning for each copy of dropped values that isn't reversed."""
     rollout = schedule.judged
     refilled = [drop for judged in rollout for drop in find_refills(judged, rollout)]
@@ -165,11 +166,16 @@ def describe_unreversed_copies(schedule: Schedule, backend: Backend) -> Iterator
                 if drop not in refilled and _loses_copy_in_reverse(use.subject):
                     sources[use.subject.migration].append(str(drop))
     for migration, names in sources.items():
-        yield (
-            f"{migration} may have copied {format_names(names)}, and has no reverse "
-            "that copies the values back. The rollback drops their only copy, with the "
-            "new release's columns and tables. Back up the values before you finish "
-            "the rollback."
+        yield Diagnostic(
+            Level.WARNING,
+            "The rollback may drop the only copy of some values.",
+            location=str(migration),
+            reason=(
+                f"It may have copied {format_names(names)}, and has no reverse that "
+                "copies the values back.\n"
+                "The rollback drops the new release's columns and tables."
+            ),
+            advice="Back up the values before you finish the rollback.",
         )
 
 
@@ -219,8 +225,10 @@ def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
     return is_moved(drop.model, ProjectState(dict(subject.judged.models)), migrations)
 
 
-def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[str]:
-    """Yield one line if a rollout has both a data migration and a drop.
+def diagnose_possible_copies(
+    schedule: Schedule, backend: Backend
+) -> Iterator[Diagnostic]:
+    """Yield one warning if a rollout has both a data migration and a drop.
 
     A copy that :func:`find_lost_copies` can't trace is easy to write, so its silence
     must not read as approval. Operations with an ignore comment are left out.
@@ -239,12 +247,13 @@ def describe_possible_copies(schedule: Schedule, backend: Backend) -> Iterator[s
             if is_data_migration:
                 migrations.add(str(subject.migration))
     if migrations and drops:
-        yield (
+        reason = (
             "This rollout has both a data migration "
             f"({format_names(sorted(migrations))}) and a drop "
             f"({format_names(sorted(drops))}). If the data migration copies what is "
-            f"dropped, writes during the rollout are lost. [{COPY_THEN_DROP}]"
+            f"dropped, writes during the rollout are lost."
         )
+        yield Diagnostic(Level.WARNING, code=COPY_THEN_DROP, reason=reason)
 
 
 def _name_unreported_drops(subject: LintedOperation) -> list[str]:

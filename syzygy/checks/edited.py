@@ -39,6 +39,11 @@ def find_edited_migrations(
     constants in the same file that they use. Imports, comments, formatting,
     ``dependencies`` and ``stage`` may change. You can delete the migrations that a
     squashed migration replaces.
+
+    For example, a database keeps its short column after this edit::
+
+        -    field=models.CharField(max_length=100),
+        +    field=models.CharField(max_length=200),
     """
     changed_files = find_changed(migrations, ref)
     old_versions = _parse_old_versions(changed_files)
@@ -79,8 +84,7 @@ def _report_edits(
     if not differences:
         return []
     lines = [
-        "Its operations were edited. Databases that have applied it don't get the "
-        "edit.",
+        "Its operations were edited:",
         *differences,
     ]
     finding = Finding(
@@ -99,7 +103,6 @@ def _report_deletion(file: ChangedFile) -> Finding:
         ),
         fix="Restore the file. To revert its operations, write a new migration.",
         code=FINDING_CODE,
-        operation=f"Migration {name}",
         migration=name,
         path=str(file.path),
         line=1,
@@ -222,9 +225,9 @@ def _describe_differences(
             first_difference = _find_first_difference(old_source, new_source)
             start = max(first_difference - EXCERPT_CONTEXT, 0)
             if old_source:
-                yield f"- {_excerpt(old_source, start)}"
+                yield f"  -  {_excerpt(old_source, start)}"
             if new_source:
-                yield f"+ {_excerpt(new_source, start)}"
+                yield f"  +  {_excerpt(new_source, start)}"
 
 
 def _find_first_difference(old_source: str, new_source: str) -> int:

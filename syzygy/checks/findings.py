@@ -1,16 +1,20 @@
 """What ``check_migrations`` and ``rehearse`` find, and how a finding reads as text."""
 
 import os
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from syzygy.utils.grouping import Occurrence, group_places
+from syzygy import conf
+from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A problem with an operation or a migration, with its fix and its location."""
+    """What a check has found in an operation or a migration.
+
+    ``reason`` and ``fix`` have the form of a diagnostic's reason and advice.
+    """
 
     reason: str
     fix: str
@@ -27,28 +31,38 @@ class Finding:
     rounds_values: bool = False
 
     # source.locate() sets the remaining fields.
-    operation: str = ""  # Its description.
+    operation: str = ""  # Its name, or "" if the finding is about a whole file.
     migration: str = ""
     position: int | None = None  # That of the operation, or None for the whole file.
     path: str = ""  # An absolute path, or "" if the cause is unknown.
     line: int = 0
 
     @property
-    def level(self) -> str:
+    def level(self) -> Level:
         """``error`` or ``warning``. GitHub's workflow commands have the same names."""
-        return "error" if self.is_error else "warning"
+        return Level.ERROR if self.is_error else Level.WARNING
 
     @property
     def details(self) -> str:
-        """The reason, followed by the fix if there is one."""
-        if self.fix:
-            return f"{self.reason}\n{self.fix}"
-        return self.reason
+        """The operation, the reason and the fix, for a format with its own frame."""
+        reason = ": ".join(filter(None, [self.operation, self.reason]))
+        return f"{reason}\n{self.fix}".strip()
 
-    @property
-    def message(self) -> str:
-        """The complete text of the finding, without its location."""
-        return f"{self.operation}: {self.details}"
+    def diagnose(self) -> Diagnostic:
+        """Return the finding as it is printed."""
+        app_label, _, _ = self.migration.partition(".")
+        location = self.migration
+        # The path of a third-party app is long, and its file can't be edited anyway.
+        if self.path and not conf.is_third_party(app_label):
+            location = f"{shorten_path(self.path)}:{self.line}"
+        return Diagnostic(
+            self.level,
+            code=self.code,
+            location=location,
+            operation=self.operation,
+            reason=self.reason,
+            advice=self.fix,
+        )
 
 
 @dataclass(frozen=True)
@@ -86,8 +100,8 @@ class Report:
     acceptances: list[Acceptance] = field(default_factory=list)
     # The old release's tables to which new foreign keys refer.
     referenced_tables: set[str] = field(default_factory=set)
-    # A line for the rollout, if it has both a data migration and a drop.
-    possible_copies: list[str] = field(default_factory=list)
+    # A warning for the rollout, if it has both a data migration and a drop.
+    possible_copies: list[Diagnostic] = field(default_factory=list)
 
     @property
     def errors(self) -> list[Finding]:
@@ -108,24 +122,13 @@ def shorten_path(path: str) -> str:
     return relative_path
 
 
-def describe_by_cause(findings: Iterable[Finding]) -> Iterator[str]:
-    """Yield paragraphs with all findings, and with each piece of advice only once.
+def describe_by_cause(findings: Iterable[Finding]) -> list[str]:
+    """Return the text of a diagnostic for each cause.
 
     The errors come last, where a terminal leaves them in sight.
     """
-    causes: dict[tuple[bool, str], list[Finding]] = {}
-    for finding in sorted(findings, key=attrgetter("is_error", "path", "line")):
-        causes.setdefault((finding.is_error, finding.code), []).append(finding)
-    for similar in causes.values():
-        for texts in group_places(map(_get_place, similar)):
-            yield "\n".join(texts)
-
-
-def _get_place(finding: Finding) -> Occurrence:
-    heading = f"{finding.level}[{finding.code}] {finding.operation}"
-    if finding.path:
-        heading = f"{shorten_path(finding.path)}:{finding.line}: {heading}"
-    return Occurrence(heading, finding.reason, finding.fix)
+    in_order = sorted(findings, key=attrgetter("is_error", "path", "line"))
+    return render(finding.diagnose() for finding in in_order)
 
 
 def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:

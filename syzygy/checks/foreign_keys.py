@@ -12,17 +12,20 @@ from syzygy.checks.registry import check
 from syzygy.checks.source import is_ignored
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 NEW_FOREIGN_KEY = "new-foreign-key"
 
 
-def describe_failing_deletions(tables: set[str]) -> str:
-    """Return the sentence of the warning, without its period."""
+def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
+    """Return the warning for the result of :func:`find_referenced_tables`."""
     names = format_names(sorted(tables))
-    return (
-        f"The old release can't delete rows of {names} that a new foreign key refers to"
+    headline = (
+        f"The old release can't delete rows of {names} that a new foreign key refers "
+        "to."
     )
+    return Diagnostic(Level.WARNING, headline, code=NEW_FOREIGN_KEY)
 
 
 @check(NEW_FOREIGN_KEY, per_operation=False)
@@ -31,7 +34,7 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
 
     It doesn't know the key, so it can't apply ``on_delete``, and gets an
     ``IntegrityError``. No data is lost, so ``check_migrations`` doesn't count this as a
-    warning, and has one closing line.
+    warning, and prints one note. See "Add a foreign key" in ``docs/changes.rst``.
 
     Bad, if brands are often deleted::
 

@@ -3,32 +3,47 @@
 import html
 import json
 import os
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 
-from syzygy.checks.accepting import describe_acceptances
+from syzygy.checks.accepting import offer_acceptances
 from syzygy.checks.findings import Finding, MigrationSummary, Report, describe_by_cause
-from syzygy.checks.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
+from syzygy.checks.foreign_keys import diagnose_failing_deletions
+from syzygy.utils.codes import get_headline
+from syzygy.utils.diagnostics import Diagnostic, Level, render
+from syzygy.utils.layout import MAX_WIDTH, wrap
 from syzygy.utils.output import pluralize
 
 
 def as_text(report: Report) -> str:
     """Return the findings by cause, how to accept the errors, and the totals."""
-    paragraphs = list(describe_by_cause(report.findings))
+    paragraphs = [*render(_get_notes(report)), *describe_by_cause(report.findings)]
     if report.acceptances:
-        paragraphs.append(describe_acceptances(report.acceptances))
-    # These belong to no operation, so they don't count as findings.
-    paragraphs += [f"Note: {line}" for line in report.possible_copies]
-    if report.referenced_tables:
-        paragraphs.append(
-            f"Note: {describe_failing_deletions(report.referenced_tables)}. If that "
-            'matters, see "Add a foreign key" in the documentation. '
-            f"[{NEW_FOREIGN_KEY}]"
-        )
+        paragraphs.append(str(offer_acceptances(report.acceptances)))
     migrations = pluralize(len(report.summaries), "migration")
-    errors = pluralize(len(report.errors), "error")
-    warnings = pluralize(len(report.warnings), "warning")
-    paragraphs.append(f"{migrations} checked.\n{errors}, {warnings}.")
-    return "\n\n".join(paragraphs)
+    errors = pluralize(len(describe_by_cause(report.errors)), "error")
+    warnings = pluralize(len(describe_by_cause(report.warnings)), "warning")
+    totals = f"{migrations} checked. {errors}, {warnings}."
+    ending = "\n".join([*render(_explain_silencing(report.warnings)), totals])
+    return "\n\n".join([*paragraphs, ending])
+
+
+def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
+    if any(warning.position is not None for warning in warnings):
+        way = 'add "# syzygy: ignore[CODE]" above its operation'
+    elif any(os.path.exists(warning.path) for warning in warnings):
+        way = "list its code in MIGRATION_IGNORED_CHECKS"
+    else:
+        return
+    yield Diagnostic(Level.NOTE, f"To silence a warning, {way}.")
+
+
+def _get_notes(report: Report) -> list[Diagnostic]:
+    """Return what belongs to no operation, and so doesn't count as a finding."""
+    notes = list(report.possible_copies)
+    if report.referenced_tables:
+        notes.append(diagnose_failing_deletions(report.referenced_tables))
+    return [replace(note, level=Level.NOTE) for note in notes]
 
 
 def as_markdown(report: Report) -> str:
@@ -40,7 +55,7 @@ def as_markdown(report: Report) -> str:
         *rows,
         "",
         "```text",
-        as_text(report),
+        wrap(as_text(report), MAX_WIDTH),  # A code block would scroll.
         "```",
     ]
     return "\n".join(lines)
@@ -59,30 +74,28 @@ def _format_table_row(summary: MigrationSummary) -> str:
 
 def as_github(report: Report) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    return "\n".join(annotate_for_github(report.findings, report.possible_copies))
+    notes = [replace(each, level=Level.NOTE) for each in report.possible_copies]
+    return annotate_for_github(report.findings, notes)
 
 
 def annotate_for_github(
-    findings: Sequence[Finding],
-    notices: Sequence[str] = (),
-    warnings: Container[str] = (),
-) -> list[str]:
-    """Return a GitHub workflow command for each finding and each notice.
-
-    The notices that are among ``warnings`` get that level.
-    """
+    findings: Sequence[Finding], others: Sequence[Diagnostic]
+) -> str:
+    """Return a workflow command for each finding, and for ``others`` without a file."""
     commands = []
     for finding in findings:
-        properties = f"title={finding.code}"
+        title = f"{get_headline(finding.code)} [{finding.code}]"
+        properties = f"title={_escape_property(title)}"
         if finding.path:
             path = _escape_property(_get_repository_path(finding))
             properties = f"file={path},line={finding.line},{properties}"
-        message = _escape_message(finding.message)
+        message = _escape_message(finding.details)
         commands.append(f"::{finding.level} {properties}::{message}")
-    for notice in notices:
-        level = "warning" if notice in warnings else "notice"
-        commands.append(f"::{level}::{_escape_message(notice)}")
-    return commands
+    for diagnostic in others:
+        level = "notice" if diagnostic.level is Level.NOTE else diagnostic.level
+        message = str(diagnostic).removeprefix(f"{diagnostic.level}: ")
+        commands.append(f"::{level}::{_escape_message(message)}")
+    return "\n".join(commands)
 
 
 def as_gitlab(report: Report) -> str:
@@ -95,7 +108,7 @@ def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
     # Leave out the line, so that GitLab recognizes the finding in an edited file.
     fingerprint = f"{finding.migration} {finding.code} {finding.operation}"
     return {
-        "description": finding.message,
+        "description": f"{get_headline(finding.code)} {finding.details}",
         "check_name": finding.code,
         "fingerprint": fingerprint,
         "severity": "critical" if finding.is_error else "minor",

@@ -16,7 +16,7 @@ from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
 
 _CONSEQUENCE = (
-    "  The {holding} constraint holds during the rollout, so the {failing} release may "
+    "The {holding} constraint holds during the rollout, so the {failing} release may "
     "get an IntegrityError."
 )
 
@@ -45,6 +45,24 @@ def report_gaps(
     Declare the stage in which one migration exchanges the two constraints, or ignore
     the finding to accept the gap. For a check constraint and in a third-party app, the
     finding is only a warning.
+
+    Bad, if the old constraint covers ``name`` and ``sku``::
+
+        operations = [migrations.RemoveConstraint("product", "old")]
+
+    and in the next migration::
+
+        new = models.UniqueConstraint(fields=["name", "stock"], name="new")
+        operations = [migrations.AddConstraint("product", new)]
+
+    Good::
+
+        stage = Stage.POST_DEPLOY
+        new = models.UniqueConstraint(fields=["name", "stock"], name="new")
+        operations = [
+            migrations.AddConstraint("product", new),
+            migrations.RemoveConstraint("product", "old"),
+        ]
     """
     # The operations of a refused migration have no stages yet.
     migrations = [judged.migration for judged in checked if judged.verdict.safe]
@@ -132,43 +150,56 @@ def _find_abandoned_key(schedule: Schedule, replacement: Replacement) -> Drop | 
 
 def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str]:
     """Yield each edit that decides a replacement, with its consequence."""
-    removing = _get_judged(schedule, replacement.removal)
     adding = _get_judged(schedule, replacement.addition)
-    yield f"Make one of these edits. {IMPORT_STAGE}"
-    _, addition_stage = _get_stages(schedule, replacement)
-    if abandoned := _find_abandoned_key(schedule, replacement):
-        yield f"- Keep {abandoned} until a later release, and then choose a stage."
-        yield "  The new release's rows would all have NULL, or the same default."
-    elif not replacement.is_continuous and not adding.migration.atomic:
-        yield "- Put the addition before the removal, and give it a name of its own."
-        yield "  Then choose a stage, unless the new constraint is equal or looser."
-    elif not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
-        yield f"- Move the removal to the start of {adding.migration}."
-        yield "  One transaction then exchanges the constraints before the rollout."
-    else:
-        if replacement.is_continuous and _declare(
-            schedule, removing, Stage.POST_DEPLOY
-        ):
-            yield f"- In {removing.migration}, set stage = Stage.POST_DEPLOY."
-        else:
-            yield (
-                "- Move the removal and the addition to one atomic migration with "
-                "stage = Stage.POST_DEPLOY, after the pre-deploy operations and before "
-                "any field of the old constraint is removed."
-            )
-        yield _CONSEQUENCE.format(holding="old", failing="new")
-        yield '  "migrate" fails on rows that violate the new constraint.'
+    yield _suggest_safest_edit(schedule, replacement)
     advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
     # All rows of the old release have the same value in a new field.
     omitted = adding.new_release.old_release.find_omitted_fields(replacement.new.model)
     has_new_key = any(name in omitted for name in replacement.new.columns)
     if advanced and not has_new_key and not _has_gap(advanced, replacement):
-        yield f"- In {adding.migration}, set stage = Stage.PRE_DEPLOY."
-        yield _CONSEQUENCE.format(holding="new", failing="old")
-    yield f'- In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+        consequence = _CONSEQUENCE.format(holding="new", failing="old")
+        yield (
+            f"Or exchange them before the rollout. {consequence} In "
+            f"{adding.migration}, set stage = Stage.PRE_DEPLOY."
+        )
+    yield IMPORT_STAGE
     yield (
-        '  Neither release gets an IntegrityError in the gap, but "migrate" fails if '
-        "clients write rows that violate the new constraint meanwhile."
+        "Or accept the gap. Neither release gets an IntegrityError in it, but "
+        '"migrate" fails if clients write rows that violate the new constraint '
+        f'meanwhile. In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+    )
+
+
+def _suggest_safest_edit(schedule: Schedule, replacement: Replacement) -> str:
+    removing = _get_judged(schedule, replacement.removal)
+    adding = replacement.addition.migration
+    _, addition_stage = _get_stages(schedule, replacement)
+    if abandoned := _find_abandoned_key(schedule, replacement):
+        return (
+            f"Keep {abandoned} until a later release, and then choose a stage. The new "
+            "release's rows would all have NULL, or the same default."
+        )
+    if not replacement.is_continuous and not adding.atomic:
+        return (
+            "Put the addition before the removal, and give it a name of its own. Then "
+            "choose a stage, unless the new constraint is equal or looser."
+        )
+    if not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
+        return (
+            f"Move the removal to the start of {adding}. One transaction then "
+            "exchanges the constraints before the rollout."
+        )
+    if replacement.is_continuous and _declare(schedule, removing, Stage.POST_DEPLOY):
+        edit = f"In {removing.migration}, set stage = Stage.POST_DEPLOY."
+    else:
+        edit = (
+            "Move the removal and the addition to one atomic migration with stage = "
+            "Stage.POST_DEPLOY, after the pre-deploy operations and before any field "
+            "of the old constraint is removed."
+        )
+    consequence = _CONSEQUENCE.format(holding="old", failing="new")
+    return (
+        f'{edit} {consequence} "migrate" fails on rows that violate the new constraint.'
     )
 
 

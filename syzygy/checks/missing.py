@@ -68,6 +68,12 @@ def find_missing_migrations() -> Iterator[Finding]:
     the database, such as a help text or choices, as well as third-party apps and apps
     without a ``models`` module. To ignore it for one model, put the comment in the
     model's class.
+
+    For example, each query for products fails after this change, without its
+    migration::
+
+        class Product(models.Model):
+            size = models.IntegerField(null=True)  # New.
     """
     loader = MigrationLoader(None)
     state = loader.project_state()

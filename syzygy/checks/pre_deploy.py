@@ -6,6 +6,7 @@ and whatever ``migrate/planning/guards/refusals.py`` and
 """
 
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -14,10 +15,10 @@ from django.core.management.base import OutputWrapper
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
-from syzygy.checks.accepting import describe_acceptances, find_acceptances
+from syzygy.checks.accepting import find_acceptances, offer_acceptances
 from syzygy.checks.conversions import refuse_losses
 from syzygy.checks.findings import Finding
-from syzygy.checks.foreign_keys import NEW_FOREIGN_KEY, describe_failing_deletions
+from syzygy.checks.foreign_keys import diagnose_failing_deletions
 from syzygy.checks.problems import describe_errors
 from syzygy.checks.rollout import RolloutFindings, examine
 from syzygy.exceptions import StageError
@@ -29,7 +30,7 @@ from syzygy.migrate.preview.dry_run import make_plan
 from syzygy.migrate.preview.long_locks import describe_refused_locks
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
-from syzygy.utils.grouping import Occurrence, describe_places
+from syzygy.utils.diagnostics import Diagnostic, Level
 
 
 class PreDeployExecutor(Executor):
@@ -59,27 +60,19 @@ class PreDeployExecutor(Executor):
             return _select_or_refuse(self.planner, targets)
         return super().migration_plan(targets, clean_start)
 
-    def find_warnings(self) -> Iterator[str]:
+    def find_warnings(self) -> Iterator[Diagnostic]:
         """Yield the warnings of the planner, and then those of the checks."""
         yield from super().find_warnings()
         planner = self.planner
         if planner.schedule.judged and not planner.selection.only_records:
-            yield from _describe_warnings(planner)
-
-    def find_notes(self) -> list[str]:
-        """Return the note about the data migrations of third-party apps, if any."""
-        planner = self.planner
-        if planner.schedule.is_backward or planner.selection.only_records:
-            return []
-        found = examine(planner.loader, planner.schedule, planner.connection)
-        return found.third_party_notes
+            yield from _find_warnings(planner)
 
 
 def _find_errors(found: RolloutFindings) -> list[Finding]:
     """Return the errors of the checks for which the command is refused.
 
     The problems of the schedule are refused as well. An error that a declared stage
-    overrules is printed, as a risk in :func:`_describe_warnings`. Left out are the
+    overrules is printed, as a risk in :func:`_find_warnings`. Left out are the
     warnings of the checks, and the errors that the planner's guards raise anyway.
     """
     errors = [
@@ -90,23 +83,21 @@ def _find_errors(found: RolloutFindings) -> list[Finding]:
     return [*errors, *found.third_party_copies]
 
 
-def _describe_warnings(planner: PreDeployPlanner) -> Iterator[str]:
-    """Yield the findings that the command prints, with each piece of advice once."""
+def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
+    """Yield the findings that the command prints."""
     schedule = planner.schedule
     found = examine(planner.loader, schedule, planner.connection)
-    risks = [*found.find_risks(planner.history), *found.exempt_copies]
-    yield from describe_places(
-        Occurrence(f"{risk.migration}: {risk.reason}", advice=risk.advice)
-        for risk in risks
-    )
+    yield from found.find_risks(planner.history)
+    yield from found.exempt_copies
     yield from found.rows_at_stake
     yield from found.possible_copies
     if found.referenced_tables:
-        deletions = describe_failing_deletions(found.referenced_tables)
-        if schedule.is_backward:
-            yield f"{deletions}, until the undo is finished."
-        else:
-            yield f"{deletions}. [{NEW_FOREIGN_KEY}]"
+        reason = (
+            "That lasts until the undo is finished." if schedule.is_backward else ""
+        )
+        yield replace(
+            diagnose_failing_deletions(found.referenced_tables), reason=reason
+        )
 
 
 def _select_or_refuse(
@@ -122,10 +113,11 @@ def _select_or_refuse(
     return migration_plan
 
 
-def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
+def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
     """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
 
-    This makes the plan, and runs no step. So it doesn't try to convert any row.
+    The refusal of a guard is one finding, without a code or a location. This makes the
+    plan, and runs no step. So it doesn't try to convert any row.
     """
     planner = PreDeployPlanner(connection, Request())
     try:
@@ -134,30 +126,32 @@ def find_refusal(connection: BaseDatabaseWrapper) -> str | None:
         if planner.database.is_in_use:
             make_plan(planner)
     except (CommandError, InconsistentMigrationHistory, StageError) as error:
-        return str(error)
-    return None
+        return _find_all_errors(planner) or [Finding(str(error), "", is_error=True)]
+    return []
 
 
-def _refuse_all_problems(planner: PreDeployPlanner) -> None:
-    """Raise one ``CommandError`` with all problems, if the migrations have any."""
+def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
+    """Return the errors of the checks, and the problems of the schedule."""
     schedule = planner.schedule
-    if planner.request.is_fake or schedule.is_backward:
-        return
-    if not schedule.judged:
-        return
+    if planner.request.is_fake or schedule.is_backward or not schedule.judged:
+        return []
     loader = planner.loader
     applied = frozenset(loader.applied_migrations)
     key = "findings", memo.identify(planner.selection.migrations), applied
     found = examine(loader, schedule, planner.connection)
     findings = memo.recall(key, partial(_find_errors, found))
-    problems = found.find_problems(findings)
-    findings = [*findings, *problems]
-    if not findings:
+    return [*findings, *found.find_problems(findings)]
+
+
+def _refuse_all_problems(planner: PreDeployPlanner) -> None:
+    """Raise one ``CommandError`` with all problems, if the migrations have any."""
+    errors = _find_all_errors(planner)
+    if not errors:
         return
-    paragraphs = [describe_errors(schedule, findings), *_preview_refusals(planner)]
-    acceptances = find_acceptances(loader, schedule, planner.connection)
+    paragraphs = [describe_errors(errors), *_preview_refusals(planner)]
+    acceptances = find_acceptances(planner.loader, planner.schedule, planner.connection)
     if acceptances:
-        paragraphs.append(describe_acceptances(acceptances))
+        paragraphs.append(str(offer_acceptances(acceptances)))
     paragraphs.append("Nothing was applied.")
     refusal = CommandError("\n\n".join(paragraphs))
     refusals.note_forgotten_migrate(refusal, planner.journal, planner.selection)
@@ -169,13 +163,14 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[str]:
     try:
         plan = make_plan(planner).steps
     except CommandError as error:
-        yield str(error)
+        yield f"{Level.ERROR}: {error}"
     except Exception as error:  # noqa: BLE001 - the known problems matter more
-        yield f"The locks can't be checked yet: {type(error).__name__}: {error}"
+        reason = f"{type(error).__name__}: {error}"
+        yield str(
+            Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason)
+        )
     else:
         # The remedy for a lock may be another split. The new files will show that.
         mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
-        locks = describe_refused_locks(steps)
-        if locks:
-            yield locks
+        yield from describe_refused_locks(steps)

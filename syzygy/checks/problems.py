@@ -8,20 +8,18 @@ from django.db.migrations.graph import MigrationGraph
 from syzygy import conf
 from syzygy.checks.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.checks.source import locate
-from syzygy.exceptions import AmbiguousStage
 from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.operations import find_conversions
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.kept_fields import find_kept_fields
-from syzygy.stages.rules.verdicts import AMBIGUOUS, CONVERT
-from syzygy.stages.schedule import Problem, Schedule
+from syzygy.stages.rules.verdicts import CONVERT
+from syzygy.stages.schedule import Problem
+from syzygy.utils.diagnostics import diagnose_stage_error
 from syzygy.utils.output import format_database_options
 
-# The headline of a refusal names up to this many migrations.
-_NAMES_IN_HEADLINE = 3
 _UPGRADE_WITH_DOWNTIME = (
-    "You can't edit the file of a third-party app. Stop the old release, run "
-    '"migrate{options}" without --pre-deploy, and start the new release.'
+    'Stop the old release, run "migrate{options}" without --pre-deploy, and start the '
+    "new release. You can't edit the file of a third-party app."
 )
 
 
@@ -48,8 +46,9 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "
                 '"migrate --pre-deploy" refuses the conversion.',
-                "Convert to a field that the same rollout adds. If the AddField isn't "
-                f'deployed yet, add "# syzygy: ignore[{CONVERT.code}]".',
+                "Convert to a field that the same rollout adds.\n"
+                "If the AddField isn't deployed yet, add \"# syzygy: "
+                f'ignore[{CONVERT.code}]".',
                 is_error=True,
                 code=CONVERT.code,
             )
@@ -70,7 +69,7 @@ def report_problems(
         name = str(problem.migration)
         if refusal and (refusal.verdict.code, name, refusal.position) in reported:
             continue
-        code = AMBIGUOUS if isinstance(error, AmbiguousStage) else "ambiguous-plan"
+        code = diagnose_stage_error(error).code
         fix = error.fix
         if refusal and conf.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
@@ -78,16 +77,8 @@ def report_problems(
         yield from locate([finding], problem.migration, may_ignore=False)
 
 
-def describe_errors(schedule: Schedule, errors: Sequence[Finding]) -> str:
-    """Return the headline of a refusal, followed by the errors by cause."""
-    names = group_by_migration(errors)
-    outcomes = []
-    for judged in schedule.judged:
-        if str(judged.migration) in names:
-            outcome = "refused" if judged.verdict.safe else "no stage is safe"
-            outcomes.append(f"{judged.migration}: {outcome}.")
-    headline = " ".join(outcomes)
-    if len(outcomes) > _NAMES_IN_HEADLINE:
-        headline = f"{len(outcomes)} migrations are refused, with {len(errors)} errors."
-    paragraphs = "\n\n".join(describe_by_cause(errors))
-    return f"{headline}\n{paragraphs}"
+def describe_errors(errors: Sequence[Finding]) -> str:
+    """Return the first line of a refusal, followed by the errors by cause."""
+    names = list(group_by_migration(errors))
+    subject = f"{names[0]} is" if len(names) == 1 else f"{len(names)} migrations are"
+    return "\n\n".join([f"{subject} refused.", *describe_by_cause(errors)])

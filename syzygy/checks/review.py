@@ -19,6 +19,7 @@ from syzygy.analysis.graph import (
     get_ancestry,
     get_migration,
 )
+from syzygy.analysis.naming import name_operation
 from syzygy.analysis.states import State
 from syzygy.checks import (
     conversions,  # noqa: F401 - registers its check, for get_explanations()
@@ -30,7 +31,6 @@ from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_m
 from syzygy.checks.git import find_new
 from syzygy.checks.problems import report_deployed_targets
 from syzygy.checks.registry import CHECKS, check
-from syzygy.checks.risks import Risk
 from syzygy.checks.rollout import examine
 from syzygy.checks.source import locate
 from syzygy.constants import Stage
@@ -46,9 +46,13 @@ from syzygy.stages.rules.verdicts import AMBIGUOUS, SPLIT, Verdict
 from syzygy.stages.schedule import make_schedule
 from syzygy.stages.squashed import find_early_squashes
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import Diagnostic
 
 THIRD_PARTY = "third-party"
-_ONE_FOR_EACH_FIX = {"irreversible", "long-lock", "undeclared-stage"}
+_UPGRADE_IN_WINDOW = (
+    "If a release uses what it changes, upgrade the app in a maintenance window."
+)
+_ONE_FOR_EACH_FIX = {"long-lock", "undeclared-stage"}
 
 
 def get_explanations() -> dict[str, str]:
@@ -95,24 +99,43 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     cases are errors: ``copy-then-drop``, and a migration that can't be scheduled.
     Only ``check_migrations`` with a database finds these: ``--since`` and ``--all``
     can't see which migrations the upgrade of a dependency brings.
+
+    For example, if an upgrade brings this operation, the old release fails on the table
+    until it is replaced::
+
+        migrations.RenameField("token", "key", "digest")
     """
     found = examine(planner.loader, planner.schedule, planner.connection)
     yield from found.third_party_copies
     risks = found.find_risks(planner.history)
-    for problem in planner.schedule.problems:
-        refusal = '"migrate --pre-deploy" refuses it.'
-        risks.append(Risk(problem.migration, refusal, problem.error.reason))
-    lines: dict[Migration, list[str]] = defaultdict(list)
-    for risk in risks:
-        if conf.is_third_party(risk.migration.app_label):
-            lines[risk.migration] += [risk.reason, *risk.advice.splitlines()]
-    fix = "If a release uses what it changes, upgrade the app in a maintenance window."
-    for migration, reasons in lines.items():
-        is_refused = any(
-            each.migration == migration for each in planner.schedule.problems
-        )
-        finding = Finding("\n".join(reasons), fix, is_refused, code=THIRD_PARTY)
-        yield from locate([finding], migration, may_ignore=not is_refused)
+    for judged in planner.schedule.judged:
+        migration = judged.migration
+        if not conf.is_third_party(migration.app_label):
+            continue
+        reasons = []
+        advice = [_UPGRADE_IN_WINDOW]
+        for risk in risks:
+            if risk.location == str(migration):
+                reasons.append(_summarize(risk))
+                advice.append(risk.advice)
+        problems = [
+            each for each in planner.schedule.problems if each.migration == migration
+        ]
+        if problems:
+            reasons.append('"migrate --pre-deploy" refuses it.')
+            reasons += [problem.error.reason for problem in problems]
+        if reasons:
+            fix = "\n".join(filter(None, advice))
+            finding = Finding("\n".join(reasons), fix, bool(problems), code=THIRD_PARTY)
+            yield from locate([finding], migration, may_ignore=not problems)
+
+
+def _summarize(risk: Diagnostic) -> str:
+    """Return a warning of ``migrate`` as a reason, with the code that ignores it."""
+    text = risk.reason.strip()
+    if risk.operation:
+        text = f"{risk.operation}: {text}"
+    return f"{text} [{risk.code}]" if risk.code else text
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
@@ -289,7 +312,7 @@ class _Review:
             migration=str(judged.migration),
             stage=_describe_stage(verdict),
             operations=[
-                operation.describe() for operation in judged.migration.operations
+                name_operation(operation) for operation in judged.migration.operations
             ],
             locks=lock_lines,
         )

@@ -7,7 +7,7 @@ command warns of these risks before its first step.
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
-from typing import NamedTuple, cast
+from typing import cast
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AlterField, Migration
@@ -17,7 +17,9 @@ from django.db.migrations.state import ProjectState
 from syzygy import conf
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import find_baseline, find_exempt_migrations
+from syzygy.analysis.naming import name_operation
 from syzygy.checks.copies import (
+    COPY_THEN_DROP,
     find_copies_and_drops,
     find_preparation,
 )
@@ -41,26 +43,18 @@ from syzygy.stages.replacements import CONSTRAINT_GAP
 from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import cut_off, format_database_options, format_names
 
 _STOP_OLD_RELEASE = (
-    "If clients change this data, their writes during the rollout are lost. To avoid "
-    'that, stop the old release, and run "migrate{options}" before you start the new '
-    "release."
+    'If clients change this data, stop the old release, and run "migrate{options}" '
+    "before you start the new release."
 )
-
-
-class Risk(NamedTuple):
-    """What may go wrong because of a migration, and what a project can do about it."""
-
-    migration: Migration
-    reason: str
-    advice: str = ""
 
 
 def find_exempt_copies(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
-) -> Iterator[Risk]:
+) -> Iterator[Diagnostic]:
     """Yield the copies that aren't refused, because the checks skip a file."""
     exempt = find_exempt_migrations(loader)
     if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
@@ -76,11 +70,16 @@ def find_exempt_copies(
             )
         if is_skipped:
             options = format_database_options(connection.alias)
-            advice = _STOP_OLD_RELEASE.format(options=options)
-            yield Risk(pair.drop.migration, pair.describe(), advice)
+            yield Diagnostic(
+                Level.WARNING,
+                code=COPY_THEN_DROP,
+                location=str(pair.drop.migration),
+                reason=pair.describe(),
+                advice=_STOP_OLD_RELEASE.format(options=options),
+            )
 
 
-def find_risks(schedule: Schedule, history: History) -> Iterator[Risk]:
+def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
     """Yield the risks of a schedule of ``migrate --pre-deploy``. Sends no query.
 
     Operations of one migration that have the same cause share a risk.
@@ -97,29 +96,35 @@ def find_risks(schedule: Schedule, history: History) -> Iterator[Risk]:
     subjects = get_subjects(schedule.judged, verdicts, get_backend(history.connection))
     if not schedule.is_backward:
         for replacement in find_gaps(schedule):
-            reason = f"{replacement.describe_gap()} [{CONSTRAINT_GAP}]"
-            yield Risk(replacement.addition.migration, reason)
+            yield replacement.diagnose_gap()
         get_state = cache(partial(history.get_state, schedule.migration_plan))
         yield from _find_missed_rows(subjects, get_state)
     yield from _find_breaks(subjects, is_backward=schedule.is_backward)
 
 
-def _find_risks_of_stage(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]:
+def _find_risks_of_stage(
+    schedule: Schedule, judged: JudgedMigration
+) -> Iterator[Diagnostic]:
     """Yield which release fails because of a fallback or a rename, and on what."""
     verdict = schedule.verdicts[judged.key]
     if verdict.code != FALLBACK:
         yield from _find_renames(schedule, judged)
         return
     reason = f"It runs {verdict.stage} by a fallback in the settings."
-    if schedule.is_backward:
-        yield Risk(judged.migration, reason, verdict.reason)
-        yield from _find_renames(schedule, judged)
-    else:
+    if not schedule.is_backward:
         failure = describe_failing_release([judged], cast("Stage", verdict.stage))
-        yield Risk(judged.migration, f"{reason} {failure}".strip(), verdict.reason)
+        reason = f"{reason} {failure}".strip()
+    yield Diagnostic(
+        Level.WARNING,
+        "A migration that has no safe stage may break a release.",
+        location=str(judged.migration),
+        reason=f"{reason}\n{verdict.reason}",
+    )
+    if schedule.is_backward:
+        yield from _find_renames(schedule, judged)
 
 
-def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]:
+def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagnostic]:
     """Yield which release fails on the tables of renames, and for how long."""
     # The two parts of a split migration run at different times.
     renames: dict[bool, list[JudgedOperation]] = defaultdict(list)
@@ -136,11 +141,16 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Risk]
             failure = f"The new release fails on {names} until it is replaced."
         else:
             failure = f"The old release fails on {names} until the undo is finished."
-        operations = format_names(item.operation.describe() for item in items)
-        yield Risk(judged.migration, f"{operations}. {failure}")
+        yield Diagnostic(
+            Level.WARNING,
+            "A rename breaks one of the releases.",
+            location=str(judged.migration),
+            operation=format_names(name_operation(item.operation) for item in items),
+            reason=failure,
+        )
 
 
-def _find_reinstated(judged: JudgedMigration) -> Iterator[Risk]:
+def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
     """Yield the gap of columns that a rollout relaxes, and then restricts again."""
     new_release = judged.new_release
     names = []
@@ -160,17 +170,21 @@ def _find_reinstated(judged: JudgedMigration) -> Iterator[Risk]:
             names.append(name)
             tables.append(get_table(model, judged.models))
     if names:
-        yield Risk(
-            judged.migration,
-            f"It restricts {format_names(names)}, which an earlier operation relaxes. "
-            f"For a time, {format_names(tables)} may accept rows that both releases "
-            f"forbid. [{CONSTRAINT_GAP}]",
+        yield Diagnostic(
+            Level.WARNING,
+            code=CONSTRAINT_GAP,
+            location=str(judged.migration),
+            reason=(
+                f"It restricts {format_names(names)}, which an earlier operation "
+                f"relaxes. For a time, {format_names(tables)} may accept rows that "
+                "both releases forbid."
+            ),
         )
 
 
 def _find_risks_of_reversal(
     schedule: Schedule, judged: JudgedMigration
-) -> Iterator[Risk]:
+) -> Iterator[Diagnostic]:
     """Yield a risk if a release may miss rows because a data migration is reverted."""
     if judged.verdict.stage is not Stage.PRE_DEPLOY:
         return
@@ -179,19 +193,23 @@ def _find_risks_of_reversal(
         reason = "A migration that it depends on has to be reverted now."
         if verdict.code == UNDO_CODE:
             reason = verdict.reason
-        yield Risk(
-            judged.migration,
-            "This data migration is reverted before the old release starts, while the "
-            f"new release is still running. {reason}",
-            "The reverse may delete what the new release reads, and that release's "
-            "later writes aren't copied back. To avoid both problems, stop the new "
-            "release first.",
+        yield Diagnostic(
+            Level.WARNING,
+            "The rollback may lose what the new release writes.",
+            location=str(judged.migration),
+            reason=(
+                "This data migration is reverted before the old release starts, while "
+                f"the new release is still running. {reason}\n"
+                "The reverse may delete what the new release reads, and that release's "
+                "later writes aren't copied back."
+            ),
+            advice="To avoid both problems, stop the new release first.",
         )
 
 
 def _find_missed_rows(
     subjects: Sequence[LintedOperation], get_state: Callable[[], ProjectState]
-) -> Iterator[Risk]:
+) -> Iterator[Diagnostic]:
     """Yield a risk for each data migration that precedes a third party's restrictions.
 
     ``get_state`` returns the models as their tables are during the rollout.
@@ -209,7 +227,13 @@ def _find_missed_rows(
             f"rollout. {preparing} may prepare the rows before the rollout, and misses "
             "those that the old release writes later."
         )
-        yield Risk(restricting, reason, _advise_on_rows(list(targets), get_state()))
+        yield Diagnostic(
+            Level.WARNING,
+            'Rows that the old release writes may stop "migrate".',
+            location=str(restricting),
+            reason=reason,
+            advice=_advise_on_rows(list(targets), get_state()),
+        )
 
 
 def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> str:
@@ -222,8 +246,7 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
     if not queries:
         return 'If "migrate" fails on a row, correct that row, and run it again.'
     shown, omitted_count = cut_off(queries)
-    # Each line is complete, because group_places() omits those that it has printed.
-    lines = [f'Before "migrate", correct these rows: {query}' for query in shown]
+    lines = ['Before "migrate", correct these rows:', *map(as_code, shown)]
     if omitted_count:
         lines.append(
             f"There are {omitted_count} more queries (see -v 2). If you repeat "
@@ -234,7 +257,7 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
 
 def _find_breaks(
     subjects: Sequence[LintedOperation], *, is_backward: bool
-) -> Iterator[Risk]:
+) -> Iterator[Diagnostic]:
     """Yield what breaks in the stage that a migration or the settings declare."""
     causes: dict[tuple[Migration, str], list[tuple[LintedOperation, Finding]]] = {}
     for subject in subjects:
@@ -242,15 +265,18 @@ def _find_breaks(
             key = subject.migration, finding.code
             causes.setdefault(key, []).append((subject, finding))
     for (migration, code), places in causes.items():
-        failures = [
-            _describe_failure(subject, is_backward=is_backward)
-            for subject, finding in places
-            if is_overruled(finding, subject.judged)
-        ]
-        operations = format_names(each.operation.describe() for each, _ in places)
-        sentences = [f"{operations}.", *dict.fromkeys(failures), f"[{code}]"]
-        reasons = dict.fromkeys(finding.reason for _, finding in places)
-        yield Risk(migration, " ".join(sentences), "\n".join(reasons))
+        paragraphs = [finding.reason for _, finding in places]
+        for subject, finding in places:
+            if is_overruled(finding, subject.judged):
+                paragraphs.append(_describe_failure(subject, is_backward=is_backward))
+        operations = [name_operation(subject.operation) for subject, _ in places]
+        yield Diagnostic(
+            Level.WARNING,
+            code=code,
+            location=str(migration),
+            operation=format_names(operations),
+            reason="\n".join(dict.fromkeys(paragraphs)),  # Without duplicates.
+        )
 
 
 def _find_accepted_errors(

@@ -13,7 +13,7 @@ from django.db.migrations.loader import MigrationLoader
 
 from syzygy.analysis.graph import find_baseline
 from syzygy.checks import rows_at_stake
-from syzygy.checks.copies import describe_possible_copies, describe_unreversed_copies
+from syzygy.checks.copies import diagnose_possible_copies, diagnose_unreversed_copies
 from syzygy.checks.findings import Finding
 from syzygy.checks.foreign_keys import find_referenced_tables
 from syzygy.checks.gaps import report_gaps
@@ -21,12 +21,13 @@ from syzygy.checks.linter import is_overruled, lint, select_own
 from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.per_operation.backfills import report_empty_backfills
 from syzygy.checks.problems import report_kept_fields, report_problems
-from syzygy.checks.risks import Risk, find_exempt_copies, find_risks
+from syzygy.checks.risks import find_exempt_copies, find_risks
 from syzygy.checks.third_party import report_third_party_copies
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic
 
 
 @dataclass(frozen=True)
@@ -79,38 +80,33 @@ class RolloutFindings:
         alias = self.connection.alias
         return list(report_problems(self.schedule.problems, reported, alias))
 
-    def find_risks(self, history: History) -> list[Risk]:
+    def find_risks(self, history: History) -> list[Diagnostic]:
         """Return what may break a release, although the project has to accept it."""
         return list(find_risks(self.schedule, history))
 
     @cached_property
-    def exempt_copies(self) -> list[Risk]:
+    def exempt_copies(self) -> list[Diagnostic]:
         """The copies that aren't errors, because the checks skip a file."""
         return list(find_exempt_copies(self.loader, self.schedule, self.connection))
 
     @cached_property
-    def possible_copies(self) -> list[str]:
-        """One line if the rollout has both a data migration and a drop."""
+    def possible_copies(self) -> list[Diagnostic]:
+        """One warning if the rollout has both a data migration and a drop."""
         backend = get_backend(self.connection)
-        return list(describe_possible_copies(self.schedule, backend))
+        return list(diagnose_possible_copies(self.schedule, backend))
 
     @cached_property
-    def rows_at_stake(self) -> list[str]:
+    def rows_at_stake(self) -> list[Diagnostic]:
         """The warnings about data migrations and renames that can cost rows."""
         if self.schedule.is_backward:
             backend = get_backend(self.connection)
-            return list(describe_unreversed_copies(self.schedule, backend))
+            return list(diagnose_unreversed_copies(self.schedule, backend))
         subjects = self._subjects_after_baseline
         return [
-            *rows_at_stake.describe_own_data_migrations(subjects),
-            *rows_at_stake.describe_renamed_models(subjects),
+            *rows_at_stake.diagnose_own_data_migrations(subjects),
+            *rows_at_stake.diagnose_renamed_models(subjects),
+            *rows_at_stake.diagnose_third_party_data_migrations(subjects),
         ]
-
-    @cached_property
-    def third_party_notes(self) -> list[str]:
-        """One line if third-party apps have data migrations without a stage."""
-        subjects = self._subjects_after_baseline
-        return list(rows_at_stake.describe_third_party_data_migrations(subjects))
 
     @cached_property
     def _subjects_after_baseline(self) -> list[LintedOperation]:

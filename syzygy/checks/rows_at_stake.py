@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from syzygy import conf
+from syzygy.analysis.naming import name_operation
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.per_operation.data import UNDECLARED_STAGE, lacks_stage
 from syzygy.checks.per_operation.limits import (
@@ -13,48 +14,48 @@ from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
 from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.stages.references import read_mentions
-from syzygy.utils.grouping import Occurrence, describe_places
+from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 _CONSEQUENCES = {
-    Stage.PRE_DEPLOY: "These run now, and miss what the old release writes later",
-    Stage.POST_DEPLOY: "These run later, so the new release starts on uncorrected rows",
+    Stage.PRE_DEPLOY: "It runs now, and misses what the old release writes later.",
+    Stage.POST_DEPLOY: "It runs later, so the new release starts on uncorrected rows.",
 }
 
 
-def describe_own_data_migrations(subjects: Sequence[LintedOperation]) -> Iterator[str]:
-    """Yield one warning for the project's data migrations that declare no stage."""
-    undeclared = _find_undeclared(subjects, of_third_party=False)
-    if not undeclared:
-        return
-    lines = [
-        f"Data migrations without a stage may leave wrong rows. [{UNDECLARED_STAGE}]"
-    ]
-    for stage, consequence in _CONSEQUENCES.items():
-        names = [name for name in undeclared if undeclared[name] is stage]
-        if names:
-            lines.append(f"{consequence}: {', '.join(names)}")
-    yield "\n    ".join([*lines, CHOOSE_RECIPE])
-
-
-def describe_third_party_data_migrations(
+def diagnose_own_data_migrations(
     subjects: Sequence[LintedOperation],
-) -> Iterator[str]:
+) -> Iterator[Diagnostic]:
+    """Yield a warning for each data migration of the project that declares no stage."""
+    for name, subject in _find_undeclared(subjects, of_third_party=False).items():
+        yield Diagnostic(
+            Level.WARNING,
+            code=UNDECLARED_STAGE,
+            location=name,
+            operation=name_operation(subject.operation),
+            reason=_CONSEQUENCES[subject.stage],
+            advice=CHOOSE_RECIPE,
+        )
+
+
+def diagnose_third_party_data_migrations(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[Diagnostic]:
     """Yield one note for those of third-party apps, which the project can't edit."""
     undeclared = _find_undeclared(subjects, of_third_party=True)
     if undeclared:
-        yield (
+        reason = (
             "Data migrations of third-party apps may miss or overwrite what clients "
-            f"write during the rollout: {format_names(undeclared)}. "
-            f"[{UNDECLARED_STAGE}]"
+            f"write during the rollout: {format_names(undeclared)}."
         )
+        yield Diagnostic(Level.NOTE, code=UNDECLARED_STAGE, reason=reason)
 
 
 def _find_undeclared(
     subjects: Sequence[LintedOperation], *, of_third_party: bool
-) -> dict[str, Stage]:
-    """Return the stage that each such migration gets, by its name."""
-    stages: dict[str, Stage] = {}
+) -> dict[str, LintedOperation]:
+    """Return the first such operation of each migration, by the migration's name."""
+    undeclared: dict[str, LintedOperation] = {}
     for subject in subjects:
         migration = subject.migration
         if not subject.description.is_about_rows or not lacks_stage(subject):
@@ -68,8 +69,8 @@ def _find_undeclared(
         ):
             continue
         if _may_use_old_tables(subject):
-            stages.setdefault(str(migration), subject.stage)
-    return stages
+            undeclared.setdefault(str(migration), subject)
+    return undeclared
 
 
 def _may_use_old_tables(subject: LintedOperation) -> bool:
@@ -87,15 +88,19 @@ def _may_use_old_tables(subject: LintedOperation) -> bool:
     return is_unknown and subject.migration.app_label in old_app_labels
 
 
-def describe_renamed_models(subjects: Sequence[LintedOperation]) -> list[str]:
-    """Return a warning for each model whose content type is renamed."""
-    places = []
+def diagnose_renamed_models(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[Diagnostic]:
+    """Yield a warning for each model whose content type is renamed."""
     for subject in subjects:
         for finding in check_rename_content_type(subject):
             if not is_ignored(RENAME_CONTENT_TYPE, subject.migration, subject.position):
-                operation = subject.operation.describe()
-                heading = f"{subject.migration}: {operation}. [{RENAME_CONTENT_TYPE}]"
                 is_own = not conf.is_third_party(subject.migration.app_label)
-                advice = finding.fix if is_own else ""
-                places.append(Occurrence(heading, finding.reason, advice))
-    return describe_places(places)
+                yield Diagnostic(
+                    Level.WARNING,
+                    code=RENAME_CONTENT_TYPE,
+                    location=str(subject.migration),
+                    operation=name_operation(subject.operation),
+                    reason=finding.reason,
+                    advice=finding.fix if is_own else "",
+                )

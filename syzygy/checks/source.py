@@ -7,10 +7,10 @@ import sys
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 
-from django.db.migrations import Migration, RunPython
-from django.db.migrations.operations.base import Operation
+from django.db.migrations import Migration
 
 from syzygy import conf
+from syzygy.analysis.naming import name_operation
 from syzygy.checks.findings import Finding
 
 _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
@@ -42,28 +42,17 @@ def locate(
     if not findings:
         return
     line, ignored_codes = _read_place(migration, position)
-    if position is None:
-        description = f"Migration {migration}"
-    else:
-        description = _name_operation(migration.operations[position])
+    name = "" if position is None else name_operation(migration.operations[position])
     for finding in findings:
         if not may_ignore or finding.code not in ignored_codes:
             yield replace(
                 finding,
-                operation=description,
+                operation=name,
                 migration=str(migration),
                 position=position,
                 path=get_path(migration.__module__),
                 line=line,
             )
-
-
-def _name_operation(operation: Operation) -> str:
-    """Return Django's description, which for a ``RunPython`` gets its function."""
-    description = operation.describe()
-    if type(operation) is RunPython and hasattr(operation.code, "__name__"):
-        return f"{description} ({operation.code.__name__})"
-    return description
 
 
 def is_ignored(code: str, migration: Migration, position: int) -> bool:

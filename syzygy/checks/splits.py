@@ -1,5 +1,7 @@
 """The advice on a mixed migration: one with operations of both stages."""
 
+from syzygy.analysis.description import is_schema_only
+from syzygy.analysis.naming import name_operation
 from syzygy.constants import Stage
 from syzygy.stages.classifier import (
     JudgedMigration,
@@ -8,9 +10,14 @@ from syzygy.stages.classifier import (
     find_first_part,
 )
 from syzygy.stages.ordering import can_swap
-from syzygy.stages.recipes import CHOOSE_RECIPE, EFFECTS_OF_STAGES
+from syzygy.stages.recipes import CHOOSE_RECIPE, IMPORT_STAGE
 from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN, Trait
 from syzygy.stages.split_advice import describe_files, separate
+
+_GENERATE_AGAIN = (
+    "If it is the latest file, generated and never applied, delete it instead: "
+    "makemigrations splits it for you."
+)
 
 
 def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> str:
@@ -55,7 +62,9 @@ def _advise_on_split(judged: JudgedMigration) -> str:
                 f"\nThe old {replacement.old} holds until after the rollout, "
                 "so the new release may get an IntegrityError."
             )
-    return advice
+    if is_schema_only(migration):
+        advice += f"\n{_GENERATE_AGAIN}"
+    return f"{advice}\n{IMPORT_STAGE}"
 
 
 def _is_data_migration(item: JudgedOperation) -> bool:
@@ -71,8 +80,14 @@ def _describe_stages(operations: list[JudgedOperation]) -> str:
             stage = "depends on its purpose"
         else:
             stage = str(item.verdict.required_stage or "either stage")
-        lines.append(f"  {number}. {item.operation.describe()}: {stage}")
-    return "\n".join([*lines, EFFECTS_OF_STAGES, CHOOSE_RECIPE])
+        lines.append(f"  {number}. {name_operation(item.operation)}: {stage}")
+    return "\n".join(
+        [
+            *lines,
+            "A data migration may miss or overwrite what clients write. "
+            f"{CHOOSE_RECIPE}",
+        ]
+    )
 
 
 def _describe_conflict(operations: list[JudgedOperation]) -> str:
@@ -88,15 +103,19 @@ def _describe_conflict(operations: list[JudgedOperation]) -> str:
         and not can_swap([blocked.description], [item.description])
     )
     advice = (
-        f"No split fits one rollout: operation {end + 1} "
-        f"({blocked.operation.describe()}) runs before the rollout, but may depend on "
-        f"operation {blocker + 1} ({operations[blocker].operation.describe()}), which "
-        "runs after it.\nIf it doesn't depend on that operation, move it up. Otherwise "
-        "leave it, and its change to the models, to a later release."
+        f"If operation {end + 1} doesn't depend on operation {blocker + 1}, move it "
+        "up. Otherwise leave it, and its change to the models, to a later release."
     )
     if blocked.description.renamed:
         advice += (
             " The old release then uses what is renamed, so keep its name in the "
             "database with db_column or db_table."
         )
-    return advice
+    earlier = name_operation(operations[blocker].operation)
+    later = name_operation(blocked.operation)
+    return (
+        f"{advice}\n"
+        f"No split fits one rollout: operation {end + 1} ({later}) runs before the "
+        f"rollout, but may depend on operation {blocker + 1} ({earlier}), which runs "
+        "after it."
+    )

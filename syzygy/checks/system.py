@@ -30,7 +30,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Model
 
 from syzygy import conf
-from syzygy.checks.codes import CODES
+from syzygy.utils.codes import CODES, get_headline
 
 if TYPE_CHECKING:
     from syzygy.stages.classifier import JudgedMigration
@@ -105,12 +105,14 @@ def _check_backfills(loader: MigrationLoader) -> Iterator[Error]:
 
     checked = loader.graph.nodes.keys() - find_exempt_migrations(loader)
     for error in find_empty_backfills(loader.graph, sorted(checked), each_alone=True):
-        yield Error(error.reason, error.fix, str(error.migration), "syzygy.E005")
+        message = _format_message("empty-backfill", error.reason)
+        yield Error(message, _align(error.fix), str(error.migration), "syzygy.E005")
     for migration in loader.disk_migrations.values():
         for operation in flatten(migration.operations):
             if operations.is_atomic_backfill(operation, migration):
+                reason = f"{operation.describe()}: {operations.BACKFILL_IS_ATOMIC}"
                 yield Error(
-                    f"{operation.describe()}: {operations.BACKFILL_IS_ATOMIC}",
+                    _format_message("atomic-backfill", reason),
                     hint=operations.FIX_ATOMIC_BACKFILL,
                     obj=str(migration),
                     id="syzygy.E004",
@@ -161,9 +163,10 @@ def _warn_of_declared_stage(
     for finding in found.of_operations:
         if finding.is_error and found.is_overruled(finding):
             comment = f"# syzygy: ignore[{finding.code}]"
+            hint = f'{finding.fix}\nTo accept the risk, add "{comment}" to the file.'
             yield checks.Warning(
-                f"{finding.operation}: {finding.reason}",
-                hint=f'{finding.fix}\nTo accept the risk, add "{comment}" to the file.',
+                _format_message(finding.code, f"{finding.operation}: {finding.reason}"),
+                hint=_align(hint),
                 obj=finding.migration,
                 id="syzygy.W014",
             )
@@ -182,7 +185,7 @@ def _report_unsafe(
         if any(judged.key not in leaves for judged in unsafe):
             errors.append(_suggest_baseline(leaves))
     for judged in unsafe:
-        errors += _report_refusals(loader, judged)
+        errors += _report_refusals(judged)
     return errors
 
 
@@ -204,25 +207,42 @@ def _report_briefly(judged: "JudgedMigration") -> Error:
     return Error(message, obj=str(judged.migration), id="syzygy.E001")
 
 
-def _report_refusals(loader: MigrationLoader, judged: "JudgedMigration") -> list[Error]:
-    """Return the errors of a migration. The last one also says how to accept them."""
+def _report_refusals(judged: "JudgedMigration") -> Iterator[Error]:
+    """Yield the errors of a migration, without an offer to accept them."""
     # Imported here, because most projects have no such migration.
-    from syzygy.checks.accepting import describe_acceptances, find_acceptances
+    from syzygy.checks.copies import (
+        COPY_THEN_DROP,
+        SAFE_WAYS_TO_MOVE,
+        find_copies_and_drops,
+    )
+    from syzygy.checks.operation import get_subjects
     from syzygy.checks.splits import advise_on_refusal
-    from syzygy.stages.schedule import make_schedule
+    from syzygy.database.backends import get_backend
 
-    errors = []
+    subjects = get_subjects([judged], {}, get_backend(connections[DEFAULT_DB_ALIAS]))
+    copies = find_copies_and_drops(subjects)
     for refusal in judged.refusals:
-        reason = refusal.verdict.reason
-        fix = advise_on_refusal(judged, refusal)
-        errors.append(Error(reason, fix, str(judged.migration), "syzygy.E001"))
-    # Django sorts the messages as text.
-    last = max(errors, key=str)
-    schedule = make_schedule(loader.graph, [judged])
-    acceptances = find_acceptances(loader, schedule, connections[DEFAULT_DB_ALIAS])
-    if acceptances:
-        last.hint = f"{last.hint}\n{describe_acceptances(acceptances)}"
-    return errors
+        if copies and refusal.position is None:
+            # The other commands would refuse the files of a split.
+            message = _format_message(COPY_THEN_DROP, copies[0].describe())
+            fix = SAFE_WAYS_TO_MOVE
+        else:
+            message = _format_message(refusal.verdict.code, refusal.verdict.reason)
+            fix = advise_on_refusal(judged, refusal)
+        hint = _align(
+            f"{fix}\n"
+            '"check_migrations --all" shows whether you can accept the risk instead.'
+        )
+        yield Error(message, hint, str(judged.migration), "syzygy.E001")
+
+
+def _format_message(code: str, reason: str) -> str:
+    return _align(f"{get_headline(code)} [{code}]\n{reason}")
+
+
+def _align(text: str) -> str:
+    """Return a text whose further lines are indented like Django's "HINT:"."""
+    return text.replace("\n", "\n\t")
 
 
 class _PartialLoader(MigrationLoader):
@@ -324,7 +344,7 @@ def _find_ineffective_ignores() -> Iterator[str]:
         _, _, name = key.partition(".")
         if not name:
             yield f'{setting}: "{key}" has to name a migration, as "APP.NAME".'
-        for code in sorted(set(codes) - CODES):
+        for code in sorted(set(codes).difference(CODES)):
             suggestion = _suggest(code, CODES, cutoff=0.6)
             yield f'{setting}: no finding has the code "{code}".{suggestion}'
 

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
@@ -23,23 +24,35 @@ from syzygy.database.journal.tables import Journal
 from syzygy.stages.rules.verdicts import FALLBACK
 from syzygy.stages.schedule import Schedule, add_dependencies
 from syzygy.stages.stops import has_stop
-from syzygy.utils.output import format_database_options, format_names
+from syzygy.utils.diagnostics import as_code
+from syzygy.utils.output import format_database_options, format_names, is_verbose
 
 
 def report_third_party_copies(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> Iterator[Finding]:
-    """Yield one error for all pairs of migrations that :func:`find_refused` returns."""
+    """Yield an error for each drop of :func:`find_refused`, all with the same fix."""
     # The refusal of a required stop has its own way on, and these would lead around it.
     if any(has_stop(problem.error.migration) for problem in schedule.problems):
         return
     pairs = find_refused(loader, schedule, connection)
     if not pairs:
         return
-    reason = "\n".join(pair.describe() for pair in pairs)
-    fix = "\n".join(_describe_ways(pairs, schedule))
-    finding = Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
-    yield from locate([finding], pairs[0].drop.migration, pairs[0].drop.position)
+    ways = [
+        _describe_downtime(pairs),
+        _describe_override(pairs, schedule),
+        _describe_ignoring(pairs, schedule),
+    ]
+    fix = "\n".join(filter(None, ways))
+    pairs_by_drop: dict[Migration, list[CopyAndDrop]] = {}
+    for pair in pairs:
+        pairs_by_drop.setdefault(pair.drop.migration, []).append(pair)
+    for migration, related in pairs_by_drop.items():
+        reason = "What is dropped here may be copied by a data migration (see -v 2)."
+        if len(pairs) == 1 or is_verbose():
+            reason = "\n".join(pair.describe() for pair in related)
+        finding = Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
+        yield from locate([finding], migration, may_ignore=False)
 
 
 def find_refused(
@@ -104,72 +117,59 @@ def _may_lose_data(pair: CopyAndDrop, schedule: Schedule) -> bool:
     return _keeps_accepting_writes(drop, schedule) or not _is_running(copy, schedule)
 
 
-def _describe_ways(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Iterator[str]:
-    """Yield the lines with the ways on that work for all pairs, and their prices."""
-    yield "What the old release writes after such a copy would be lost with the drop."
-    yield "You can't edit the files of a third-party app, so choose one of these ways:"
-    ways = [
-        _describe_downtime(pairs),
-        _describe_override(pairs, schedule),
-        _describe_ignoring(pairs, schedule),
-    ]
-    for number, (title, *details) in enumerate(filter(None, ways), start=1):
-        yield f"  {number}. {title}"
-        for line in details:
-            yield f"     {line}"
-
-
-def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> list[str]:
+def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> str:
     # Without a dependency, a plain "migrate" would run these copies after their drops.
     late_copies = [pair.copy for pair in pairs if pair.is_drop_first]
     # In another order, a command would revert what the previous one has applied.
     late_copies.sort(key=lambda copy: len(copy.earlier))
     keys = dict.fromkeys(copy.judged.key for copy in late_copies)
     options = format_database_options(pairs[0].drop.backend.connection.alias)
-    commands = [f'"migrate {app} {name}{options}", then ' for app, name in keys]
-    return [
-        f'Stop the old release, run {"".join(commands)}"migrate{options}" without '
-        "--pre-deploy, and start the new release.",
-        "The price is downtime. Nothing is lost.",
-    ]
+    commands = [f"  migrate {app_label} {name}{options}" for app_label, name in keys]
+    advice = (
+        "To lose nothing, accept downtime. Stop the old release, run this without "
+        "--pre-deploy, and start the new release:"
+    )
+    return "\n".join([advice, *commands, f"  migrate{options}"])
 
 
-def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list[str]:
-    """Return no lines if the override would cost more than failing requests."""
+def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
+    """Return "" if the override would cost more than failing requests."""
     if any(pair.is_drop_first or _only_leaves_state(pair.drop) for pair in pairs):
-        return []
+        return ""
     keys = {pair.drop.judged.key for pair in pairs}
-    # The drop needn't depend on the copy, and mustn't overtake it.
-    keys |= {
-        pair.copy.judged.key for pair in pairs if not _is_running(pair.copy, schedule)
-    }
+    for pair in pairs:
+        # The drop needn't depend on the copy, and mustn't overtake it.
+        if not _is_running(pair.copy, schedule):
+            keys.add(pair.copy.judged.key)
     advanced_keys = add_dependencies(keys, schedule)
     advanced = [judged for judged in schedule.judged if judged.key in advanced_keys]
     dependencies = [judged for judged in advanced if judged.key not in keys]
     if any(part.is_about_rows for judged in dependencies for part in judged.parts):
-        return []  # Before the rollout, such a data migration would miss rows.
+        return ""  # Before the rollout, such a data migration would miss rows.
     stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
-    return [
-        "Drop the data before the rollout, as Django does. Add to the settings:",
-        "  from syzygy import Stage",
-        f"  {_format_setting('MIGRATION_STAGES_OVERRIDE', stages)}",
-        f"{describe_failing_release(advanced, Stage.PRE_DEPLOY)} What the old "
-        "release writes between a copy and its drop, while the command runs, is lost.",
-    ]
+    failure = describe_failing_release(advanced, Stage.PRE_DEPLOY)
+    setting = _format_setting("MIGRATION_STAGES_OVERRIDE", stages)
+    return (
+        f"You can drop the data before the rollout instead, as Django does. {failure} "
+        "What the old release writes between a copy and its drop, while the command "
+        "runs, is lost. To accept that, add to the settings:\n"
+        "  from syzygy import Stage\n"
+        f"{setting}"
+    )
 
 
-def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list[str]:
+def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
     codes = {}
     for pair in pairs:
-        ignored = conf.get_ignored_codes(*pair.drop.judged.key)
-        codes[str(pair.drop.migration)] = json.dumps(sorted({*ignored, COPY_THEN_DROP}))
-    setting = f"  {_format_setting('MIGRATION_IGNORED_CHECKS', codes)}"
+        ignored = conf.get_ignored_codes(*pair.drop.judged.key) | {COPY_THEN_DROP}
+        codes[str(pair.drop.migration)] = json.dumps(sorted(ignored))
+    setting = _format_setting("MIGRATION_IGNORED_CHECKS", codes)
     if any(_misses_source(pair, schedule) for pair in pairs):
-        return [
-            "Only if nothing is copied, add to the settings:",
-            setting,
-            "A real copy would run after its drop, and all its data would be lost.",
-        ]
+        return (
+            "A real copy would run after its drop, and all its data would be lost. "
+            "Only if nothing is copied, add to the settings:\n"
+            f"{setting}"
+        )
     price = "What clients write to the copied data during the rollout is lost."
     breaking = [
         str(judged.migration)
@@ -179,11 +179,11 @@ def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> list
     ]
     if breaking:
         price += f" Requests may still fail because of {format_names(breaking)}."
-    return [
-        "If nothing is copied, or no client changes the data, add to the settings:",
-        setting,
-        price,
-    ]
+    return (
+        "If nothing is copied, or no client changes the data, you can ignore the "
+        f"error. {price} To accept that, add to the settings:\n"
+        f"{setting}"
+    )
 
 
 def _misses_source(pair: CopyAndDrop, schedule: Schedule) -> bool:
@@ -194,10 +194,10 @@ def _misses_source(pair: CopyAndDrop, schedule: Schedule) -> bool:
 
 
 def _format_setting(name: str, entries: Mapping[str, str]) -> str:
-    """Return a line for the end of the settings, which keeps the existing entries.
+    """Return code for the end of the settings, which keeps the existing entries.
 
     The values of ``entries`` are Python code.
     """
     operator = "|=" if conf.get(name) else "="
-    items = ", ".join(f'"{key}": {code}' for key, code in entries.items())
-    return f"{name} {operator} {{{items}}}"
+    lines = [f'    "{key}": {code},' for key, code in entries.items()]
+    return as_code("\n".join([f"{name} {operator} {{", *lines, "}"]))

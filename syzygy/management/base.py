@@ -1,6 +1,7 @@
 """The base classes of Syzygy's commands."""
 
 import os
+import shutil
 import sys
 from collections.abc import Callable
 from typing import Any, TextIO
@@ -12,16 +13,23 @@ from syzygy.checks.system import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin
+from syzygy.utils.layout import MAX_WIDTH, highlight, wrap
 from syzygy.utils.output import at_verbosity, escaping_characters
 
 
-class _ErrorTerminal(OutputWrapper):
-    """``stderr`` at a terminal, where only the first line of a message is red."""
+class _Screen(OutputWrapper):
+    """A stream for people: labels have colors, and at a terminal, prose is wrapped.
 
-    def __init__(self, stream: OutputWrapper) -> None:
+    Of an error, only the first line is red. A message that has a style or an ending of
+    its own, such as the open line of a step, is written as it is.
+    """
+
+    def __init__(self, stream: OutputWrapper, command: BaseCommand) -> None:
         super().__init__(stream)  # type: ignore[arg-type]
         self.style_func = stream.style_func
         self._stream = stream
+        # Django sets its style later, from --no-color and --force-color.
+        self._command = command
 
     def write(  # type: ignore[override]
         self,
@@ -29,10 +37,17 @@ class _ErrorTerminal(OutputWrapper):
         style_func: Callable[[str], str] | None = None,
         ending: str | None = None,
     ) -> None:
-        if style_func is None:
-            headline, newline, details = msg.partition("\n")
-            msg = self.style_func(headline) + newline + details
+        if style_func is None and ending is None:
+            first_line, _, _ = msg.partition("\n")
+            headline = self._wrap(first_line)
+            details = self._wrap(msg).removeprefix(headline)
+            msg = highlight(self.style_func(headline) + details, self._command.style)
         self._stream.write(msg, style_func or str, ending)
+
+    def _wrap(self, text: str) -> str:
+        if not self.isatty():
+            return text
+        return wrap(text, min(shutil.get_terminal_size().columns, MAX_WIDTH))
 
 
 class SyzygyCommand(BaseCommand):
@@ -59,10 +74,15 @@ class SyzygyCommand(BaseCommand):
         """Run the command. Its output may name tables and quote rows in any script."""
         stdout = _get_stream(options.get("stdout"), default=self.stdout)
         stderr = _get_stream(options.get("stderr"), default=self.stderr)
-        if stderr.isatty():
-            self.stderr = _ErrorTerminal(stderr)
+        forces_color = options.get("force_color")
+        if stderr.isatty() or forces_color:
+            self.stderr = _Screen(stderr, self)
             # Django would replace a stream that is still among the options.
             options["stderr"] = None
+        is_text = options.get("format") in {None, "text"}
+        if is_text and (stdout.isatty() or forces_color):
+            self.stdout = _Screen(stdout, self)
+            options["stdout"] = None
         with (
             escaping_characters(stdout),
             escaping_characters(stderr),

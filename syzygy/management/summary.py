@@ -19,24 +19,27 @@ from syzygy.database.backends.errors import Declined
 from syzygy.database.journal.records import Entry
 from syzygy.database.rows.violations import count_violations
 from syzygy.management.next_commands import NextCommands
-from syzygy.management.violating_rows import describe_violating_rows
+from syzygy.management.violating_rows import diagnose_violating_rows
 from syzygy.migrate.executor import Executor
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.undo import LAST, Undo, find_staying_clean_ups
 from syzygy.migrate.preview import reports
 from syzygy.migrate.preview.dry_run import PlannedStep, find_destructive_operations
 from syzygy.migrate.preview.long_locks import (
-    describe_postponed_locks,
+    diagnose_postponed_locks,
     find_postponed_locks,
 )
 from syzygy.migrate.steps.concerned_tables import may_concern_large_table
 from syzygy.migrate.transitional.translation import locate
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
+from syzygy.utils.diagnostics import Diagnostic, Level, count_diagnostics, render
 from syzygy.utils.output import format_migration, format_time
 
 # A longer name of a migration doesn't move the descriptions of the others.
 _WIDEST_ALIGNED_NAME = 40
+# The operations of a longer line get a line each.
+_LONGEST_LIST = 120
 
 
 @dataclass(frozen=True)
@@ -67,7 +70,9 @@ class Summary:
         """Whether nothing is shortened."""
         return bool(self.options["verbosity"] > 1)
 
-    def print_plan(self, plan: Sequence[PlannedStep], warnings: Sequence[str]) -> None:
+    def print_plan(
+        self, plan: Sequence[PlannedStep], warnings: Sequence[Diagnostic]
+    ) -> None:
         """Print the steps of a plan, the remaining work, and the totals.
 
         ``warnings`` are those that were printed before the steps.
@@ -81,8 +86,7 @@ class Summary:
         if self.options["verbosity"] and not self.options["check_unapplied"]:
             self.print_outcome()
             self.warn_of_postponed_locks()
-            of_rows = [each for each in self._violating_rows if "WARNING" in each]
-            warnings = [*warnings, *of_rows]
+            warnings = [*warnings, *self._violating_rows]
         postponed = self._destructive_by_postponed
         if not plan and not postponed:
             return
@@ -96,9 +100,12 @@ class Summary:
         )
         if error:
             self.stdout.write(f"    (The locks {when} aren't known yet.)")
-        count = len(warnings) + reports.count_warnings([*plan, *locks])
+        count = count_diagnostics([*warnings, *self._postponed_warnings], Level.WARNING)
+        count += reports.count_warnings(plan)
         if count:
-            self._print_warning(f"  Warnings: {count}. Read them above.")
+            self.stdout.write(
+                f"  Warnings: {count}. Read them above.", self.style.WARNING
+            )
 
     def _describe_later_stage(self) -> str:
         """Return when the postponed migrations run, or "" if no stage follows."""
@@ -110,10 +117,8 @@ class Summary:
 
     def _print_lines(self, lines: Iterable[str]) -> None:
         for line in lines:
-            if line.lstrip().startswith("WARNING") or reports.DESTROYS_DATA in line:
-                self._print_warning(line)
-            else:
-                self.stdout.write(line)
+            is_loss = reports.DESTROYS_DATA in line
+            self.stdout.write(line, self.style.WARNING if is_loss else None)
 
     def print_outcome(self) -> None:
         """Print the work that remains."""
@@ -139,23 +144,32 @@ class Summary:
     def print_unrestored(self) -> None:
         """Print the unrestored columns and constraints, and the rows at fault."""
         violated = self.planner.violated
-        if not violated:
-            return
-        self.stdout.write("Not restored, because existing rows violate the models:")
-        for app_label, operation in violated:
-            description = operation.describe()
-            self.stdout.write(f"  {app_label}: {description}")
-            self._print_violations(app_label, [operation])
+        self._print_lines(render(self._diagnose_unrestored(*each) for each in violated))
+
+    def _diagnose_unrestored(self, app_label: str, operation: Operation) -> Diagnostic:
+        planner = self.planner
+        rows = count_violations(
+            app_label, [operation], planner.state, planner.connection
+        )
+        return Diagnostic(
+            Level.WARNING,
+            "Not restored, because existing rows violate the models:",
+            location=app_label,
+            operation=operation.describe(),
+            reason="\n".join(counted.text for counted in rows),
+        )
 
     def warn_of_postponed_locks(self) -> None:
         """Before the rollout, print the long locks of the post-deploy stage."""
+        self._print_lines(render(self._postponed_warnings))
+
+    @property
+    def _postponed_warnings(self) -> list[Diagnostic]:
         locks, error = self._postponed_locks
         if error:
-            self._print_warning(
-                f"WARNING: The steps after the rollout can't be planned yet: {error}"
-            )
-        for warning in describe_postponed_locks(locks):
-            self._print_warning(f"WARNING: {warning}")
+            headline = "The steps after the rollout can't be planned yet."
+            return [Diagnostic(Level.WARNING, headline, reason=str(error))]
+        return list(diagnose_postponed_locks(locks))
 
     @cached_property
     def _postponed_locks(self) -> tuple[list[PlannedStep], Exception | None]:
@@ -166,9 +180,6 @@ class Summary:
             return find_postponed_locks(self.planner, self.preview), None
         except (CommandError, Declined, IrreversibleError) as error:
             return [], error
-
-    def _print_warning(self, text: str) -> None:
-        self.stdout.write(text, self.style.WARNING)
 
     @property
     def _commands(self) -> NextCommands:
@@ -235,16 +246,18 @@ class Summary:
             if shown != operations and self._may_shorten(migration):
                 operations = shown
                 is_shortened = True
-            name = str(migration).ljust(width)
-            self.stdout.write(f"  {name}    {', '.join(operations)}")
+            line = f"  {migration!s:{width}}    {', '.join(operations)}"
+            if len(line) > _LONGEST_LIST and len(operations) > 1:
+                line = "\n    ".join([f"  {migration}", *operations])
+            self.stdout.write(line)
         if is_shortened and not self.options["plan"]:
             self.stdout.write("  With -v 2, all operations are listed.")
-        for heading, lines in self._violating_rows.items():
-            self._print_lines([heading, *(f"    {line}" for line in lines)])
+        self._print_lines(render(self._violating_rows))
 
     @cached_property
-    def _violating_rows(self) -> dict[str, list[str]]:
-        return describe_violating_rows(self.planner, has_run=not self.options["plan"])
+    def _violating_rows(self) -> list[Diagnostic]:
+        has_run = not self.options["plan"]
+        return list(diagnose_violating_rows(self.planner, has_run=has_run))
 
     def _may_shorten(self, migration: Migration) -> bool:
         if self._is_complete:
@@ -267,15 +280,6 @@ class Summary:
         schedule = self._schedule
         omitted = [(migration, True) for migration in schedule.postponed]
         return self.planner.history.get_state([*schedule.migration_plan, *omitted])
-
-    def _print_violations(
-        self, app_label: str, operations: Sequence[Operation]
-    ) -> None:
-        """Print the existing rows that violate the constraints of the operations."""
-        state = self.planner.state
-        connection = self.planner.connection
-        for counted in count_violations(app_label, operations, state, connection):
-            self._print_warning(f"      {counted.line}")
 
     def _print_changes_of_newer_release(self) -> None:
         """Print the temporary changes for migrations that this release doesn't have."""

@@ -18,6 +18,7 @@ from syzygy.migrate.steps.resume import advice, interrupted
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import output
+from syzygy.utils.diagnostics import Diagnostic, render
 from syzygy.utils.internals import ExecutorHooks
 
 
@@ -62,13 +63,9 @@ class Executor(ExecutorHooks):
         """Return the state after the applied migrations."""
         return self.planner.history.get_state()
 
-    def find_warnings(self) -> Iterator[str]:
+    def find_warnings(self) -> Iterator[Diagnostic]:
         """Yield what the user has to know before the first step."""
         yield from self.planner.find_warnings()
-
-    def find_notes(self) -> list[str]:
-        """Return what the user should know, but can do little about."""
-        return []
 
     def migrate(self, *args: Any, **options: Any) -> ProjectState:
         """Run all steps, and return the state in which they leave the database."""
@@ -77,10 +74,8 @@ class Executor(ExecutorHooks):
         if timeouts and not self.database.is_in_use:
             # A new tenant's migrations, for example, may lock the shared tables.
             timeouts.is_database_new = self.database.backend.is_empty()
-        for warning in self.find_warnings():
-            output.say(f"WARNING: {warning}")
-        for note in self.find_notes():
-            output.say(f"Note: {note}")
+        for warning in render(self.find_warnings()):
+            output.say(warning)
         self._check_long_locks(state)
         self._run_all(self.planner.steps(state))
         self._record_replacements()

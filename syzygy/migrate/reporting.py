@@ -290,7 +290,7 @@ class Reporter:
             for counted in count_violations(
                 migration.app_label, migration.operations, state, self.connection
             ):
-                yield counted.line
+                yield counted.text
         except Exception as error:  # noqa: BLE001 - the step's error matters more
             yield f"Syzygy can't name the rows: {type(error).__name__}: {error}"
 

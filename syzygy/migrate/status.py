@@ -24,6 +24,7 @@ from syzygy.database.journal.records import Entry, Rollout, Status
 from syzygy.database.journal.tables import TolerantJournal
 from syzygy.migrate.planning.guards import rewritten_history
 from syzygy.migrate.reversals import find_first_stages, find_second_stages
+from syzygy.utils.diagnostics import Diagnostic, Level, render
 from syzygy.utils.output import format_database_options, pluralize
 
 _DESCRIPTIONS = {
@@ -165,7 +166,8 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     stranded = rewritten_history.find_stranded(history)
     if not stranded:
         return report
-    advice = rewritten_history.advise_on_stranded(history.loader, stranded)
+    warning = rewritten_history.diagnose_stranded(history.loader, stranded)
+    advice = f"{warning.headline} {warning.reason} {warning.advice}"
     return replace(report, stranded=advice)
 
 
@@ -205,8 +207,8 @@ def as_text(report: StatusReport) -> str:
         "Temporary changes:",
         [_describe_entry(entry) for entry in report.temporary],
     )
-    lines += [f"WARNING: {problem}" for problem in report.unreadable]
-    lines += [f"WARNING: {problem}" for problem in report.malformed]
+    problems = [*report.unreadable, *report.malformed]
+    lines += render(Diagnostic(Level.WARNING, problem) for problem in problems)
     lines += _format_section("Replicas:", report.replicas)
     lock_holder = report.lock_holder or report.lock_problem or "free"
     lines.append(f"Migration lock: {lock_holder}")

@@ -4,6 +4,7 @@ from syzygy.checks.findings import describe_by_cause
 from syzygy.checks.formats import annotate_for_github
 from syzygy.rehearsal.releases import NOT_TESTED
 from syzygy.rehearsal.run import Rehearsal, count_problems
+from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
 def as_text(rehearsal: Rehearsal) -> str:
@@ -15,12 +16,12 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines.append("Rehearsal:")
         lines += [f"  {line}" for line in rehearsal.log]
         lines.append("")
-    for paragraph in describe_by_cause(rehearsal.findings):
-        lines += [paragraph, ""]
-    for note in rehearsal.notes:
-        lines.append(f"WARNING: {note}" if note in rehearsal.warnings else note)
-    count = len(rehearsal.findings)
-    problems = count_problems(count, len(rehearsal.warnings)).capitalize()
+    for error in describe_by_cause(rehearsal.findings):
+        lines += [error, ""]
+    lines += render(_diagnose_notes(rehearsal))
+    problems = count_problems(
+        len(rehearsal.findings), len(rehearsal.warnings)
+    ).capitalize()
     if rehearsal.has_stopped:
         lines.append(f"{problems} found. The rest of the deployment was not rehearsed.")
     elif any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
@@ -32,10 +33,14 @@ def as_text(rehearsal: Rehearsal) -> str:
 
 def as_github(rehearsal: Rehearsal) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    commands = annotate_for_github(
-        rehearsal.findings, rehearsal.notes, rehearsal.warnings
-    )
-    return "\n".join(commands)
+    return annotate_for_github(rehearsal.findings, _diagnose_notes(rehearsal))
+
+
+def _diagnose_notes(rehearsal: Rehearsal) -> list[Diagnostic]:
+    return [
+        Diagnostic(Level.WARNING if note in rehearsal.warnings else Level.NOTE, note)
+        for note in rehearsal.notes
+    ]
 
 
 FORMATS = {"text": as_text, "github": as_github}

@@ -30,6 +30,7 @@ from syzygy.analysis.description import (
 )
 from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.naming import name_operation
 from syzygy.analysis.states import ModelKey, State, copy_models
 from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table_changes
 from syzygy.constants import Stage
@@ -58,6 +59,7 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
 )
 from syzygy.stages.stops import refuse_postponed_stop
+from syzygy.utils.diagnostics import split_advice
 
 
 class Refusal(NamedTuple):
@@ -549,7 +551,7 @@ def _explain_refusals(
     """Yield a refusal of each unsafe operation, and one if the others conflict."""
     for position, item in enumerate(operations):
         if not item.verdict.safe:
-            subject = item.operation.describe()
+            subject = name_operation(item.operation)
             reason = f"{subject}: no stage is safe. {item.verdict.reason}"
             fix = advise_on_file(item.verdict, migration)
             yield Refusal(item.verdict._replace(reason=reason, fix=fix), position)
@@ -564,27 +566,41 @@ def _explain_refusals(
         yield Refusal(_explain_conflict(migration, operations))
 
 
-def advise_on_file(verdict: Verdict, migration: Migration) -> str:
+def advise_on_file(
+    verdict: Verdict, migration: Migration, similar: Sequence[Verdict] = ()
+) -> str:
     """Return the fix for an unsafe operation that is already in a migration's file.
 
     The rules word most fixes for ``makemigrations``, which hasn't written a file yet.
+    The steps include the edits for ``similar`` verdicts on the same file.
     """
     app_label = migration.app_label
     if Trait.FIXED_IN_FILE in verdict.traits or conf.is_third_party(app_label):
         return verdict.fix
     earlier = [name for label, name in migration.dependencies if label == app_label]
     target = min(earlier, default="zero")
-    reverting = f'revert it with "migrate {app_label} {target}"'
+    reverting = f'run "migrate {app_label} {target}"'
     if Trait.NAME_TAKEN in verdict.traits:
         # The removal may be in an earlier file.
         reverting = "revert all migrations whose files you delete"
-    return (
-        f"{verdict.fix}\n"
-        "A fix in models.py doesn't change a migration that exists. Unless it is "
-        "deployed, delete its file and those that depend on it before you run "
-        "makemigrations. Keep a copy of any operations that were written by hand.\n"
-        f"If a development database has applied it, first {reverting}."
+    steps = [
+        f"If your own database has applied it, {reverting}.",
+        "Delete its file, and those that depend on it. Keep a copy of anything that "
+        "was written by hand.",
+    ]
+    for fix in dict.fromkeys(each.fix for each in [*similar, verdict]):
+        edit, _ = split_advice(fix)
+        steps.append(edit)
+    steps.append("Run makemigrations.")
+    goal = (
+        "Keep the name in the database"
+        if verdict.renamed_tables
+        else "Replace the migration"
     )
+    lines = [f"{goal}. Unless the file is deployed:"]
+    lines += [f"  {number}. {step}" for number, step in enumerate(steps, start=1)]
+    _, notes = split_advice(verdict.fix)
+    return "\n".join([*lines, *notes])
 
 
 def _explain_conflict(
@@ -598,8 +614,8 @@ def _explain_conflict(
     if pre_deploy.verdict.code == OPAQUE.code:
         requirement = "runs before the rollout, because it declares no stage"
     reason = (
-        f'"{pre_deploy.operation.describe()}" {requirement}; '
-        f'"{post_deploy.operation.describe()}" has to run after the rollout.'
+        f"{name_operation(pre_deploy.operation)}: {requirement}.\n"
+        f"{name_operation(post_deploy.operation)}: has to run after the rollout."
     )
     # For a file that the project can edit, checks/splits.py has the details.
     fix = "Split the migration, so that each stage has a file of its own."

@@ -44,9 +44,9 @@ def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStag
         "because the migration declares no stage."
     )
     fix = (
-        "If the old release uses what the operation changes, "
-        "add stage = Stage.POST_DEPLOY to the migration. "
-        f"Otherwise add stage = Stage.PRE_DEPLOY. {IMPORT_STAGE}"
+        "If the old release uses what the operation changes, add stage = "
+        "Stage.POST_DEPLOY to the migration. Otherwise add stage = Stage.PRE_DEPLOY.\n"
+        f"{IMPORT_STAGE}"
     )
     return AmbiguousStage(migration, reason, fix)
 

@@ -12,7 +12,7 @@ from django.db.migrations.graph import MigrationGraph
 from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.graph import get_migration
 from syzygy.exceptions import StageError
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN
 from syzygy.stages.split import get_key
 
 
@@ -46,6 +46,6 @@ def find_kept_fields(
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.\n"
             "To compute a field from a field that stays, replace the conversion with "
-            f'the Backfill of "Derive" in "{EXPLAIN_RECIPES}".'
+            f'the Backfill of "{EXPLAIN} derive".'
         )
         yield StageError(migration, reason, fix)

@@ -5,14 +5,13 @@ message only states facts, and leaves the choice of a recipe to the author. The 
 summarize ``docs/data-migrations.rst``, whose code the tests deploy.
 """
 
-EXPLAIN_RECIPES = "check_migrations --explain recipes"
-CHOOSE_RECIPE = f'Choose the recipe for its purpose from "{EXPLAIN_RECIPES}".'
+from django.utils.text import slugify
+
+EXPLAIN = "check_migrations --explain"
+EXPLAIN_RECIPES = f"{EXPLAIN} recipes"
+CHOOSE_RECIPE = f'Follow a recipe: "{EXPLAIN_RECIPES}".'
 # It belongs to any advice that shows a stage, for a file that may not import the class.
 IMPORT_STAGE = 'Stage needs "from syzygy import Stage".'
-EFFECTS_OF_STAGES = (
-    "Before the rollout, a data migration misses what the old release writes later. "
-    "After the rollout, it can overwrite what the new release has written."
-)
 # The price of running a post-deploy data migration before the rollout.
 ROWS_ARE_MISSED = (
     "The data migration misses what the old release writes later. Those rows stay NULL "
@@ -20,52 +19,102 @@ ROWS_ARE_MISSED = (
 )
 # It belongs to any advice that spans releases, unless a refusal enforces the order.
 KEEP_RELEASES_APART = (
-    "Nothing enforces that order, unless you add a RequiredStop: see "
-    f'"{EXPLAIN_RECIPES}".'
+    f'Nothing enforces that order, unless you add a RequiredStop: see "{EXPLAIN} '
+    'required-stops".'
 )
 # It belongs to any advice that takes a data migration out of a schema change's lock.
 RISK_WITHOUT_LOCK = (
-    "The lock is what keeps save() safe: without it, a data migration may miss or "
-    f"overwrite what clients write.\n{CHOOSE_RECIPE}"
+    "Without the lock, a data migration may miss or overwrite what clients write. "
+    f"{CHOOSE_RECIPE}"
 )
 
-RECIPES = """\
-Recipes for data migrations.
+# The purpose of each recipe, by the slug of its title.
+RECIPES = {
+    "seed": "Create a fixed set of rows.",
+    "a-row-for-each-row": "Give each existing row a related row.",
+    "mark": "Flag the old release's rows.",
+    "initialize": "Give a new field its first value.",
+    "derive": "Compute a field from others that stay.",
+    "rewrite": "Replace values with a new form.",
+    "move": "Replace a field, if SQL converts both ways.",
+    "move-in-three-releases": "Replace a field in any other case.",
+    "move-to-another-model": "Move values to a related model.",
+    "move-to-a-many-to-many-field": "Replace a foreign key with links.",
+    "move-unchanging-data": "Move values that no client changes.",
+    "clean-up": "Correct the rows for a new constraint.",
+    "required-stops": "Keep a pipeline from skipping a release.",
+}
 
-The migrations alone don't keep your rows right. You have to implement the list "Your
-code must" of the recipe, and Syzygy doesn't check that you have. Unless an item names a
-release, it applies to the new release. Whatever your save() has to do, all writes that
-bypass save() have to do too, including loaddata and other programs.
 
-Each number is a migration file. Deploy the files of a recipe together, unless it names
-several releases. atomic and stage are attributes of the class Migration.
-Import Stage from syzygy, and Backfill, ConvertFields and RequiredStop from
-syzygy.operations.
-A Backfill runs after the rollout, and its file needs atomic = False. Give it an
-expression on one row, or from_row=function. It must be idempotent. Don't keep a counter
-in memory, because the counter would start again after an interruption.
-After an interruption, "A row for each row", "Initialize", "Rewrite" and ConvertFields
-resume. The others start again. "Large tables" in docs/data-migrations.rst has a form of
-"Derive" that resumes, and a much faster form of "A row for each row".
-Give a RunPython the reverse RunPython.noop, unless its recipe has a reverse.
-In a RunPython, pass the database that is being migrated to each query and transaction:
+def list_recipes() -> str:
+    """Return the name and the purpose of each recipe, on one screen."""
+    width = max(map(len, RECIPES))
+    rows = [f"  {name:{width}}  {purpose}" for name, purpose in RECIPES.items()]
+    return "\n\n".join(
+        [
+            "What does your data migration do?",
+            "\n".join(rows),
+            f'"{EXPLAIN} NAME" prints the files of a recipe, and what your code must '
+            "do. The migrations alone don't keep your rows right.",
+        ]
+    )
+
+
+def describe_recipe(name: str) -> str:
+    """Return one of the ``RECIPES``, after the rules that apply to all of them."""
+    texts = {}
+    for text in _TEXTS.split("\n\n"):
+        title, _, _ = text.partition(":")
+        texts[slugify(title)] = text
+    return f"{_COMMON_RULES}\n\n{texts[name]}\n\n{_ENDING}"
+
+
+# These texts fit a terminal of 80 columns, apart from some of their code.
+_COMMON_RULES = """\
+In all recipes:
+  - You have to implement the list "Your code must", and Syzygy doesn't check
+    that you have. Unless an item names a release, it applies to the new
+    release. Whatever your save() has to do, all writes that bypass save() have
+    to do too, including loaddata and other programs.
+  - Each number is a migration file. Deploy the files together, unless the
+    recipe names several releases. atomic and stage are attributes of the class
+    Migration. Import Stage from syzygy, and Backfill, ConvertFields and
+    RequiredStop from syzygy.operations.
+  - A Backfill runs after the rollout, and its file needs atomic = False. Give
+    it an expression on one row, or from_row=function. It must be idempotent. A
+    counter in memory would start again after an interruption.
+  - Give a RunPython the reverse RunPython.noop, unless its recipe has a
+    reverse. Pass the database that is being migrated to each query and
+    transaction:
       alias = schema_editor.connection.alias
       products = apps.get_model("shop.Product").objects.using(alias)
-In a save() that writes to two models, pass the database of the row in the same way:
+  - In a save() that writes to two models, pass the database of the row:
       using = using or router.db_for_write(Product, instance=self)
-      with transaction.atomic(using):
+      with transaction.atomic(using):"""
 
-Seed: create a fixed set of rows. Don't use it to create a row for each existing row.
+_ENDING = """\
+To roll back after "migrate", always run "migrate --pre-deploy --undo".
+Otherwise the next rollout doesn't repeat the data migration.
+After an interruption, "A row for each row", "Initialize", "Rewrite" and
+ConvertFields resume. The others start again.
+docs/data-migrations.rst has the code of each release. Its section "Large
+tables" has a form of "Derive" that resumes, and a much faster form of "A row
+for each row"."""
+
+_TEXTS = """\
+Seed: create a fixed set of rows. Don't use it to create a row for each existing
+  row.
   1. A RunPython that creates the rows. Declare:
       stage = Stage.PRE_DEPLOY
   Your code must:
-  - Create each row with get_or_create(), because the migration runs again after a
-    rollback.
+  - Create each row with get_or_create(), because the migration runs again after
+    a rollback.
   - Look the row up by a field that neither release changes.
-  - Tolerate the rows in the old release too. They appear before the rollout, and stay
-    after a rollback.
+  - Tolerate the rows in the old release too. They appear before the rollout,
+    and stay after a rollback.
 
-A row for each row: give each existing row a related row, such as a product's stock.
+A row for each row: give each existing row a related row, such as a product's
+  stock.
   1. The new model, with a OneToOneField.
   2. A RunPython. Its file has atomic = False and stage = Stage.POST_DEPLOY:
       stocks = apps.get_model("shop.Stock").objects.using(alias)
@@ -80,16 +129,18 @@ A row for each row: give each existing row a related row, such as a product's st
                       stocks.get_or_create(product=product)
           batch = list(keys.filter(pk__lt=batch[-1])[:1000])
   A million rows take about two hours, and longer over a network.
-  If you can't edit the model, as with Django's User, use a receiver of post_save.
+  If you can't edit the model, as with Django's User, use a receiver of
+  post_save.
   Your code must:
-  - Create the stock with get_or_create() in every save() of a product, in the same
-    transaction and the same database.
-  - Create the stock for each product that it inserts without save(), such as with
-    bulk_create() or raw SQL.
+  - Create the stock with get_or_create() in every save() of a product, in the
+    same transaction and the same database.
+  - Create the stock for each product that it inserts without save(), such as
+    with bulk_create() or raw SQL.
   - Call get_or_create() before it reads or changes a stock, until "migrate" has
-    finished. That includes an update() of stocks, which would silently skip a product
-    that has no stock yet.
-  - Tolerate joins that miss the products without a stock, until "migrate" has finished.
+    finished. That includes an update() of stocks, which would silently skip a
+    product that has no stock yet.
+  - Tolerate joins that miss the products without a stock, until "migrate" has
+    finished.
 
 Mark: flag the old release's rows.
   1.  AddField("product", "is_old", BooleanField(default=True))
@@ -97,30 +148,30 @@ Mark: flag the old release's rows.
       stage = Stage.POST_DEPLOY
   Don't combine or squash the two files before they are deployed.
   Your code must:
-  - Declare the field with default=False, and without db_default. Django then sends
-    False in save() and bulk_create().
-  - Set the column explicitly in each raw SQL INSERT. During the rollout, a row that
-    omits the column is marked as old.
+  - Declare the field with default=False, and without db_default. Django then
+    sends False in save() and bulk_create().
+  - Set the column explicitly in each raw SQL INSERT. During the rollout, a row
+    that omits the column is marked as old.
 
 Initialize: give a first value to a new field, which then changes independently.
   1.  AddField("product", "position", IntegerField(null=True))
   2.  Backfill("product", "position", F("id"))
   3.  AlterField("product", "position", IntegerField())
-  Don't give the AddField a default. auto_now and auto_now_add act as a default, so set
-  them only in the AlterField.
+  Don't give the AddField a default. auto_now and auto_now_add act as a default,
+  so set them only in the AlterField.
   If makemigrations asks about the NULLs for file 3, choose "Ignore for now".
   Your code must:
-  - Handle None wherever it reads the field, and NULL wherever it filters or sorts by
-    the field, until "migrate" has finished. That applies even though the model declares
-    the field as required.
-  - Set the field in save() if it is None. For an existing row, use the value that the
-    backfill would give it. Otherwise an object that was loaded before the backfill
-    writes NULL back.
-  - Do the same for the objects that it passes to bulk_create(), or to a bulk_update()
-    of the field, and set the column in each raw SQL INSERT.
-  - Replace NULL with the first value in an update() or raw SQL that computes the field
-    from itself, for example with Coalesce(). NULL plus 1 is NULL, so the change would
-    be lost.
+  - Handle None wherever it reads the field, and NULL wherever it filters or
+    sorts by the field, until "migrate" has finished. That applies even though
+    the model declares the field as required.
+  - Set the field in save() if it is None. For an existing row, use the value
+    that the backfill would give it. Otherwise an object that was loaded before
+    the backfill writes NULL back.
+  - Do the same for the objects that it passes to bulk_create(), or to a
+    bulk_update() of the field, and set the column in each raw SQL INSERT.
+  - Replace NULL with the first value in an update() or raw SQL that computes
+    the field from itself, for example with Coalesce(). NULL plus 1 is NULL, so
+    the change would be lost.
   - Never store NULL on purpose, because the backfill would overwrite it.
 
 Derive: compute a field from other fields, its sources, which stay in the model.
@@ -129,72 +180,79 @@ Derive: compute a field from other fields, its sources, which stay in the model.
   You can make the field required in a third file.
   Your code must:
   - Compute the field in every save(), even if the source is unchanged.
-  - Add the field to update_fields if, and only if, update_fields contains a source.
-    update_or_create() passes update_fields too.
-  - Write the field together with its source in update(), bulk_update(), bulk_create()
-    and raw SQL, which bypass save().
-  - Tolerate a missing or stale value until "migrate" has finished, because the old
-    release doesn't update the field. Where the value has to be right, compute it from
-    the source.
+  - Add the field to update_fields if, and only if, update_fields contains a
+    source. update_or_create() passes update_fields too.
+  - Write the field together with its source in update(), bulk_update(),
+    bulk_create() and raw SQL, which bypass save().
+  - Tolerate a missing or stale value until "migrate" has finished, because the
+    old release doesn't update the field. Where the value has to be right,
+    compute it from the source.
   - Recompute a field that counts related rows whenever those rows are inserted,
     changed or deleted, including in bulk or by a cascade.
 
 Rewrite: replace values with a new form, such as a renamed choice.
   1.  Backfill("product", "status", "open", where=Q(status="draft"))
   Put an AlterField for the choices in an earlier file.
-  This takes two releases, with a required stop between them. The earlier release only
-  learns to read the new form, and the new release has the Backfill.
+  This takes two releases, with a required stop between them. The earlier
+  release only learns to read the new form, and the new release has the
+  Backfill.
   To change the unit or the meaning of a field, use the recipe "Move".
   Your code must:
-  - In the earlier release, accept both forms wherever it reads or filters by the field,
-    and keep writing the old form.
+  - In the earlier release, accept both forms wherever it reads or filters by
+    the field, and keep writing the old form.
   - In the new release, keep accepting both forms until "migrate" has finished.
-  - In the new release, replace the old form in every save(), even if it hasn't changed
-    that field. The object may have been loaded before the backfill.
+  - In the new release, replace the old form in every save(), even if it hasn't
+    changed that field. The object may have been loaded before the backfill.
   - In the new release, write only the new form in update(), bulk_update(),
-    bulk_create() and raw SQL, which bypass save(). Check the field's default too.
+    bulk_create() and raw SQL, which bypass save(). Check the field's default
+    too.
 
-Move: copy values, and drop their source, if SQL on one row computes both directions.
+Move: copy values, and drop their source, if SQL on one row computes both
+  directions.
   1.  AddField("product", "cents", IntegerField(null=True))
       ConvertFields("product", {"cents": F("price") * 100}, {"price": F("cents") / 100})
       RemoveField("product", "price")
   Your code must:
-  - Read and write only the new field in the new release. Sync triggers update the old
-    field, even for update(), bulk_update(), bulk_create() and raw SQL.
+  - Read and write only the new field in the new release. Sync triggers update
+    the old field, even for update(), bulk_update(), bulk_create() and raw SQL.
   - Allow NULL in the new field only if the old field allows it.
   - Write only values that the expressions can convert, in both releases, until
-    "migrate" has finished. The database rejects a write for which an expression fails.
+    "migrate" has finished. The database rejects a write for which an expression
+    fails.
 
-Move in three releases: replace a field if ConvertFields can't compute the values.
+Move in three releases: replace a field if ConvertFields can't compute the
+  values.
   Finish each rollout with "migrate" before you begin the next.
   Release 1 adds the new field, cents, with the files of "Derive".
   Release 2 switches to the new field:
   1.  RequiredStop()
   2.  RunSQL("", "UPDATE shop_product SET price = cents / 100")
       stage = Stage.POST_DEPLOY
-  The next stop waits for file 2, so keep that file even without an operation. Without
-  a reverse that copies back, rolling back from release 3 to 1 loses all values.
+  The next stop waits for file 2, so keep that file even without an operation.
+  Without a reverse that copies back, rolling back from release 3 to 1 loses all
+  values.
   Release 3 removes the old field, price:
   1.  RequiredStop()
   2.  RemoveField("product", "price")
   Your code must:
-  - In release 1, read and write price, and compute cents from it. Don't rely on cents
-    yet: it can be missing or stale.
-  - In release 2, read and write cents, and compute price from it. Don't read price any
-    more: release 3 leaves it stale.
-  - In releases 1 and 2, compute the other field in every save(), even if its source is
-    unchanged. Add it to update_fields if, and only if, update_fields contains its
-    source.
-  - In releases 1 and 2, write both fields in update(), bulk_update(), bulk_create() and
-    raw SQL, which bypass save().
+  - In release 1, read and write price, and compute cents from it. Don't rely on
+    cents yet: it can be missing or stale.
+  - In release 2, read and write cents, and compute price from it. Don't read
+    price any more: release 3 leaves it stale.
+  - In releases 1 and 2, compute the other field in every save(), even if its
+    source is unchanged. Add it to update_fields if, and only if, update_fields
+    contains its source.
+  - In releases 1 and 2, write both fields in update(), bulk_update(),
+    bulk_create() and raw SQL, which bypass save().
   - In releases 1 and 2, write only values that both fields can hold.
-  - In release 2, give the old field null=True and SET_NULL if it is a foreign key.
-    Otherwise a deletion cascades along a key that release 3 has left stale.
+  - In release 2, give the old field null=True and SET_NULL if it is a foreign
+    key. Otherwise a deletion cascades along a key that release 3 has left
+    stale.
   - In release 3, use only cents, and no longer compute price.
 
 Move to another model: use the same three releases, with the same stops.
-  In release 1, replace the Backfill with a RunPython. Its file has atomic = False and
-  stage = Stage.POST_DEPLOY:
+  In release 1, replace the Backfill with a RunPython. Its file has
+  atomic = False and stage = Stage.POST_DEPLOY:
       offers = apps.get_model("shop.Offer").objects.using(alias)
       keys = products.order_by("-pk").values_list("pk", flat=True)
       batch = list(keys[:1000])
@@ -209,21 +267,22 @@ Move to another model: use the same three releases, with the same stops.
       UPDATE shop_product
       SET price = (SELECT price FROM shop_offer WHERE product_id = shop_product.id)
   Your code must:
-  - In release 1, read and write price. Don't rely on the offers yet: they can be
-    missing or stale.
-  - In release 1, copy the price to the offer with update_or_create() in every save(),
-    even if the price is unchanged. Read the saved row again for that, because
-    update_fields may have left the price out.
-  - In release 2, read and write offer.price, and copy it to price in every save().
-    Don't read price any more: release 3 leaves it stale.
-  - In release 2, save an offer only through its product, and without update_fields.
-  - In releases 1 and 2, write the product and its offer in the same transaction and the
-    same database, and write only values that both fields can hold.
-  - In releases 1 and 2, write both models in update(), bulk_update(), bulk_create() and
-    raw SQL, which bypass save().
-  - In releases 2 and 3, give each new product an offer: set product.offer before
-    save(), and create the offers in the same transaction as a bulk_create() or a raw
-    INSERT.
+  - In release 1, read and write price. Don't rely on the offers yet: they can
+    be missing or stale.
+  - In release 1, copy the price to the offer with update_or_create() in every
+    save(), even if the price is unchanged. Read the saved row again for that,
+    because update_fields may have left the price out.
+  - In release 2, read and write offer.price, and copy it to price in every
+    save(). Don't read price any more: release 3 leaves it stale.
+  - In release 2, save an offer only through its product, and without
+    update_fields.
+  - In releases 1 and 2, write the product and its offer in the same transaction
+    and the same database, and write only values that both fields can hold.
+  - In releases 1 and 2, write both models in update(), bulk_update(),
+    bulk_create() and raw SQL, which bypass save().
+  - In releases 2 and 3, give each new product an offer: set product.offer
+    before save(), and create the offers in the same transaction as a
+    bulk_create() or a raw INSERT.
   - In release 3, use only offer.price, and no longer set price.
 
 Move to a many-to-many field: follow "Move to another model", from tag to tags.
@@ -232,30 +291,33 @@ Move to a many-to-many field: follow "Move to another model", from tag to tags.
   In release 2, alter tag in a file after the stop, and make the reverse of the
   post-deploy file set tag_id from the join table.
   Your code must:
-  - In release 1, read and write tag. Don't rely on tags yet: the links can be missing
-    or stale.
-  - In release 1, replace the links with set(), never add(), in every save(). Read the
-    saved row again for that, in the same transaction and the same database.
-  - In release 2, read and write tags, allow at most one tag for each product, and set
-    tag in each transaction that changes the links.
-  - In release 2, give tag the options null=True and SET_NULL, and don't read it any
-    more: release 3 leaves it stale.
-  - In releases 1 and 2, write both the key and the links in update(), bulk_update(),
-    bulk_create() and raw SQL, and when it writes to the join table directly.
-  - In release 3, use only tags. Allow several tags only when you no longer need release
-    2, whose code and reverse expect at most one.
+  - In release 1, read and write tag. Don't rely on tags yet: the links can be
+    missing or stale.
+  - In release 1, replace the links with set(), never add(), in every save().
+    Read the saved row again for that, in the same transaction and the same
+    database.
+  - In release 2, read and write tags, allow at most one tag for each product,
+    and set tag in each transaction that changes the links.
+  - In release 2, give tag the options null=True and SET_NULL, and don't read it
+    any more: release 3 leaves it stale.
+  - In releases 1 and 2, write both the key and the links in update(),
+    bulk_update(), bulk_create() and raw SQL, and when it writes to the join
+    table directly.
+  - In release 3, use only tags. Allow several tags only when you no longer need
+    release 2, whose code and reverse expect at most one.
 
 Move unchanging data: move values that only your team edits, such as settings.
   1. The new field or model.
-  2. The copy. Give it a reverse that copies back, or a rollback loses the values. Add:
+  2. The copy. Give it a reverse that copies back, or a rollback loses the
+     values. Add:
       stage = Stage.PRE_DEPLOY
       # syzygy: ignore[copy-then-drop]
   3. The removal.
   Whatever clients write to the data during the rollout is lost.
   Your code must:
-  - Leave the data unchanged in both releases, from the start of "migrate --pre-deploy"
-    until "migrate" has finished. That includes new rows, the admin, background tasks,
-    bulk writes and raw SQL.
+  - Leave the data unchanged in both releases, from the start of "migrate
+    --pre-deploy" until "migrate" has finished. That includes new rows, the
+    admin, background tasks, bulk writes and raw SQL.
   - Leave the data unchanged in the same way during a rollback.
   - Use only the new field or model in the new release.
 
@@ -264,12 +326,12 @@ Clean up: correct the rows that violate a new constraint.
       stage = Stage.POST_DEPLOY
   2. The constraint.
   Your code must:
-  - Write only values that satisfy the constraint, although the database doesn't enforce
-    it until "migrate" has run.
-  - Correct an invalid row before saving it, even if it hasn't changed that field. The
-    object may have been loaded before the clean-up.
-  - Do both in update(), bulk_update(), bulk_create() and raw SQL too, which bypass
-    save().
+  - Write only values that satisfy the constraint, although the database doesn't
+    enforce it until "migrate" has run.
+  - Correct an invalid row before saving it, even if it hasn't changed that
+    field. The object may have been loaded before the clean-up.
+  - Do both in update(), bulk_update(), bulk_create() and raw SQL too, which
+    bypass save().
   - Tolerate invalid rows when it reads, until "migrate" has finished.
 
 Required stops: keep a pipeline from skipping a release, or its "migrate".
@@ -277,15 +339,12 @@ Required stops: keep a pipeline from skipping a release, or its "migrate".
       stage = Stage.POST_DEPLOY
   The first file of the later release has:
       operations = [RequiredStop()]
-  "migrate --pre-deploy" refuses the later release until the earlier file is applied.
+  "migrate --pre-deploy" refuses the later release until the earlier file is
+  applied.
   Your code must:
-  - In the earlier release, end with a post-deploy migration, even if that migration is
-    empty.
-  - In the later release, begin with a file that contains only the stop, declares no
-    stage, and depends on that post-deploy migration.
-  - Rely on the result of the earlier release only in the later release, and not in a
-    commit before the stop.
-
-To roll back after "migrate", always run "migrate --pre-deploy --undo". Otherwise the
-next rollout doesn't repeat the data migration.
-For the code of each release, see "Data migrations" in the documentation."""
+  - In the earlier release, end with a post-deploy migration, even if that
+    migration is empty.
+  - In the later release, begin with a file that contains only the stop,
+    declares no stage, and depends on that post-deploy migration.
+  - Rely on the result of the earlier release only in the later release, and not
+    in a commit before the stop."""

@@ -26,6 +26,7 @@ from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering import may_overtake
 from syzygy.stages.split import get_graph_key
+from syzygy.utils.diagnostics import Diagnostic, Level
 
 # The code of the finding, and of the warnings of "migrate".
 CONSTRAINT_GAP = "constraint-gap"
@@ -113,6 +114,15 @@ class Replacement:
         return (
             f"For a time, {constraints} protects {self.old.table} from rows that "
             "both releases forbid."
+        )
+
+    def diagnose_gap(self, cause: str = "") -> Diagnostic:
+        """Return the warning of ``migrate`` about a gap, with its cause if known."""
+        return Diagnostic(
+            Level.WARNING,
+            code=CONSTRAINT_GAP,
+            location=str(self.addition.migration),
+            reason=f"{self.describe_gap()}\n{cause}",
         )
 
 

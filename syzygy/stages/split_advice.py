@@ -16,6 +16,7 @@ from syzygy.analysis.description import (
     is_schema_only,
 )
 from syzygy.analysis.fields import get_related_model, has_constraint, has_db_index
+from syzygy.analysis.naming import name_operation
 from syzygy.constants import Stage
 
 _CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
@@ -38,12 +39,12 @@ class SuggestedFile(NamedTuple):
 
 def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> str:
     """Return the advice to split a migration, with the operations of each file."""
-    lines = ["Split the migration into these files, each depending on the one before:"]
+    lines = ["Split the migration into these files, each depending on the previous:"]
     for number, file in enumerate(files, start=1):
         lines.append(f"  File {number}, {file.advice}:")
         for position in file.positions:
-            description = migration.operations[position].describe()
-            lines.append(f"    operation {position + 1}: {description}")
+            name = name_operation(migration.operations[position])
+            lines.append(f"    operation {position + 1}: {name}")
     return "\n".join(lines)
 
 

@@ -37,11 +37,14 @@ def make_stop_error(
 ) -> AmbiguousPlan:
     """Return the error for a stop and a post-deploy dependency in one command."""
     if is_backward:
-        reason = f"{stop} is a required stop, so it can't be reverted with {awaited}."
+        reason = (
+            f"{stop} is a required stop, so it can't be reverted with {awaited}. "
+            "Nothing was undone."
+        )
         fix = (
-            "Nothing was undone. Roll back one release at a time, each with both "
-            "commands. If one rollout has applied both migrations, stop the new "
-            "release, and omit --pre-deploy."
+            "Roll back one release at a time, each with both commands.\n"
+            "If one rollout has applied both migrations, stop the new release, and "
+            "omit --pre-deploy."
         )
         return AmbiguousPlan(stop, reason, fix)
     reason = (

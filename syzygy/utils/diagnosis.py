@@ -19,6 +19,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.transaction import TransactionManagementError
 
 from syzygy.exceptions import QuorumDissolved, StageError
+from syzygy.utils.diagnostics import diagnose_stage_error
 
 # A frame in any other top-level package counts as the project's code.
 _FRAMEWORK_PACKAGES = {
@@ -214,8 +215,10 @@ def _explain_known_error(error: Exception) -> str | None:
         return f"{location}: {type(error).__name__}: {error.msg}"
     if isinstance(error, exceptions.CircularDependencyError):
         return f"These migrations depend on each other: {error}"
+    if isinstance(error, StageError):
+        return f"{error.migration} is refused.\n\n{diagnose_stage_error(error)}"
     is_migration_error = type(error).__module__ == exceptions.__name__
-    if is_migration_error or isinstance(error, ImproperlyConfigured | StageError):
+    if is_migration_error or isinstance(error, ImproperlyConfigured):
         return str(error)
     return None
 

@@ -8,9 +8,12 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from textwrap import indent
 
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS, connections
+
+from syzygy.utils.diagnostics import Diagnostic, Level
 
 # Seconds between two reports of a step's progress: at a terminal, and in a log.
 SHOW_PROGRESS_EVERY = 0.5
@@ -65,7 +68,7 @@ class _Output:
 
 
 _current: ContextVar[_Output | None] = ContextVar("output", default=None)
-_lists_all: ContextVar[bool] = ContextVar("lists_all", default=False)
+_is_verbose: ContextVar[bool] = ContextVar("is_verbose", default=False)
 
 
 @contextmanager
@@ -81,11 +84,11 @@ def printing_to(stream: OutputWrapper) -> Iterator[None]:
 @contextmanager
 def at_verbosity(verbosity: int) -> Iterator[None]:
     """Make :func:`cut_off` keep all items during the block, from ``-v 2`` on."""
-    token = _lists_all.set(verbosity > 1)
+    token = _is_verbose.set(verbosity > 1)
     try:
         yield
     finally:
-        _lists_all.reset(token)
+        _is_verbose.reset(token)
 
 
 @contextmanager
@@ -150,9 +153,14 @@ def say(message: str) -> None:
         return
     output.begin_line()
     if output.is_in_step:
-        message = f"    {message}"
+        message = indent(message, "    ")
     output.stream.write(message)
     output.stream.flush()
+
+
+def warn(headline: str, *, reason: str = "", advice: str = "") -> None:
+    """Print a warning that has no code and no place. See :class:`Diagnostic`."""
+    say(str(Diagnostic(Level.WARNING, headline, reason=reason, advice=advice)))
 
 
 def say_once(topic: str, message: str) -> None:
@@ -165,13 +173,13 @@ def say_once(topic: str, message: str) -> None:
 
 
 def show_progress(
-    message: str, fraction: float | None = None, *, repeats: bool = True
+    message: str, fraction: float | None = None, *, in_log: str = ""
 ) -> None:
     """Show the progress of a step, unless the last report is too recent.
 
     On a terminal, each report overwrites the previous one, and has a bar if the
     ``fraction`` of the work that is done is known. In a log, each report is a new line.
-    Without ``repeats``, a log gets the same message only once.
+    With ``in_log``, a log gets that text instead, and only once.
     """
     output = _current.get()
     if output is None:
@@ -182,10 +190,10 @@ def show_progress(
     if elapsed < interval:
         return
     output.last_progress_at = time.monotonic()
-    if not is_terminal and repeats:
-        say(message)
+    if not is_terminal and in_log:
+        say_once(in_log, in_log)
     elif not is_terminal:
-        say_once(message, message)
+        say(message)
     elif fraction is None:
         output.write_progress(message)
     else:
@@ -209,11 +217,16 @@ def format_database_options(alias: str) -> str:
     return options
 
 
+def is_verbose() -> bool:
+    """Return whether the command runs with ``-v 2`` or more."""
+    return _is_verbose.get()
+
+
 def cut_off(items: Iterable[str]) -> tuple[list[str], int]:
     """Return the distinct items that a message shows, and the number of the others."""
     distinct = list(dict.fromkeys(items))
     omitted_count = len(distinct) - _FIRST_ITEMS
-    if omitted_count <= 1 or _lists_all.get():
+    if omitted_count <= 1 or is_verbose():
         return distinct, 0
     return distinct[:_FIRST_ITEMS], omitted_count
 

@@ -26,6 +26,7 @@ from django.db.models import (
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.changes import changed
+from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = "m.AddField('book', 'new', models.IntegerField(null=True))"
@@ -340,7 +341,7 @@ def test_third_party_squash_runs_by_the_fallback(books: Books) -> None:
     write(books, 3, UPDATE)
     squash("0002", "0003")
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    assert "WARNING: shop.0002_squashed" in migrate("--pre-deploy")
+    assert "shop.0002_squashed" in read_warnings(migrate("--pre-deploy"))
     assert column("n") == [2]
 
 
@@ -395,7 +396,7 @@ def test_atomic_backfill_is_reported_before_the_rollout(books: Books) -> None:
     with pytest.raises(SystemCheckError, match=r'(?s)syzygy\.E004.*"atomic = False"'):
         check()
     for message in (check_migrations(), refusal()):
-        assert "error[atomic-backfill]" in message
+        assert find_diagnostics(message, "error", "atomic-backfill")
         assert "To accept" not in message
     write(books, 2, backfill, "atomic = False")
     assert_is_postponed()
@@ -404,7 +405,7 @@ def test_atomic_backfill_is_reported_before_the_rollout(books: Books) -> None:
 def test_no_override_accepts_an_atomic_backfill(books: Books, settings: Any) -> None:
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
     write(books, 2, "Backfill('book', 'n', 2)")
-    assert "error[atomic-backfill]" in refusal()
+    assert find_diagnostics(refusal(), "error", "atomic-backfill")
 
 
 def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
@@ -419,7 +420,7 @@ def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
 
     [command] = re.findall(r'"(migrate .*?)"', hint)
     run(*command.split())
-    assert "delete its file and those that depend on it" in hint
+    assert "Delete its file, and those that depend on it" in hint
     books.project.path("shop", "0002_step").unlink()
     books.project.path("shop", "0003_step").unlink()
     make(models)

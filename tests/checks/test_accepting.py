@@ -11,6 +11,7 @@ from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
 from tests.support.books import Books, migrate
+from tests.support.diagnostics import find_warnings, read_offer
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -56,11 +57,11 @@ def test_one_message_has_all_that_accepts_the_break(
     files = dict(enumerate(migrations, start=2))
     for number, operations in files.items():
         write(shop, number, operations)
-    _, _, acceptance = refusal().partition("To accept these risks")
-    assert acceptance.removesuffix("Nothing was applied.") in check_migrations()
+    price, edits = read_offer(refusal())
+    assert (price, edits) == read_offer(check_migrations())
 
-    for number, lines in re.findall(r"(\d+)_step.py:\n((?:    .*\n)+)", acceptance):
-        write(shop, int(number), files[int(number)], lines.strip())
+    for number, lines in edits.items():
+        write(shop, number, files[number], lines)
     check()
     assert "0 errors" in check_migrations()
     migrate("--pre-deploy")
@@ -99,7 +100,7 @@ def test_third_party_app_is_accepted_in_the_settings(
     write(shop, 3, RENAME_REQUIRED)
     names = re.findall(r'"(shop\.\w+)": Stage.PRE_DEPLOY,', refusal())
     settings.MIGRATION_STAGES_OVERRIDE = dict.fromkeys(names, "pre_deploy")
-    assert migrate("--pre-deploy").count("WARNING") == 2
+    assert len(find_warnings(migrate("--pre-deploy"))) == 2
     migrate()
     shop.assert_same_as_django()
 
@@ -109,8 +110,9 @@ def test_check_passes_after_a_maintenance_window(shop: Books) -> None:
     migrate()
     with pytest.raises(SystemCheckError) as error:
         check()
-    (lines,) = re.findall(r"0002_step.py:\n((?:    .*\n)+)", str(error.value))
-    write(shop, 2, RENAME, lines.strip())
+    assert '"check_migrations --all"' in str(error.value)
+    _, edits = read_offer(check_migrations("--all"))
+    write(shop, 2, RENAME, edits[2])
     check()
     assert "0 errors" in check_migrations("--all")
 
@@ -143,7 +145,7 @@ def test_post_deploy_data_migration_is_not_offered_before_the_rollout(
 def test_offer_for_a_file_with_data_and_schema_names_the_rows(shop: Books) -> None:
     write(shop, 2, f"{CLEAN_UP}, {REQUIRE}", POST_DEPLOY)
     write(shop, 3, SEED)
-    assert "Those rows stay NULL or stale.\n    shop.0002_step" in refusal()
+    assert "Those rows stay NULL or stale" in refusal()
 
 
 def test_warning_about_an_early_backfill_names_the_rows(shop: Books) -> None:

@@ -35,7 +35,10 @@ GUARDS = {
         "require_restored",
     },
     "the journal, or the applied migrations": {
+        "refuse_abandoned_drop",
+        "refuse_altered_table",
         "refuse_altering",
+        "refuse_half_done",
         "refuse_mismatched_journal",
         "refuse_renamed_migration",
         "refuse_squash_of_unfinished",

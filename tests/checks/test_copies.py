@@ -9,6 +9,11 @@ from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
 from tests.support.books import Books, migrate
+from tests.support.diagnostics import (
+    find_diagnostics,
+    find_places,
+    find_warnings,
+)
 from tests.support.sources import check_migrations, refusal, write
 
 PRE = "stage = Stage.PRE_DEPLOY"
@@ -231,8 +236,8 @@ def test_drop_after_a_copy_is_refused(shop: Books, copy: str, drop: str) -> None
     write(shop, 2, f"{CREATE_NOTE}, {copy}", PRE, FUNCTIONS)
     write(shop, 3, drop)
     for message in (check_migrations(), refusal()):
-        assert "error[copy-then-drop]" in message
-        for way_out in ("ConvertFields", "three releases", "ignore[copy-then-drop]"):
+        assert find_diagnostics(message, "error", "copy-then-drop")
+        for way_out in ("ConvertFields", "three-releases", "ignore[copy-then-drop]"):
             assert way_out in message
 
 
@@ -405,7 +410,7 @@ def test_copy_from_another_app_is_refused_without_a_dependency(
         write_in_press(shop, 2, copy)
         write(shop, 2, drop)
     for message in (check_migrations(), refusal()):
-        assert "error[copy-then-drop]" in message
+        assert find_diagnostics(message, "error", "copy-then-drop")
 
 
 def test_model_that_moves_to_another_app_is_not_dropped(shop: Books) -> None:
@@ -413,7 +418,7 @@ def test_model_that_moves_to_another_app_is_not_dropped(shop: Books) -> None:
     write(shop, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
     create = f"m.CreateModel('Book', [{KEY}], {{'db_table': 'shop_book'}})"
     write_in_press(shop, 1, f"m.SeparateDatabaseAndState([], [{create}])")
-    assert "error[copy-then-drop]" not in check_migrations()
+    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
 MANAGER = """
@@ -473,7 +478,7 @@ def test_unrelated_data_migration_is_not_refused(
     write(shop, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
     write(shop, 3, DROP)
     assert "0 errors" in check_migrations()
-    assert "WARNING: shop" not in migrate("--pre-deploy")
+    assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
 @pytest.mark.parametrize("operation", UNREADABLE)
@@ -483,7 +488,7 @@ def test_drop_after_unreadable_code_is_refused(shop: Books, operation: str) -> N
     write(shop, 3, operation, f"{PRE}; atomic = False", FUNCTIONS)
     write(shop, 4, DROP)
     message = refusal()
-    assert "error[copy-then-drop]" in message
+    assert find_diagnostics(message, "error", "copy-then-drop")
     assert "can't tell whether shop.0003_step copies shop.book.pages" in message
 
 
@@ -495,20 +500,20 @@ def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
     assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
     write(shop, 2, CREATE_NOTE)
-    assert "WARNING: shop" not in migrate("--pre-deploy")
+    assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
 def test_plain_do_block_is_read(shop: Books) -> None:
     block = "DO $$ BEGIN UPDATE shop_book SET title = title; END $$"
     write(shop, 2, f"m.RunSQL({block!r}, '')", PRE)
     write(shop, 3, DROP)
-    assert "error[copy-then-drop]" not in check_migrations()
+    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
 def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
     shop.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
     write(shop, 2, DROP)
-    assert "error[copy-then-drop]" not in check_migrations()
+    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
 @pytest.mark.parametrize("app_label", ["shop", "press"])
@@ -520,7 +525,7 @@ def test_unreadable_code_counts_in_the_app_of_the_table_and_in_that_of_the_drop(
     add = shop.project.add
     add(app_label, "0002_call", [call], dependencies=[("shop", "0001_step")])
     add("press", "0003_drop", [drop], dependencies=[(app_label, "0002_call")])
-    assert "error[copy-then-drop]" in refusal()
+    assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
 CONVERT = (
@@ -554,7 +559,7 @@ def test_copy_after_the_rollout_is_refused(shop: Books, operations: str) -> None
 def test_later_work_does_not_lift_the_refusal(shop: Books, later: str) -> None:
     write(shop, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
     write(shop, 3, f"{later}, {DROP}", POST)
-    assert "error[copy-then-drop]" in refusal()
+    assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
 @pytest.mark.parametrize(
@@ -595,9 +600,9 @@ def test_only_a_comment_accepts_the_loss(
     operations = {2: f"{ADD}, {COPY}", 3: DROP}
     for number, text in operations.items():
         write(shop, number, text)
-    assert "error[copy-then-drop]" in refusal()
+    assert find_diagnostics(refusal(), "error", "copy-then-drop")
     write(shop, place, operations[place], "# syzygy: ignore[copy-then-drop]")
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
 
 
 SEED = """

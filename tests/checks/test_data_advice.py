@@ -16,6 +16,7 @@ from tests.support.books import (
     migrate,
     only_postgresql,
 )
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
@@ -48,16 +49,23 @@ def shop(books: Books) -> Books:
 
 
 @pytest.mark.parametrize("operations", [RUN, f"{ADD}, {RUN}", f"{CREATE}, {RUN}"])
-def test_undeclared_stage_gets_both_facts_and_no_guess(
+def test_undeclared_stage_gets_both_stages_and_no_guess(
     shop: Books, operations: str
 ) -> None:
     write(shop, 2, operations, head=define("Book.objects.update(size=1)"))
     report = check_migrations()
-    assert "warning[undeclared-stage]" in report
-    assert "misses what the old release writes" in report
-    assert "can overwrite what the new release has written" in report
-    assert POINTER in report
-    assert not re.search("Backfill|where|_DEPLOY", report)
+    assert find_diagnostics(report, "warning", "undeclared-stage")
+    assert report.index(POINTER) < report.index("stage = ")
+    assert re.findall(r"stage = Stage\.(\w+)", report) == ["PRE_DEPLOY", "POST_DEPLOY"]
+    assert not re.search("Backfill|where", report)
+
+
+def test_check_advises_no_split_that_is_then_refused_for_its_copy(shop: Books) -> None:
+    head = define("Book.objects.update(size=models.F('pages'))")
+    write(shop, 2, f"{ADD}, {RUN}, {DROP}", head=head)
+    with pytest.raises(SystemCheckError, match="copy-then-drop") as error:
+        call_command("check", tags=["syzygy"])
+    assert "HINT: Move the values with a recipe" in str(error.value)
 
 
 def test_seed_of_a_new_model_needs_no_stage(shop: Books) -> None:
@@ -72,7 +80,7 @@ def test_split_does_not_place_a_data_migration(shop: Books, last: str) -> None:
     with pytest.raises(SystemCheckError) as error:
         call_command("check", tags=["syzygy"])
     for message in (str(error.value), check_migrations(), refusal()):
-        stages = re.findall(r"^ +\d\. .*: (.*)", message, flags=re.MULTILINE)
+        stages = re.findall(r"^\s+\d\. .*: (.*)", message, flags=re.MULTILINE)
         assert stages == ["pre-deploy", "depends on its purpose", "post-deploy"]
         assert POINTER in message
 
@@ -80,15 +88,14 @@ def test_split_does_not_place_a_data_migration(shop: Books, last: str) -> None:
 @pytest.mark.parametrize(
     "code", ["undeclared-stage", "copy-then-drop", "empty-backfill"]
 )
-def test_explanation_ends_with_the_recipes(code: str) -> None:
-    recipes = check_migrations("--explain", "recipes")
-    assert check_migrations("--explain", code).endswith(recipes)
+def test_explanation_points_to_the_recipes(code: str) -> None:
+    assert "--explain recipes" in check_migrations("--explain", code)
 
 
 def test_file_has_one_finding_for_each_remedy(shop: Books) -> None:
     operations = 2 * "m.RunPython(code), m.RunSQL('SELECT 1'), "
     write(shop, 2, operations, "stage = Stage.PRE_DEPLOY", define("pass"))
-    assert check_migrations("--format", "github").count("title=irreversible") == 2
+    assert len(find_warnings(check_migrations(), "irreversible")) == 2
 
 
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
@@ -115,7 +122,7 @@ def test_code_under_the_lock_of_a_small_table_is_reported(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {RUN}", head=define("pass"))
     report = check_migrations()
     assert "lock shop_book for a long time if the code is slow" in report
-    assert "The lock is what keeps save() safe" in report
+    assert "Without the lock, a data migration may miss" in report
     assert "POST_DEPLOY" not in report
 
 
@@ -144,7 +151,7 @@ def test_noop_reverts_the_schema_change_that_fake_keeps(
     write(shop, 2, f"{ADD}, m.RunPython(code)", head=define("pass"))
     migrate("--pre-deploy")
     migrate()
-    with pytest.raises(CommandError, match=r"RunPython\.noop.*\n.*none of this migr"):
+    with pytest.raises(CommandError, match=r"RunPython\.noop.*\n.*all of this migr"):
         migrate("--undo")
     if not options:
         write(shop, 2, f"{ADD}, {RUN}", head=define("pass"))

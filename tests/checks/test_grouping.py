@@ -10,6 +10,7 @@ import pytest
 from django.db.models import IntegerField
 
 from tests.support.books import Books
+from tests.support.diagnostics import find_diagnostics, find_places, read_offer
 from tests.support.sources import check_migrations, refusal, write
 
 NAMES = ["a", "b", "c", "d"]
@@ -40,12 +41,12 @@ DROP = 'm.RemoveField("book", "X")'
     ("operations", "attributes", "code", "advice"),
     [
         ('m.RenameField("book", "X", "X2")', "", "rename-field", "To rename the"),
-        (f"{add('X2')}, {DROP}", "", "ambiguous-stage", "Split the migration"),
+        (f"{add('X2')}, {DROP}", "", "ambiguous-stage", "splits it for you"),
         (
             f"{COPY}, {DROP}",
             "stage = Stage.PRE_DEPLOY",
             "copy-then-drop",
-            "three ways to move",
+            "Move the values",
         ),
     ],
 )
@@ -54,12 +55,12 @@ def test_advice_appears_once_and_machines_get_it_for_each_place(
 ) -> None:
     write_each(shop, operations, attributes)
     message = refusal()
-    assert message.startswith("4 migrations are refused, with ")
+    assert message.startswith("4 migrations are refused.")
     for text in (message, check_migrations()):
         assert text.count(advice) == 1
         assert text.index(advice) < text.index("To accept these risks")
-        numbers = re.findall(rf"000(\d)_step.py:\d+: error\[{code}\]", text)
-        assert numbers == ["2", "3", "4", "5"]
+        numbers = [place[:4] for place in find_places(text, "error", code)]
+        assert numbers == ["0002", "0003", "0004", "0005"]
     issues = json.loads(check_migrations("--format", "gitlab"))
     descriptions = [
         item["description"] for item in issues if item["check_name"] == code
@@ -72,21 +73,17 @@ def test_each_place_keeps_its_own_advice(shop: Books) -> None:
     pattern = r'Rename field (\w) on book to \w2\n(?: .*\n)* .* add db_column="\1"'
     message = refusal()
     assert re.findall(pattern, message) == NAMES
-    assert message.count("Otherwise as above.") == 3
 
 
-def test_advice_that_two_groups_share_appears_once(shop: Books) -> None:
-    """Each group has a migration of its own to revert."""
+def test_renames_of_a_file_share_their_steps(shop: Books) -> None:
+    """Each file has a migration of its own to revert."""
     renames = [f'm.RenameField("book", "{name}", "{name}2")' for name in NAMES]
     write(shop, 2, ", ".join(renames[:2]))
     write(shop, 3, ", ".join(renames[2:]))
     message = refusal()
-    assert message.count("Keep a copy of any operations") == 1
-    assert re.search(r"A fix in models.py .* \(see above\)", message)
-    assert re.findall(r'revert it with "migrate shop (\d+)', message) == [
-        "0001",
-        "0002",
-    ]
+    assert len(find_diagnostics(message, "error")) == 2
+    assert re.findall(r'add db_column="(\w)"', message) == NAMES
+    assert re.findall(r'run "migrate shop (\d+)', message) == ["0001", "0002"]
 
 
 def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> None:
@@ -94,7 +91,11 @@ def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> No
     for number in (3, 4, 5):
         view = f'm.RunSQL("CREATE VIEW view_{number} AS SELECT 1 AS n", "")'
         write(shop, number, view)
-    assert refusal().count("Deploy shop.0002_step in a rollout before") == 1
+    for text in (refusal(), check_migrations()):
+        [error] = find_diagnostics(text, "error")
+        assert len(find_places(error, "error", "ambiguous-plan")) == 3
+        assert error.count("Deploy shop.0002_step in a rollout before") == 1
+    assert "1 error," in check_migrations()
 
 
 def test_errors_come_last(shop: Books) -> None:
@@ -106,9 +107,8 @@ def test_errors_come_last(shop: Books) -> None:
 
 def test_acceptance_says_what_it_gives_up(shop: Books) -> None:
     write(shop, 2, f"{COPY}, {DROP}".replace("X", "a"))
-    _, _, consequences = refusal().partition("You then accept these consequences:")
-    assert "dropped while the old release uses it" in consequences
-    assert "shop.0002_step: shop.book.a\n" in consequences
+    consequences, _ = read_offer(refusal())
+    assert "fails on what is dropped (shop.book.a)" in consequences
     assert "writes to the copied data may be lost" in consequences
 
 

@@ -9,6 +9,7 @@ from django.db import IntegrityError, models
 from django.db import migrations as m
 
 from tests.support.books import Books, column, execute, migrate, only_postgresql
+from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char, money
 from tests.support.relations import create, key_to, link_to
 from tests.support.sources import check_migrations, write
@@ -66,7 +67,7 @@ def test_new_key_to_an_old_table_is_reported_once(shop: Books, case: str) -> Non
     for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
         assert output.count("[new-foreign-key]") == bool(tables)
         assert (f"delete rows of {tables} that" in output) == bool(tables)
-    assert "WARNING" not in migrate("--plan")
+    assert not find_warnings(migrate("--plan"))
     assert "0 errors, 0 warnings" in check_migrations()
     assert "::" not in check_migrations("--format", "github")
 
@@ -76,13 +77,15 @@ def test_rollback_warns_of_a_new_key_despite_a_comment(shop: Books) -> None:
     comment = "# syzygy: ignore[new-foreign-key]"
     write(shop, 3, f'm.AddField("shelf", "book", {field})', comment)
     assert "0 warnings" in check_migrations()
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
     execute("INSERT INTO shop_shelf (book_id) VALUES (1)")
     migrate()
-    assert "refers to, until the undo is finished" in migrate("--pre-deploy", "--undo")
+    assert "until the undo is finished" in read_warnings(
+        migrate("--pre-deploy", "--undo"), "new-foreign-key"
+    )
     with pytest.raises(IntegrityError):
         execute("DELETE FROM shop_book")
-    assert "WARNING" not in migrate("--undo")
+    assert not find_warnings(migrate("--undo"))
     execute("DELETE FROM shop_book")
 
 
@@ -100,7 +103,7 @@ def test_new_database_gets_no_warning(books: Books, settings: Any) -> None:
     books.add(create("Book"))
     books.add(NOTE)
     assert "0 warnings" in check_migrations()
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
 
 
 def test_only_a_random_default_is_reported(shop: Books) -> None:

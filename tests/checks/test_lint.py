@@ -15,16 +15,23 @@ from django.db import IntegrityError, connection, migrations, models
 from pytest_django.fixtures import Settings
 
 import syzygy
-from syzygy.checks.codes import CHECK_CODES, RULE_CODES
-from syzygy.checks.registry import CHECKS
+from syzygy.checks.explanations import read_rules, read_system_checks
 from syzygy.checks.review import get_explanations
+from syzygy.utils.codes import CHECK_CODES, RULE_CODES
+from tests.support.diagnostics import (
+    find_codes,
+    find_diagnostics,
+    find_places,
+    find_warnings,
+    read_warnings,
+)
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
 HEADER = """\
 from django.db import migrations, models
 from syzygy import Stage
-from syzygy.operations import Backfill, ConvertFields, RenameField, RenameModel
+from syzygy.operations import *
 {more}
 fill = print
 class Migration(migrations.Migration):
@@ -37,14 +44,27 @@ from django.contrib.postgres.operations import AddIndexConcurrently
 """
 ARRAY = "from django.contrib.postgres.fields import ArrayField\n"
 # The fields of the product that only the examples of one check need.
+BRAND = '"brand", models.ForeignKey("shop.Brand", models.CASCADE)'
 DEPLOYED_FIELDS = {
+    "alter-join-table": '"brands", models.ManyToManyField("shop.Brand")',
+    "alter-order": BRAND,
+    "alter-target": BRAND,
     "longer-array-items": '"tags", ArrayField(models.CharField(max_length=10))',
-    "removed-foreign-key": '"brand", models.ForeignKey("shop.Brand", models.CASCADE)',
+    "removed-foreign-key": BRAND,
+}
+DEPLOYED_OPERATIONS = {
+    "constraint-gap": (
+        'AddConstraint("product", models.UniqueConstraint(fields=["name", "sku"], '
+        'name="old"))'
+    ),
+    **{
+        code: f'AddField("product", {field})' for code, field in DEPLOYED_FIELDS.items()
+    },
 }
 ADD_INDEX = (
     'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
 )
-UNSAFE = {*re.findall("``([a-z-]+)``", get_explanations()["unsafe"])}
+EXPLANATIONS = get_explanations() | read_rules()
 RENAME = 'operations = [migrations.RenameField("product", "name", "title")]'
 
 
@@ -110,20 +130,18 @@ def run(*arguments: str, status: int = 0) -> str:
 
 
 def codes(*arguments: str, status: int = 0) -> set[str]:
-    return set(
-        re.findall(r"(?:error|warning)\[([\w-]+)\]", run(*arguments, status=status))
-    )
+    return set(find_codes(run(*arguments, status=status), "error", "warning"))
 
 
 def examples() -> list[Any]:
     """The blocks of code after "Bad" and "Good" in the documentation of each check."""
     cases = []
-    for code, doc in get_explanations().items():
+    for code, doc in EXPLANATIONS.items():
         if "\nBad" not in doc:
             continue
         if connection.vendor != "sqlite" or code != "long-lock":
             _, *parts = re.split(r"^(?:Bad|Good)\b", doc, flags=re.MULTILINE)
-            for kind, text in zip(("bad", "good"), parts, strict=True):
+            for kind, text in zip(("bad", "good"), parts, strict=False):
                 blocks = re.findall(r"::\n\n((?:    .*\n?|\n)+)", text)
                 cases.append(pytest.param(code, kind, blocks, id=f"{code}-{kind}"))
     return cases
@@ -131,6 +149,9 @@ def examples() -> list[Any]:
 
 # The checks whose bad example fails the command. The others only warn.
 ERROR_CODES = {
+    *RULE_CODES,
+    "constraint-gap",
+    "empty-backfill",
     "atomic-backfill",
     "copy-then-drop",
     "default-hides-rows",
@@ -145,29 +166,21 @@ ERROR_CODES = {
 def test_bad_examples_are_reported_and_good_ones_are_not(
     shop: Project, code: str, kind: str, blocks: list[str]
 ) -> None:
-    if code in DEPLOYED_FIELDS:
+    if code in DEPLOYED_OPERATIONS:
         initial = shop.path("shop", "0001_initial").read_text()
-        addition = f'migrations.AddField("product", {DEPLOYED_FIELDS[code]})'
+        addition = f"migrations.{DEPLOYED_OPERATIONS[code]}"
         source = f"{ARRAY}{initial}    operations += [{addition}]\n"
         shop.write("shop", "0001_initial", source)
         commit()
     write(shop, *blocks)
     is_error = code in ERROR_CODES
     report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
-    found = set(re.findall(r"\[([\w-]+)\]", report)) & (
-        UNSAFE if code == "unsafe" else {code}
-    )
+    found = find_diagnostics(report, code="rename-table" if code == "unsafe" else code)
     assert bool(found) == (kind == "bad"), report
-    *findings, counts = report.strip().split("\n\n")
-    assert counts.count("\n") == 1
-    if kind == "bad" and code in {"unsafe", "wrong-stage", "copy-then-drop"}:
-        assert findings.pop().startswith("To accept these risks")
-    if "[new-foreign-key]" in report:
-        assert findings.pop().startswith("Note: The old release can't delete")
-    for finding in findings:
-        assert re.match(r"shop_\w+/000\d_change\.py:\d+: (error|warning)\[", finding)
-        longest = 7 if "copy-then-drop" in finding else 5
-        assert 2 <= finding.count("\n") <= longest, report
+    for finding in find_diagnostics(report, "error") + find_warnings(report):
+        assert re.search(r"--> shop_\w+/000\d_change\.py:\d+", finding)
+        assert finding.count("help: ") == 1
+        assert finding.count("\n") <= 10, report
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
@@ -176,7 +189,7 @@ def test_each_unsafe_code_of_the_rules_is_explained() -> None:
     paths = [*folder.glob("rules/*.py"), folder / "classifier.py"]
     source = "".join(path.read_text() for path in paths)
     assert set(re.findall(r'\bunsafe\(\s*"([\w-]+)"', source)) == {
-        code for code in UNSAFE if not code.startswith(("ambiguous", "convert"))
+        code for code in RULE_CODES if not code.startswith(("ambiguous", "convert"))
     }
 
 
@@ -263,9 +276,9 @@ def test_edit_that_keeps_the_operations_is_not_reported(
         (
             "(fill),",
             "(fill), migrations.RunSQL('VACUUM'),",
-            r"edit\.\n +\+ RunSQL\('VACUUM'\)\n",
+            r"edited:\n +\+  RunSQL\('VACUUM'\)\n",
         ),
-        ("migrations.RunPython(fill),", "", r"- RunPython\(fill\)\n"),
+        ("migrations.RunPython(fill),", "", r"-  RunPython\(fill\)\n"),
     ],
     ids=["argument", "function", "added", "removed"],
 )
@@ -273,7 +286,7 @@ def test_edited_operation_is_quoted(
     shop: Project, old: str, new: str, diff: str
 ) -> None:
     report = check_edit(shop, old, new)
-    assert "warning[edited-migration] Migration shop.0002_deployed" in report
+    assert "0002_deployed" in read_warnings(report, "edited-migration")
     assert re.search(diff, report), report
 
 
@@ -318,13 +331,9 @@ def test_squash_does_not_hide_edits_in_another_app(shop: Project) -> None:
     shop.write(
         "press", "0001_initial", text.replace("max_length=100", "max_length=2000")
     )
-    assert "warning[edited-migration] Migration press.0001_initial" in run(
-        "--since", "HEAD"
-    )
+    assert "0001_initial" in read_warnings(run("--since", "HEAD"), "edited-migration")
     shop.path("press", "0001_initial").rename(shop.path("press", "0001_new"))
-    assert "warning[edited-migration] Migration press.0001_initial" in run(
-        "--since", "HEAD"
-    )
+    assert "0001_initial" in read_warnings(run("--since", "HEAD"), "edited-migration")
 
 
 def as_squashed(text: str) -> str:
@@ -416,7 +425,8 @@ def test_operations_get_the_expected_findings(
     out = StringIO()
     with suppress(SystemExit):
         call_command("check_migrations", "--all", format="gitlab", stdout=out)
-    assert [finding["check_name"] for finding in json.loads(out.getvalue())] == expected
+    found = [finding["check_name"] for finding in json.loads(out.getvalue())]
+    assert sorted(found) == sorted(expected)
 
 
 ADD_SIZE = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
@@ -450,13 +460,13 @@ def test_stage_that_always_breaks_a_release_is_an_error(
     shop: Project, stage: str, operations: str
 ) -> None:
     write(shop, f"stage = Stage.{stage}\noperations = [{operations}]")
-    assert "error[wrong-stage]" in run("--all", status=1)
+    assert find_diagnostics(run("--all", status=1), "error", "wrong-stage")
 
 
 def test_sql_that_adds_and_drops_is_an_error_without_a_stage(shop: Project) -> None:
     sql = f"ALTER TABLE shop_product ADD size int; {DROP_NAME}"
     write(shop, f"operations = [migrations.RunSQL({sql!r})]")
-    assert "error[adds-and-drops]" in run("--all", status=1)
+    assert find_diagnostics(run("--all", status=1), "error", "adds-and-drops")
 
 
 def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
@@ -464,7 +474,9 @@ def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
 ) -> None:
     unique = ALTER_STOCK.format("unique=True")
     write(shop, f"operations = [{UPDATE}]", f"operations = [{unique}]")
-    assert "error[undeclared-stage]" in run("--since", "HEAD", status=1)
+    assert find_diagnostics(
+        run("--since", "HEAD", status=1), "error", "undeclared-stage"
+    )
 
 
 @pytest.mark.parametrize(
@@ -479,7 +491,9 @@ def test_only_a_post_deploy_data_migration_counts_as_a_backfill(
     shop: Project, between: str
 ) -> None:
     write(shop, f"operations = [{ADD_SIZE}]", between, f"operations = [{REQUIRE_SIZE}]")
-    assert "error[nulls-not-filled]" in run("--since", "HEAD", status=1)
+    assert find_diagnostics(
+        run("--since", "HEAD", status=1), "error", "nulls-not-filled"
+    )
 
 
 def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
@@ -496,11 +510,11 @@ def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
         "| shop_product, briefly |",
         "| shop.0003_change | post-deploy | Remove field stock from product "
         "| shop_product, briefly |",
-        "| shop.0004_change | pre-deploy | Raw SQL operation "
+        '| shop.0004_change | pre-deploy | RunSQL("UPDATE shop_product SET name ...") '
         "| depends on its Python code or SQL |",
         "| shop.0005_change | pre-deploy |  | none |",
     ]
-    assert text.endswith("4 migrations checked.\n1 error, 1 warning.\n```\n")
+    assert text.endswith("4 migrations checked. 1 error, 1 warning.\n```\n")
 
 
 def test_conversion_is_reported_as_split_and_batched(
@@ -545,7 +559,7 @@ stage = Stage.PRE_DEPLOY
 operations = [Archive("SELECT 1", "")]"""
     write(shop, body)
     done = shop.run("check_migrations", "--all")
-    assert "error[wrong-stage]" in done.stdout
+    assert find_diagnostics(done.stdout, "error", "wrong-stage")
 
 
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:
@@ -604,13 +618,16 @@ def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(
     )
     write(shop, f"operations = [\n    {one}\n    {two}\n]")
     report = run("--all", status=1)
-    assert "0002_change.py:10: error[rename-field] Rename field stock" in report
+    assert (
+        "0002_change.py:10: Rename field stock"
+        in find_places(report, "error", "rename-field")[0]
+    )
     assert "Rename field name" not in report
     write(
         shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]"
     )
     # "migrate --pre-deploy" still needs a stage.
-    assert "error[rename-field]" not in run("--all", status=1)
+    assert not find_diagnostics(run("--all", status=1), "error", "rename-field")
 
 
 def test_github_and_gitlab_reports_give_the_file_and_the_line(
@@ -627,10 +644,11 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
         return run("--all", "--format", name, status=1)
 
     start = (
-        f"::error file={path},line=8,title=rename-field::"
+        f"::error file={path},line=8,title="
+        "Renaming a field breaks one of the releases. [rename-field]::"
         "Rename field name on product to title"
     )
-    assert report("github").startswith(f"{start}: {reason}%0AKeep the column")
+    assert report("github").startswith(f"{start}: {reason}%0AKeep the name")
     (issue,) = json.loads(report("gitlab"))
     assert issue["location"] == {"path": path, "lines": {"begin": 8}}
 
@@ -680,19 +698,28 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
 
 
 def test_settings_know_each_code() -> None:
-    assert RULE_CODES == UNSAFE
-    assert set(get_explanations()) == CHECK_CODES
+    assert read_rules().keys() == RULE_CODES.keys()
+    assert get_explanations().keys() == CHECK_CODES.keys()
+
+
+def test_system_checks_are_explained() -> None:
+    assert "a migration is mixed" in run("--explain", "syzygy.E001")
+    for check_id in read_system_checks():
+        assert run("--explain", check_id).startswith(f"syzygy.{check_id}: ")
 
 
 def test_each_code_has_an_explanation_in_plain_text() -> None:
     assert run("--explain", "irreversible").startswith(
         "The migration can't be reverted"
     )
-    for code in [*get_explanations(), *UNSAFE]:
+    examples = []
+    for code in [*EXPLANATIONS, "rehearsal"]:
         report = run("--explain", code)
-        if code in UNSAFE or CHECKS[code].per_operation:
-            assert "\nBad" in report
+        _, _, example = report.partition(":\n\n    ")
+        assert example not in ["", *examples], code
+        examples.append(example)
         assert not re.search("::|``", report)
+        assert report.count("\n") < 40
     assert "makemigrations" in run("--explain", "missing-migration")
     assert "squashed" in run("--explain", "edited-migration")
 

@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.example_shop import Shop
+from tests.support.diagnostics import find_diagnostics, find_places
+from tests.support.example_shop import Shop, succeed
 from tests.support.processes import ForkServer
 
 CUSTOMER = """\
@@ -31,7 +32,8 @@ def test_command_fails_until_the_migration_is_written(shop: Shop, command: str) 
     shop.write("shop/models.py", CUSTOMER.format("age = models.IntegerField()"))
     output, status = shop.run(f"python manage.py {command}")
     assert (
-        "shop/models.py:6: error[missing-migration] Add field age to customer" in output
+        "models.py:6: Add field age to customer"
+        in find_places(output, "error", "missing-migration")[0]
     )
     assert status == 1
 
@@ -47,7 +49,10 @@ def test_deleted_model_is_reported(shop: Shop) -> None:
     path = shop.folder / "shop" / "models.py"
     path.write_text(path.read_text().partition("class Order")[0])
     output, _ = shop.run("python manage.py check_migrations --all")
-    assert "shop/models.py:1: error[missing-migration] Delete model Order" in output
+    assert (
+        "models.py:1: Delete model Order"
+        in find_places(output, "error", "missing-migration")[0]
+    )
 
 
 def test_comment_in_the_model_ignores_the_finding(shop: Shop) -> None:
@@ -122,4 +127,18 @@ def test_change_that_needs_no_stage_is_reported(shop: Shop, old: str, new: str) 
     assert "0 errors" in shop.run("python manage.py check_migrations --all")[0]
     shop.write("shop/models.py", new)
     output, _ = shop.run("python manage.py check_migrations --all")
-    assert "error[missing-migration]" in output
+    assert find_diagnostics(output, "error", "missing-migration")
+
+
+def test_generated_file_is_split_as_the_review_advises(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    customer = CUSTOMER.format("age = models.IntegerField(null=True)")
+    shop.write("shop/models.py", customer.replace("phone =", "# phone ="))
+    succeed(shop, "makemigrations --disable-syzygy --name mixed")
+    output, _ = shop.run("python manage.py check_migrations")
+    assert "delete it instead: makemigrations splits it" in output
+    (shop.folder / "shop/migrations/0002_mixed.py").unlink()
+    succeed(shop, "makemigrations")
+    assert not find_diagnostics(succeed(shop, "check_migrations"))
+    assert "Remove field phone" in succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate")

@@ -13,6 +13,7 @@ from django.db.models import IntegerField
 
 from syzygy.checks.accepting import OFFERED_CODES
 from tests.support.books import Books, migrate, migrate_with_django
+from tests.support.diagnostics import find_diagnostics, read_offer
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
@@ -132,12 +133,13 @@ def shop(books: Books) -> Books:
     return books
 
 
-def write_files(shop: Books, files: list[str], offer: str = "") -> None:
+def write_files(
+    shop: Books, files: list[str], pasted: dict[int, str] | None = None
+) -> None:
     """Write the migrations, with the lines that an offer has for them."""
-    pasted = dict(re.findall(r"(\d+)_step.py:\n((?:    .*\n)+)", offer))
     for number, file in enumerate(files, start=2):
         operations, _, attributes = file.partition("\n")
-        lines = pasted.get(f"{number:04}", "")
+        lines = (pasted or {}).get(number, "")
         write(shop, number, operations, f"{attributes}\n{lines}")
 
 
@@ -150,9 +152,10 @@ def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
     ledger = dict.fromkeys("abcde", 1)
     old = Release(ledger, "Book", "pages")
     write_files(shop, offer.files)
-    errors, _, acceptance = check_migrations().partition("To accept these risks")
-    assert f"error[{offer.code}]" in errors
-    write_files(shop, offer.files, acceptance)
+    errors = check_migrations()
+    printed_price, edits = read_offer(errors)
+    assert find_diagnostics(errors, "error", offer.code)
+    write_files(shop, offer.files, edits)
     assert "0 errors" in check_migrations()
     new = Release(ledger, offer.model, offer.field)
 
@@ -167,7 +170,7 @@ def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
         WRITES_LOST: new.read() != ledger,
     }
     assert [price for price in observed if observed[price]] == [offer.price]
-    assert re.search(offer.price, acceptance)
+    assert re.search(offer.price, printed_price)
     assert new.read().keys() == ledger.keys()
     migrate_with_django()
     assert schema() == schema("other")
@@ -193,7 +196,7 @@ WITHOUT_OFFER = {
 def test_other_error_has_only_its_fix(shop: Books, code: str) -> None:
     write_files(shop, WITHOUT_OFFER[code])
     report = check_migrations()
-    assert f"error[{code}]" in report
+    assert find_diagnostics(report, "error", code)
     assert "To accept" not in report + refusal()
 
 
@@ -203,7 +206,7 @@ def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
     books.deploy(options=options, pages=field, notes=field.clone())
     write_files(books, [RENAME, 'm.AlterUniqueTogether("book", set())', UNIQUE])
     message = refusal()
-    assert "error[constraint-gap]" in message
+    assert find_diagnostics(message, "error", "constraint-gap")
     assert "To accept" not in message
 
 

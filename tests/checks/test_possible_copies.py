@@ -6,6 +6,7 @@ import pytest
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, execute, migrate
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.sources import check_migrations, refusal, write
 
 LINE = "This rollout has both a data migration"
@@ -51,15 +52,15 @@ def test_one_line_names_both(books: Books, files: Files) -> None:
     write_rollout(books, files)
     report = check_migrations()
     assert "0 errors" in report
-    assert "warning[copy" not in report
-    [note] = [line for line in report.splitlines() if LINE in line]
-    label, line = note.split(": ", 1)
-    assert label == "Note"
+    assert not find_warnings(report, "copy-then-drop")
+    [note] = find_diagnostics(report, "note", "copy-then-drop")
+    _, line = note.splitlines()
+    assert LINE in line
     assert "shop.0003_step" in line
     assert "shop.book.pages" in line
-    assert "[copy-then-drop]" in line
-    assert f"::notice::{line}" in check_migrations("--format=github")
-    assert migrate("--pre-deploy").count(f"WARNING: {line}") == 1
+    assert line in check_migrations("--format=github").partition("::notice::")[2]
+    [warning] = find_warnings(migrate("--pre-deploy"), "copy-then-drop")
+    assert line in warning
 
 
 @pytest.mark.parametrize(
@@ -83,8 +84,8 @@ def test_refused_copy_loses_nothing_if_the_old_release_is_stopped(books: Books) 
     write_rollout(books, [(ADD,), (COPY, PRE_DEPLOY), (DROP,)])
     message = refusal()
     assert LINE not in message + check_migrations()
-    assert "Moving the drop to a later release" in message
-    assert "Nothing is lost if you stop the old release" in message
+    assert "A later drop alone doesn't help" in message
+    assert "To lose nothing, you can also stop the old release" in message
     execute("UPDATE shop_book SET pages = 7")
     migrate()
     assert column("total") == [7]

@@ -10,6 +10,7 @@ from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, execute, migrate
+from tests.support.diagnostics import find_codes, find_places
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -29,7 +30,11 @@ def shop(books: Books) -> Books:
 
 
 def find_errors(message: str) -> list[tuple[str, str]]:
-    return re.findall(r"(\d+)_step\.py:\d+: error\[([\w-]+)\]", message)
+    return [
+        (place[:4], code)
+        for code in dict.fromkeys(find_codes(message, "error"))
+        for place in find_places(message, "error", code)
+    ]
 
 
 def test_all_problems_are_reported_by_cause(shop: Books) -> None:

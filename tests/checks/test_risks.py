@@ -12,6 +12,7 @@ from django.db.models import DateField, Field, IntegerField
 
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.fields import money
 from tests.support.sources import check_migrations, refusal, write
 
@@ -94,7 +95,7 @@ def test_declared_stage_decides(shop: Books, operations: str, code: str) -> None
     write(shop, 2, operations, "stage = Stage.PRE_DEPLOY")
     assert "syzygy.W014" in check()
     assert comment in check()
-    assert f"error[{code}]" in check_migrations()
+    assert find_diagnostics(check_migrations(), "error", code)
     output = migrate("--pre-deploy")
     assert output.index("The old release may fail") < output.index("Applying")
     assert applied() == ["0001", "0002"]
@@ -108,10 +109,10 @@ def test_unsafe_migration_of_a_dependency_is_announced(
     write(shop, 2, ADD)
     write(shop, 3, operation)
     report = check_migrations()
-    assert "warning[third-party] Migration shop.0003_step" in report
+    assert "0003_step" in read_warnings(report, "third-party")
     assert "0 errors, 1 warning." in report
     output = migrate("--pre-deploy")
-    assert output.index("WARNING: shop.0003_step") < output.index("Applying")
+    assert "shop.0003_step" in read_warnings(output[: output.index("Applying")])
 
 
 @pytest.mark.parametrize(
@@ -127,7 +128,7 @@ def test_new_release_keeps_its_rows_until_the_rollback_is_over(
     migrate("--pre-deploy")
     migrate()
     output = migrate("--pre-deploy", "--undo")
-    assert ("WARNING: shop.0003_step" in output) == is_doubtful
+    assert ("shop.0003_step" in read_warnings(output)) == is_doubtful
     assert query("SELECT id FROM shop_shelf") == [(1,)]
     assert applied() == ["0001", "0002", "0003"]
     migrate("--undo")
@@ -225,7 +226,7 @@ def test_reverse_is_skipped_as_advised(
     keyword, _, _ = reverse.partition("=")
     [advised] = re.findall(rf"{keyword}=\S+", output)
     write(shop, 2, f"{ADD}, {forwards}, {advised})", head=head)
-    assert "WARNING" not in migrate(*target)
+    assert not find_warnings(migrate(*target))
     assert (applied(), column("pages")) == (["0001"], [9])
 
 
@@ -260,7 +261,7 @@ def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
     write(shop, 3, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
     write(shop, 4, "m.RunPython(seed, empty)", head=FUNCTIONS)
     migrate()
-    assert "WARNING: shop.0004_step" in migrate("--pre-deploy", "--undo")
+    assert "shop.0004_step" in read_warnings(migrate("--pre-deploy", "--undo"))
     assert applied() == ["0001", "0002"]
 
 
@@ -272,7 +273,7 @@ def test_declared_stage_does_not_end_a_conversion_early(
     stage = f"stage = Stage.PRE_DEPLOY  {comment}"
     write(shop, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
     write(shop, 3, DROP)
-    assert "error[copy-then-drop]" in refusal()
+    assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
 @pytest.mark.parametrize(
@@ -290,7 +291,7 @@ def test_rollback_warns_of_a_wrong_stage(
     migrate()
     output = migrate("--pre-deploy", "--undo")
     assert failure in output
-    assert ("WARNING" in output) == bool(failure)
+    assert bool(find_warnings(output)) == bool(failure)
 
 
 @pytest.mark.parametrize(

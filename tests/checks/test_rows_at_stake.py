@@ -13,6 +13,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, migrate, query
+from tests.support.diagnostics import find_queries, read_warnings
 from tests.support.fields import money
 from tests.support.sources import check_migrations, write
 
@@ -43,8 +44,8 @@ def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
     assert "starts on uncorrected rows" in check_migrations()
     for output in plan_and_run():
         assert output.count(CODE) == 1
-        assert "writes later: shop.0002_step\n" in output
-        assert "uncorrected rows: shop.0004_step\n" in output
+        assert re.search(r"shop.0002_step: .*\n.* writes later", read_warnings(output))
+        assert re.search(r"shop.0004_step: .*\n.* uncorrected", read_warnings(output))
     assert CODE not in migrate()
 
 
@@ -112,8 +113,8 @@ def test_rows_that_will_stop_migrate_are_announced(
     write(shop, 3, 'Backfill("book", "total", 1)', "atomic = False")
     write(shop, 4, restriction)
     for output in plan_and_run():
-        assert "WARNING: Existing rows will stop shop.0004_step." in output
-        [sql] = re.findall("This query finds them: (.*)", output)
+        assert "Existing rows will stop shop.0004_step." in read_warnings(output)
+        [sql] = find_queries(output)
         assert len(query(sql)) == 1
     with pytest.raises(CommandError):
         migrate()
@@ -123,8 +124,8 @@ def test_rows_that_will_stop_migrate_are_announced(
     ("correction", "attributes", "notes"),
     [
         ('Backfill("book", "pages", 1)', "atomic = False", []),
-        (FILL, POST, ["Note"]),
-        (REQUIRE.replace("()", "(default=1)"), "", ["Note"]),
+        (FILL, POST, ["note"]),
+        (REQUIRE.replace("()", "(default=1)"), "", ["note"]),
     ],
     ids=["backfill", "data-migration", "default"],
 )

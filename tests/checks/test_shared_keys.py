@@ -11,6 +11,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, migrate
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.sources import SOURCE, check_migrations, refusal, write
 
 HEAD = """\
@@ -113,8 +114,8 @@ def get_books() -> Any:
 @pytest.mark.parametrize("name", REFUSED)
 def test_shared_key_is_refused(shop: Books, name: str) -> None:
     write_files(shop, REFUSED[name])
-    assert "error[shared-key]" in refusal()
-    assert "error[shared-key]" in check_migrations()
+    assert find_diagnostics(refusal(), "error", "shared-key")
+    assert find_diagnostics(check_migrations(), "error", "shared-key")
 
 
 @pytest.mark.parametrize("name", ACCEPTED)
@@ -162,7 +163,7 @@ def test_advised_files_deploy(
     new = get_books()
     assert "0 errors, 0 warnings" in check_migrations()
 
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
     old.create(title="c")
     code = new.create(title="d").code
     old.create(title="e")

@@ -183,12 +183,13 @@ def test_first_check_has_the_baseline_and_a_line_for_each_migration(
     assert 'add db_column="price"' in check()
 
 
-def test_all_fixes_come_before_the_way_to_accept_the_risks(shop: Project) -> None:
+def test_way_to_accept_the_risks_is_left_to_the_review(shop: Project) -> None:
     rename = migrations.RenameField("Book", "price", "cost")
     shop.add("shop", "0003_new", [RENAME, rename])
-    fixes, _, acceptance = check().partition("To accept these risks")
-    assert fixes.count("HINT") == 2
-    assert "The old release may fail" in acceptance
+    found = check()
+    assert found.count("HINT") == 2
+    assert "syzygy: ignore" not in found
+    assert '"check_migrations --all"' in found
 
 
 def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(

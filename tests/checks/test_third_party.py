@@ -16,6 +16,7 @@ from django.db.models import Index, IntegerField, UniqueConstraint
 
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.diagnostics import find_diagnostics, find_queries, find_warnings
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.sources import check_migrations, refusal, write
 
@@ -64,9 +65,17 @@ def for_each(operation: str) -> str:
     return ", ".join(operation.replace("X", name) for name in MANY)
 
 
+def find_downtime_commands(message: str) -> list[list[str]]:
+    """Return the arguments of each "migrate" that runs while no release does."""
+    [lines] = re.findall(
+        r"help: .* Stop the old release.*((?:\n +migrate.*)+)", message
+    )
+    return [line.split()[1:] for line in lines.strip().splitlines()]
+
+
 def paste(name: str, message: str, settings: Any) -> None:
     """Run the lines of a message that set a setting, as the end of the settings."""
-    [lines] = re.findall(rf"\n((?: +from .*\n)? +{name} \|?= .*)", message)
+    [lines] = re.findall(rf"\n((?: +from .*\n)? +{name} \|?= [^}}]*}})", message)
     namespace = {name: getattr(settings, name)} if hasattr(settings, name) else {}
     exec(dedent(lines), namespace)
     setattr(settings, name, namespace[name])
@@ -110,7 +119,7 @@ def test_copy_is_refused(
 @each_layout
 def test_downtime_loses_nothing(shop: Books, layout: str) -> None:
     write_upgrade(shop, layout)
-    assert '1. Stop the old release, run "migrate" without --pre-deploy' in refusal()
+    assert find_downtime_commands(refusal()) == [[]]
     execute(OLD_INSERT)
     migrate()
     execute(NEW_INSERT)
@@ -146,7 +155,7 @@ def test_ignored_check_loses_only_the_writes_during_the_rollout(
     assert "no issues" in check()
     assert "0 errors" in check_migrations()
     execute(OLD_INSERT)
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
     execute(OLD_INSERT)
     execute(NEW_INSERT)
     migrate()
@@ -170,7 +179,9 @@ def test_one_entry_accepts_all_copies_of_a_drop(shop: Books, settings: Any) -> N
     for number, operations in enumerate([ADD, COPY, COPY, DROP], start=2):
         write(shop, number, operations)
     message = refusal()
-    assert re.findall(r"shop.(\d+)_step mentions", message) == ["0004", "0003"]
+    assert "(see -v 2)" in message
+    evidence = check_migrations("--verbosity=2")
+    assert re.findall(r"shop.(\d+)_step mentions", evidence) == ["0004", "0003"]
     paste("MIGRATION_IGNORED_CHECKS", message, settings)
     migrate("--pre-deploy")
 
@@ -212,7 +223,7 @@ def test_override_is_no_way_on_if_the_column_stays(shop: Books, settings: Any) -
     write(shop, 3, f"m.SeparateDatabaseAndState([], [{DROP}])")
     assert "MIGRATION_STAGES_OVERRIDE" not in refusal()
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0003_step": Stage.PRE_DEPLOY}
-    assert "error[copy-then-drop]" in refusal()
+    assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
 def test_override_is_no_way_on_if_it_advances_a_backfill(shop: Books) -> None:
@@ -220,7 +231,7 @@ def test_override_is_no_way_on_if_it_advances_a_backfill(shop: Books) -> None:
     write(shop, 3, 'Backfill("book", "title", "b", where=models.Q())', "atomic = False")
     write(shop, 4, DROP)
     message = refusal()
-    assert "error[copy-then-drop]" in message
+    assert find_diagnostics(message, "error", "copy-then-drop")
     assert "MIGRATION_STAGES_OVERRIDE" not in message
 
 
@@ -240,9 +251,8 @@ def test_copy_that_django_would_run_too_late_is_run_first(shop: Books) -> None:
     write_other_package(shop, "stage = Stage.PRE_DEPLOY")
     message = refusal()
     assert "MIGRATION_STAGES_OVERRIDE" not in message
-    [arguments] = re.findall(r'run "migrate (.+)", then "migrate" without', message)
-    migrate(*arguments.split())
-    migrate()
+    for arguments in find_downtime_commands(message):
+        migrate(*arguments)
     assert column("pages") == [7]
 
 
@@ -398,12 +408,12 @@ def test_long_list_is_cut_off_unless_all_is_asked_for(wide_shop: Books) -> None:
 def test_override_gets_one_warning(wide_shop: Books, settings: Any) -> None:
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.PRE_DEPLOY}
     write(wide_shop, 2, for_each('m.RemoveField("book", "X")'))
-    assert migrate("--pre-deploy").count("WARNING") == 1
+    assert len(find_warnings(migrate("--pre-deploy"))) == 1
 
 
 def test_renames_of_a_file_get_one_warning(wide_shop: Books) -> None:
     write(wide_shop, 2, for_each('m.RenameField("book", "X", "X_new")'))
-    assert migrate("--pre-deploy").count("WARNING") == 1
+    assert len(find_warnings(migrate("--pre-deploy"))) == 1
 
 
 def test_summary_of_the_plan_counts_the_warnings(wide_shop: Books) -> None:
@@ -411,21 +421,21 @@ def test_summary_of_the_plan_counts_the_warnings(wide_shop: Books) -> None:
     write(wide_shop, 3, for_each('m.AlterField("book", "X", models.IntegerField())'))
     write(wide_shop, 4, 'm.CreateModel("A", []), m.AlterModelTable("book", "books")')
     before, _, summary = migrate("--pre-deploy", "--plan").partition("Summary:")
-    assert f"Warnings: {before.count('WARNING')}." in summary
+    assert f"Warnings: {len(find_warnings(before))}." in summary
 
 
 def test_required_fields_get_one_warning_with_their_queries(wide_shop: Books) -> None:
     write(wide_shop, 2, for_each('m.RunSQL("UPDATE shop_book SET X = 1", "")'))
     write(wide_shop, 3, for_each('m.AlterField("book", "X", models.IntegerField())'))
     complete = migrate("--pre-deploy", "--plan", "--verbosity=2")
-    assert complete.count("correct these rows") == len(MANY)
+    assert len(find_queries(find_warnings(complete)[0])) == len(MANY)
     output = migrate("--pre-deploy")
-    assert output.count("WARNING") == 1
+    assert len(find_warnings(output)) == 1
     assert 'If you repeat "migrate --pre-deploy", it prints those' in output
     execute(
         "INSERT INTO shop_book (title, n0, n1, n2, n3, n4) VALUES ('b', 1, 1, 1, 1, 1)"
     )
-    [sql] = re.findall("This query finds them: (.*)", migrate("--pre-deploy"))
+    [sql] = find_queries(migrate("--pre-deploy"))
     [(key,)] = query(sql)
     execute(f"UPDATE shop_book SET n5 = 2 WHERE id = {key}")
     migrate()
@@ -448,7 +458,7 @@ def test_query_of_the_warning_finds_the_rows_to_correct(
     write(shop, 3, restriction)
     output = migrate("--pre-deploy")
     assert "shop.0002_step may prepare the rows before the rollout" in output
-    [sql] = re.findall("correct these rows: (.*)", output)
+    [sql] = find_queries(output)
     assert not query(sql)
     execute(f"INSERT INTO shop_book (title, pages) VALUES ('a', {values})")
     assert len(query(sql)) == 1
@@ -469,8 +479,7 @@ def test_data_migrations_get_one_note(shop: Books) -> None:
     write(shop, 2, SAVE)
     write(shop, 3, SAVE)
     for output in (migrate("--pre-deploy", "--plan"), migrate("--pre-deploy")):
-        [line] = re.findall(r".*undeclared-stage.*", output)
-        assert line.startswith("Note: ")
+        [line] = find_diagnostics(output, "note", "undeclared-stage")
         assert "shop.0002_step, shop.0003_step" in line
 
 
@@ -485,8 +494,8 @@ def test_way_with_downtime_migrates_the_refused_database(shop: Books) -> None:
     write_upgrade(shop, "three files")
     with pytest.raises(CommandError) as error:
         migrate("--pre-deploy", "--database", "other")
-    [options] = re.findall('Stop the old release, run "migrate(.*?)"', str(error.value))
-    migrate(*options.split())
+    [options] = find_downtime_commands(str(error.value))
+    migrate(*options)
     assert column("total", "other") == [1]
     assert applied() == ["0001"]
 

@@ -12,6 +12,7 @@ from django.db.models import IntegerField
 
 from tests.settings import VENDOR
 from tests.support.books import Books, applied, column, execute, migrate, only_servers
+from tests.support.diagnostics import find_diagnostics
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, remove, write
 
@@ -100,7 +101,7 @@ def test_generated_field_is_replaced_with_the_printed_lines(shop: Books) -> None
     assert "are lost" not in message
     lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
     write(shop, 3, operations, "\n    ".join(lines))
-    assert "error[" not in check_migrations()
+    assert not find_diagnostics(check_migrations(), "error")
     migrate(PRE)
     assert column("sides") == [6]
 

@@ -13,6 +13,7 @@ import pytest
 
 from tests.settings import VENDOR
 from tests.support import ROOT
+from tests.support.diagnostics import find_warnings
 from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
 from tests.support.processes import ForkServer
 from tests.support.recipes import read_release
@@ -98,7 +99,7 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
     new.write("shop/models.py", PRODUCT_WITH_KEYS.replace(", db_constraint=False", ""))
     succeed(new, "makemigrations")
     assert "0 errors, 0 warnings" in succeed(new, "check_migrations")
-    assert "WARNING" not in succeed(new, "migrate --pre-deploy")
+    assert not find_warnings(succeed(new, "migrate --pre-deploy"))
     evaluate(new, "[Product.objects.create(price=1, buyer_id=pk) for pk in (1, 2)]")
     evaluate(new, "[product.fans.add(1, 2) for product in Product.objects.all()]")
     evaluate(old, "[each.objects.get(pk=1).delete() for each in (Customer, Product)]")

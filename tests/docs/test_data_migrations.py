@@ -507,8 +507,16 @@ def test_each_wrong_form_of_the_page_is_tested() -> None:
     assert set(re.findall(r"Wrong: (.+?)[,.] ", PAGE)) == tested
 
 
+def explain_recipes() -> str:
+    """Return the text of each recipe that "--explain recipes" lists."""
+    listing = check_migrations("--explain", "recipes")
+    assert listing.count("\n") < 20
+    names = re.findall(r"^  (\S+)", listing, flags=re.MULTILINE)
+    return "\n".join(check_migrations("--explain", name) for name in names)
+
+
 def test_explained_recipes_have_the_code_of_the_page() -> None:
-    explanation = check_migrations("--explain", "recipes")
+    explanation = explain_recipes()
     code = re.findall(r"^  (?:\d\.|  )  +(.+)", explanation, flags=re.MULTILINE)
     assert len(code) > 10
     assert [line for line in code if line not in PAGE] == []
@@ -528,7 +536,7 @@ def test_each_recipe_has_the_same_duties_on_the_page_and_in_the_explanation() ->
     in_table = set(re.findall(r" `(.+)`_  +[A-Z]", PAGE))
     assert {"Seed"} < in_table <= on_page.keys()
 
-    paragraphs = check_migrations("--explain", "recipes").split("\n\n")
+    paragraphs = explain_recipes().split("\n\n")
     explained = {
         title[1]: read_duties(f"{paragraph}\n")
         for paragraph in paragraphs

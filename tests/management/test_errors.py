@@ -111,7 +111,7 @@ def test_caller_gets_an_inconsistent_history_as_in_django(
 def test_caller_gets_a_refusal_as_command_error(books: Books) -> None:
     books.deploy()
     books.add(m.RenameField("Book", "title", "name"))
-    with pytest.raises(CommandError, match="no stage is safe"):
+    with pytest.raises(CommandError, match="rename-field"):
         call_command("migrate", PRE, verbosity=0)
 
 

@@ -60,6 +60,7 @@ from tests.support.books import (
     rename_by_conversion,
 )
 from tests.support.clusters import Clusters, pgbouncer
+from tests.support.diagnostics import find_warnings
 from tests.support.fields import char
 from tests.support.logins import as_role, as_user, connecting_with, get_user
 from tests.support.moments import before, client
@@ -404,7 +405,9 @@ def test_offline_rules_accept_what_takes_no_long_lock(
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
         assert get_backend(connection).advise_on_probes()
         lines = (migrate(PRE) + migrate()).splitlines()
-    assert all("[new-foreign-key]" in line for line in lines if "WARNING" in line)
+    assert find_warnings("\n".join(lines)) == find_warnings(
+        "\n".join(lines), "new-foreign-key"
+    )
     assert len(applied()) == 1 + len(operations)
 
 

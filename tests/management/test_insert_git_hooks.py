@@ -8,6 +8,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import migrations, models
 
+from tests.support.diagnostics import find_places
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
@@ -51,7 +52,10 @@ def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
     repository.add("shop", "0002_rename", [UNSAFE])
     refused = commit(repository, "Rename")
     assert refused.returncode == 1
-    assert "error[rename-model] Rename model Product to Article" in refused.stderr
+    assert (
+        "Rename model Product to Article"
+        in find_places(refused.stderr, "error", "rename-model")[0]
+    )
     assert '"[allow-unsafe-migrations]"' in refused.stderr
     assert commit(repository, "Rename\n\n[allow-unsafe-migrations]").returncode == 0
     # What is committed isn't asked about again.

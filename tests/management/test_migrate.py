@@ -147,7 +147,7 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
     shop.add("shop", "0008_any_case", [m.AddConstraint("Product", any_case)])
     migrate("shop", PRE, verbosity=1)
     found = re.findall(
-        r"(.+: \d+)\. This query finds them: (.+)", capsys.readouterr().out
+        r"(.+: \d+)\. This query finds them:\s+(.+)", capsys.readouterr().out
     )
     expected = [
         "Rows violating no_other in shop_product: 1",
@@ -181,7 +181,7 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
     monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.001)
     migrate("shop", PRE, verbosity=1)
-    start = "not counted, because the table is large. This query finds them: SELECT"
+    start = "not counted, because the table is large. This query finds them:"
     _, _, query = capsys.readouterr().out.partition(start)
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT{query.splitlines()[0]}")
@@ -478,7 +478,8 @@ def test_package_that_needs_its_own_removal_runs_it_by_the_fallback(
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
     migrate(PRE, verbosity=1)
     assert (
-        "shop.0002_remove: It runs pre-deploy by a fallback" in capsys.readouterr().out
+        "shop.0002_remove\n    It runs pre-deploy by a fallback"
+        in capsys.readouterr().out
     )
     migrate()
     assert applied() == ["0001", "0002", "0003", "0004"]
@@ -532,7 +533,7 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
     ("operations", "message"),
     [
         ([m.RunSQL("CREATE VIEW a")], "shop.0004 has to run before the rollout"),
-        ([m.RenameField("Product", "name", "title")], "no stage is safe"),
+        ([m.RenameField("Product", "name", "title")], "rename-field"),
         (
             [m.RunSQL("DELETE FROM shop_product"), m.DeleteModel("Product")],
             "0004 declares no stage",
@@ -592,7 +593,7 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     )
     assert time >= start[:19]
     with pytest.raises(
-        CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*none of this migration"
+        CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*all of this migration"
     ):
         migrate(PRE, undo=start)
     assert applied() == ["0001", "0002", "0003", "0004"]
@@ -657,7 +658,7 @@ def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
         said = capsys.readouterr().out
         assert (
             "because existing rows violate the models:\n"
-            "  shop: Alter field brand on product\n"
+            "  --> shop: Alter field brand on product\n"
         ) in said
     insert(brand_id=2)  # There is still no constraint.
 

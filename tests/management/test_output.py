@@ -27,6 +27,7 @@ from tests.support.books import (
     only_postgresql,
     read_status,
 )
+from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
 from tests.support.schema import snapshot
 
@@ -96,7 +97,7 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
         "Alter field price on Book; Remove field code from Book\n"
     ) in plan
     text = migrate(PRE)
-    assert "Alter field price on Book, Remove field code from Book, and 3 more" in text
+    assert "price on Book\n    Remove field code from Book\n    and 3 more" in text
     assert "-v 2" in text
     assert "constraint c4" in migrate(PRE, "-v", "2")
 
@@ -108,7 +109,7 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
     books.add(*add_fields(6), m.RunSQL("CLUSTER shop_book USING shop_book_pkey"))
     _, _, plan = migrate("--plan").partition("Steps:\n")
     assert "Add field n5" in plan
-    assert "WARNING: shop_book is locked" in plan
+    assert "shop_book is locked" in read_warnings(plan)
     assert plan.endswith(
         "  Long locks on large tables:\n"
         "    shop_book (step 2)\n"

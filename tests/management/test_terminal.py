@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from io import BytesIO, StringIO, TextIOWrapper
 
 import pytest
@@ -25,7 +26,7 @@ def shop(books: Books) -> Books:
     return books
 
 
-def test_only_the_headline_of_a_refusal_is_red(
+def test_only_the_first_line_and_the_labels_have_colors(
     shop: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write(shop, 2, RENAME)
@@ -37,9 +38,9 @@ def test_only_the_headline_of_a_refusal_is_red(
     with pytest.raises(SystemExit, match="1"):
         command.run_from_argv(["manage.py", "migrate", "--pre-deploy", "--skip-checks"])
     headline, _, details = screen.getvalue().partition("\x1b[0m\n")
-    assert headline == "\x1b[31;1mCommandError: shop.0002_step: no stage is safe."
-    assert "\x1b" not in details
-    assert "the old column name, and the new" in details
+    assert headline == "\x1b[31;1mCommandError: shop.0002_step is refused."
+    colored = re.findall(r"\x1b\[[\d;]+m(.+?)\x1b\[0m", details)
+    assert colored == ["error[rename-field]:", "help:", "note:", "note:"]
     assert details.endswith("Nothing was applied.\n")
 
 

@@ -19,6 +19,7 @@ from django.db import models
 
 from syzygy.rehearsal import values
 from tests.support.books import Books, migrate
+from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.fields import char
 from tests.support.sources import write
 
@@ -174,12 +175,12 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     write(books, 2, RUN, head=NEEDS_ADDRESS)
     books.project.add("press", "0001_own", [m.RunSQL("", "")])
     *_, failure, omitted, outcome = rehearse().splitlines()
-    assert failure.startswith("WARNING: Not tested: shop.0002_step")
+    assert "Not tested: shop.0002_step" in read_warnings(failure)
     assert '--pre-deploy" on, and with them press.0001_own, shop.0002_step' in omitted
     assert outcome == "1 warning found. The rest of the deployment was not rehearsed."
 
     write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')
-    assert "error[rehearsal]" in rehearse()
+    assert find_diagnostics(rehearse(), "error", "rehearsal")
 
 
 def make_model(name: str, key: models.Field) -> m.CreateModel:
@@ -225,6 +226,6 @@ def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> N
         migrate()
     books.add(m.AddField("Book", "n", models.IntegerField(null=True)))
     report = rehearse()
-    assert "error[" not in report
+    assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
     assert ("can't delete rows of shop.Book" in report) is not is_deployed

@@ -50,8 +50,10 @@ from syzygy.rehearsal import run
 from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.scratch import scratch_database
+from syzygy.utils.codes import RULE_CODES
 from tests.support.books import Books, column
 from tests.support.changes import BASE, CHANGES, Change, develop
+from tests.support.diagnostics import find_places, read_warnings
 from tests.support.fields import char, money
 from tests.support.plugin import require_program
 from tests.support.project import Project
@@ -106,8 +108,8 @@ def test_change_that_can_be_deployed_has_no_findings(
 
     if change.refused:
         (finding,) = report.findings
-        assert finding.reason.startswith('"migrate --pre-deploy" fails.')
-        assert change.refused in finding.reason
+        assert finding.code in RULE_CODES  # As in the other commands.
+        assert change.refused in finding.details
     else:
         assert not report.findings, as_text(report)
     assert "Not tested: shop" not in as_text(report)
@@ -138,7 +140,10 @@ WRONG_ORDERS = {
     "rename-field": ("Rename field name on Product to title",) * 2,
     "add-check": ("Create constraint positive on model product", ""),
     "remove-check": ("", "Remove constraint positive from model product"),
-    "run-sql-drop": ("Raw SQL operation", "Add field size to product"),
+    "run-sql-drop": (
+        'RunSQL("ALTER TABLE shop_product DROP ...")',
+        "Add field size to product",
+    ),
     "detach-then-delete": (
         "Remove field offer from product",
         "Add field note to product",
@@ -231,7 +236,8 @@ def test_finding_names_the_failed_step_the_operation_and_the_fix(
     project.add("shop", "0002_sql", [operation])
     finding = rehearse(start=["shop.0001"], revert=True).findings[0]
     assert when in finding.reason
-    assert (finding.operation, finding.fix) == ("Raw SQL operation", fix)
+    assert finding.operation.startswith(f'RunSQL("{operation.sql[:10]}')
+    assert finding.fix == fix
 
 
 def drop_name(apps: Any, editor: Any) -> None:
@@ -260,7 +266,10 @@ BYSTANDERS = [
     [
         (REBUILD, "Delete model Product"),
         ([m.RemoveField("Product", "name")], "Remove field name from Product"),
-        ([m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")], "Raw SQL operation"),
+        (
+            [m.RunSQL("ALTER TABLE shop_product DROP COLUMN name")],
+            'RunSQL("ALTER TABLE shop_product DROP ...")',
+        ),
         ([m.RunPython(drop_name, atomic=False)], "Unknown cause"),
     ],
     ids=["rebuilt", "removed", "sql", "python"],
@@ -275,9 +284,9 @@ def test_only_evidence_leads_to_blame(
     assert {finding.operation for finding in report.findings} == {blamed}
     for finding in report.findings:
         if blamed == "Unknown cause":
-            assert "\nerror[rehearsal] Unknown cause\n" in as_text(report)
+            assert blamed in find_places(as_text(report), "error", "rehearsal")
             assert "doesn't know which operation" in finding.fix
-            assert as_github(report).startswith("::error title=rehearsal::")
+            assert as_github(report).startswith("::error title=A query or a command")
         else:
             assert finding.migration == "shop.0003_cause"
 
@@ -399,7 +408,7 @@ def test_sql_that_breaks_the_old_release_is_a_finding_only_before_the_rollout(
         assert (
             f"the old release fails to run {action} on shop.Product" in finding.reason
         )
-        assert finding.operation == "Raw SQL operation"
+        assert finding.operation.startswith('RunSQL("CREATE ')
     assert f"rejects {action} on shop.Product by the new release" in report.notes[0]
 
 
@@ -788,7 +797,10 @@ def test_command_prints_the_steps_and_fails_for_a_finding(
     broken = project.run("rehearse")
     assert broken.returncode == 1
     assert "Error" not in broken.stderr  # On a busy machine, it has the progress.
-    assert "error[rehearsal] Remove field note from product" in broken.stdout
+    assert (
+        "Remove field note from product"
+        in find_places(broken.stdout, "error", "rehearsal")[0]
+    )
     assert (
         "the old release fails to run SELECT, INSERT, UPDATE, DELETE on"
         in broken.stdout
@@ -863,7 +875,7 @@ def test_unique_constraint_is_not_blamed_for_a_foreign_key(books: Books) -> None
     report = rehearse(["shop.0001"])
     assert not report.findings, as_text(report)
     warning = "The old release can't delete rows of shop.Book"
-    assert f"WARNING: {warning}" in as_text(report)
+    assert warning in read_warnings(as_text(report))
     assert f"::warning::{warning}" in as_github(report)
     assert "old and new release: 1 warning" in report.log
     assert as_text(report).endswith("\n1 warning found.")

@@ -18,7 +18,7 @@ def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
     books.deploy("'Emma'", "'Dune'")
     write(books, 2, ADD)
     write(books, 3, CONVERT)
-    advice = 'the Backfill of "Derive"'
+    advice = "--explain derive"
     assert advice in refusal()
     assert advice in check_migrations("--all")
     with pytest.raises(CommandError, match="the new release keeps title"):

@@ -13,6 +13,7 @@ from django.db.models import Index, IntegerField
 
 from syzygy.operations import RequiredStop
 from tests.support.books import Books, applied, migrate, query
+from tests.support.diagnostics import find_warnings
 from tests.support.sources import check_migrations, refusal, remove, write
 
 STOP = "RequiredStop()"
@@ -76,8 +77,8 @@ def test_stop_waits_for_both_commands_of_the_earlier_release(
 
     write(shop, 3, STOP)
     call_command("check", tags=["syzygy"], fail_level="WARNING")
-    assert check_migrations() == "1 migration checked.\n0 errors, 0 warnings.\n"
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert check_migrations() == "1 migration checked. 0 errors, 0 warnings.\n"
+    assert not find_warnings(migrate("--pre-deploy"))
     assert applied() == ["0001", "0002", "0003"]
     migrate()
     shop.assert_same_as_django()
@@ -108,7 +109,7 @@ def test_stop_passes_other_pull_requests(shop: Books) -> None:
     write(shop, 5, DROP)
     shop.project.add("press", "0009_late", [m.RunSQL("", "")], stage="post_deploy")
     for _ in range(2):
-        assert "WARNING" not in migrate("--pre-deploy")
+        assert not find_warnings(migrate("--pre-deploy"))
         assert applied() == ["0001", "0002", "0004"]
     migrate()
     migrate("--pre-deploy", "--undo")
@@ -262,7 +263,7 @@ def test_third_party_app_with_a_stop_is_installed(
     if is_squashed:
         call_command("squashmigrations", "press", "0004", "--noinput", "-v0")
     for _ in range(2):
-        assert "WARNING" not in migrate("--pre-deploy")
+        assert not find_warnings(migrate("--pre-deploy"))
         migrate("--pre-deploy", "--check")
         assert query("SELECT id, n FROM press_post") == [(1, None)]
     migrate()

@@ -29,7 +29,7 @@ from syzygy.stages.schedule import make_schedule
 def read_files(message: str) -> list[tuple[list[str], list[int]]]:
     """Return the attributes of each advised file, and its operations' positions."""
     files = []
-    pattern = r"File \d+, (.*):\n((?: +operation .*\n?)+)"
+    pattern = r"File \d+, (.*):((?:\s+operation .*)+)"
     for remark, lines in re.findall(pattern, message):
         positions = [int(each) - 1 for each in re.findall(r"operation (\d+):", lines)]
         files.append((re.findall(r"\w+ = [\w.]+", remark), positions))
@@ -64,7 +64,7 @@ def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
         *lint(rollout, schedule.verdicts, connection),
         *report_gaps(schedule, rollout),
     ]
-    refusals = [each.message for each in findings if each.is_error or each.locked_table]
+    refusals = [each.details for each in findings if each.is_error or each.locked_table]
     return refusals + [str(problem.error) for problem in schedule.problems]
 
 

@@ -23,7 +23,7 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN
 from syzygy.stages.references import read_names
 from syzygy.stages.rules.verdicts import (
     Trait,
@@ -51,6 +51,16 @@ def report_empty_backfills(
     ``check_migrations --explain recipes``. A field is new if the same rollout or the
     previous file adds it. The field also needs a column, and the model can't be a proxy
     or unmanaged.
+
+    Bad, because ``stock`` is required::
+
+        atomic = False
+        operations = [Backfill("product", "stock", 0)]
+
+    Good::
+
+        atomic = False
+        operations = [Backfill("product", "stock", 0, where=models.Q(stock__lt=0))]
     """
     for error in find_empty_backfills(graph, [judged.key for judged in rollout]):
         finding = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
@@ -194,25 +204,19 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
             "The existing rows and those that the old release inserts get the same "
             f"{' and '.join(names)}, so they violate {constraint}."
         )
-        fix = (
-            f"Give {name} null=True and no default in its AddField. In the next "
-            "migration, with atomic = False, give each row its own value with "
-            "syzygy.operations:\n"
-            f'Backfill("{model_name}", "{name}", from_row=...)\n'
-            f"After that, an AlterField gives {name} the options of the model, and the "
-            "constraint is added.\n"
-            f'"Initialize" in "{EXPLAIN_RECIPES}" says what your code must do.'
-        )
+        exception = "the table has at most one such row"
         if constraint.terms:
-            reason += (
-                " If its condition selects at most one of these rows, add "
-                '"# syzygy: ignore[shared-key]".'
-            )
-        else:
-            reason += (
-                " If the table has at most one such row, add "
-                '"# syzygy: ignore[shared-key]".'
-            )
+            exception = "its condition selects at most one of these rows"
+        fix = (
+            "Give each row its own value:\n"
+            f"  1. Give {name} null=True and no default in its AddField.\n"
+            "  2. In the next migration, with atomic = False, use syzygy.operations:\n"
+            f'       Backfill("{model_name}", "{name}", from_row=...)\n'
+            f"  3. Give {name} the options of the model with an AlterField, and add "
+            "the constraint.\n"
+            f'"{EXPLAIN} initialize" says what your code must do.\n'
+            f'If {exception}, add "# syzygy: ignore[shared-key]".'
+        )
         yield Finding(reason, fix, is_error=True)
 
 
@@ -338,8 +342,9 @@ def _get_alteration_without_backfill(subject: LintedOperation) -> AlterField | N
 
 def _suggest_backfill(operation: AlterField, goal: str) -> str:
     return (
-        f"{goal} in an earlier migration that has atomic = False, "
-        "with syzygy.operations:\n"
-        f'Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
-        f'"Initialize" and "Derive" in "{EXPLAIN_RECIPES}" say what your code must do.'
+        f"{goal} in an earlier migration that has atomic = False, with "
+        "syzygy.operations:\n"
+        f'  Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
+        f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '
+        'other fields, see "--explain derive".'
     )

@@ -17,7 +17,10 @@ from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
 from syzygy.checks.saves import saves_loaded_rows
 from syzygy.constants import Stage
-from syzygy.stages.recipes import CHOOSE_RECIPE, EFFECTS_OF_STAGES
+from syzygy.stages.recipes import (
+    EXPLAIN_RECIPES,
+    IMPORT_STAGE,
+)
 from syzygy.stages.references import read_mentions
 from syzygy.stages.rules.verdicts import (
     AMBIGUOUS,
@@ -27,7 +30,12 @@ from syzygy.stages.rules.verdicts import (
 )
 
 UNDECLARED_STAGE = "undeclared-stage"
-_CHOOSE_STAGE = f"{EFFECTS_OF_STAGES}\n{CHOOSE_RECIPE}"
+_STAGES_BY_PURPOSE = (
+    "  - To copy, fill or rewrite rows that clients write, no stage is enough. Follow "
+    f'a recipe: "{EXPLAIN_RECIPES}".\n'
+    "  - To create fixed rows, or a view:  stage = Stage.PRE_DEPLOY\n"
+    "  - To correct rows for a constraint: stage = Stage.POST_DEPLOY"
+)
 _VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
 
 
@@ -84,7 +92,9 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
     reason = f"The migration declares no stage, so it runs {stage}."
     if subject.verdict.code == PREPARE.code:
         reason += " The new release starts on uncorrected rows."
-    yield Finding(reason, _CHOOSE_STAGE)
+    yield Finding(
+        reason, f"Choose by its purpose. {IMPORT_STAGE}\n{_STAGES_BY_PURPOSE}"
+    )
 
 
 def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) -> bool:
@@ -122,8 +132,15 @@ def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Fin
         return
     if any(find_lost_copies(subject, drop) for drop in subject.drops):
         return  # No stage would help, as report_copies() says.
-    reason = f"{previous.migration} declares no stage, so it runs before the rollout."
-    yield Finding(reason, _CHOOSE_STAGE, is_error=True)
+    reason = (
+        f"{previous.migration} declares no stage, so it runs before the rollout. It "
+        "may prepare rows for this operation, and misses later writes."
+    )
+    fix = (
+        f"Choose by the purpose of {previous.migration}. {IMPORT_STAGE}\n"
+        f"{_STAGES_BY_PURPOSE}"
+    )
+    yield Finding(reason, fix, is_error=True)
 
 
 def _may_prepare_for(
@@ -176,7 +193,7 @@ def report_copies(
     using the models that it mentions, and those of its app that are directly related.
 
     The check can't trace every copy. So if it finds none in a rollout that has both a
-    data migration and a drop, one line names both. The same comment removes that line.
+    data migration and a drop, a note names both. The same comment removes that note.
 
     Bad::
 
@@ -240,14 +257,11 @@ def check_stale_save(subject: LintedOperation) -> Iterator[Finding]:
         operations = [Backfill("product", "name", from_row=clean, where=models.Q())]
     """
     if saves_loaded_rows(subject):
-        reason = (
-            "save() writes all fields of a loaded row. Unless the table is locked, it "
-            "overwrites what clients have changed, and inserts deleted rows again."
-        )
+        reason = "It writes all fields of a loaded row, and inserts deleted rows again."
         fix = (
             "Use update() with F(), load the rows with select_for_update() in a "
-            "transaction, or use Backfill for a single field. Naming the fields "
-            "doesn't protect a value that is computed from itself."
+            "transaction, or use Backfill for a single field.\n"
+            "update_fields doesn't protect a value that is computed from itself."
         )
         yield Finding(reason, fix)
 
@@ -278,6 +292,9 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
     if subject.operation.reversible:
         return
     yield Finding(
-        reason="The operation is irreversible, so the release can't be rolled back.",
-        fix=f"Add {argument} to each such operation that has nothing to revert.",
+        reason="",
+        fix=(
+            "Give the operation a reverse. If there is nothing to revert, add:\n"
+            f"  {argument}"
+        ),
     )

@@ -7,6 +7,7 @@ from syzygy.checks import gaps
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
+from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
 from syzygy.stages.classifier import advise_on_file
 from syzygy.stages.recipes import IMPORT_STAGE
@@ -16,6 +17,7 @@ from syzygy.stages.rules.verdicts import (
     OPAQUE,
     UNIQUE_BY_SQL,
     Trait,
+    Verdict,
     describe_failure,
 )
 
@@ -33,34 +35,12 @@ RESTRICTING_SQL = {
 def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
     """The operation breaks the old or the new release, whichever stage it runs in.
 
-    The finding says what to write instead, and has the code of the rule:
-    ``add-unique-field``, ``adds-and-drops``, ``alter-generated``, ``alter-join-table``,
-    ``alter-order``, ``alter-target``, ``alter-type``, ``both-stages``,
-    ``convert-fields``, ``existing-table``, ``no-constraint``, ``primary-key``,
-    ``rename-by-sql``, ``rename-column``, ``rename-field``, ``rename-model``,
-    ``rename-table``, ``replace-field`` or ``unique-by-sql``.
-
-    Operations that are safe individually can also conflict. ``ambiguous-stage`` means
-    that one migration contains both pre-deploy and post-deploy operations.
-    ``ambiguous-plan`` means that a pre-deploy migration needs a post-deploy migration
-    of the same rollout.
-
-    If a declared stage makes a column round what a release writes, such as 9.49 to 9,
-    ``migrate --pre-deploy`` refuses that as ``alter-type``.
+    The finding says what to write instead. It has the code of the rule that refuses the
+    operation, such as ``rename-table``, and each rule has an explanation of its own.
 
     Bad::
 
-        operations = [migrations.RenameField("product", "stock", "rest")]
-
-    Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
-    column::
-
-        operations = [
-            migrations.AlterField(
-                "product", "stock", models.IntegerField(db_column="stock")
-            ),
-            migrations.RenameField("product", "stock", "rest"),
-        ]
+        operations = [migrations.AlterModelTable("brand", "label")]
     """
     verdict = subject.verdict
     roundings = list(_check_rounding(subject))
@@ -75,10 +55,21 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
     yield Finding(
         reason=verdict.reason,
-        fix=advise_on_file(verdict, subject.migration),
+        fix=advise_on_file(verdict, subject.migration, _find_similar(subject)),
         is_error=not has_fallback,
         code=verdict.code,
     )
+
+
+def _find_similar(subject: LintedOperation) -> list[Verdict]:
+    """Return the verdicts on a file's operations that are reported with one code."""
+    code = subject.verdict.code
+    similar = []
+    for position, item in enumerate(subject.judged.operations):
+        is_similar = item.verdict.code == code and not item.verdict.safe
+        if is_similar and not is_ignored(code, subject.migration, position):
+            similar.append(item.verdict)
+    return similar
 
 
 def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
@@ -197,7 +188,7 @@ def _check_pre_deploy_sql(subject: LintedOperation) -> Iterator[Finding]:
 
 def _suggest_stage(stage: Stage) -> str:
     declaration = f"stage = Stage.{stage.name}"
-    return f"Move the operation to a migration with {declaration}. {IMPORT_STAGE}"
+    return f"Move the operation to a migration with {declaration}.\n{IMPORT_STAGE}"
 
 
 @check("staged-rename")

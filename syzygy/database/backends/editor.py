@@ -7,7 +7,6 @@ from copy import copy
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
-from django.core.management import CommandError
 from django.db.backends import ddl_references
 from django.db.models import NOT_PROVIDED, Field, Model, Value
 
@@ -15,6 +14,7 @@ from syzygy.analysis.fields import has_computed_default
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.statements import Statement
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import make_error
 from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
 
 # The arguments of a schema editor's execute().
@@ -287,8 +287,8 @@ class Editor(EditorHooks):
             return
         target = f"column {table}.{column}" if column else f"table {table}"
         view_names = ", ".join(views)
-        raise CommandError(
-            f"The {target} wasn't dropped, because a view uses it: {view_names}.\n"
+        raise make_error(
+            f"The {target} wasn't dropped, because a view uses it: {view_names}.",
             "Change or drop the view, for example with RunSQL in an earlier migration, "
-            "and run the command again."
+            "and run the command again.",
         )

@@ -15,7 +15,6 @@ from threading import Thread
 from typing import TypeVar
 
 from django.core.exceptions import ImproperlyConfigured
-from django.core.management import CommandError
 from django.db import Error, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
@@ -25,8 +24,9 @@ from syzygy import conf
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.base import Backend, LogPosition
 from syzygy.database.backends.errors import Declined, get_reason
+from syzygy.utils.diagnostics import make_error
 from syzygy.utils.internals import is_test_database
-from syzygy.utils.output import say
+from syzygy.utils.output import say, warn
 
 T = TypeVar("T")
 
@@ -126,7 +126,7 @@ def _read_into(answer: Future[T], alias: str, read: Callable[[Backend], T]) -> N
 def _record_failure(alias: str, warning: str) -> None:
     """Note the time of a failure, and print the warning if it is the alias's first."""
     if alias not in _failed_at:
-        say(f"WARNING: {warning}")
+        warn(warning)
     _failed_at[alias] = time.monotonic()
 
 
@@ -229,12 +229,13 @@ def _wait_while(
         say(f'Waiting for up to {limit:g} seconds. To skip the wait, add "--wait 0".')
     while lagging:
         if time.monotonic() > deadline:
-            raise CommandError(
+            raise make_error(
                 f"Gave up waiting for {format_aliases(lagging)} after {limit:g} "
                 "seconds. The changes are complete on the primary, but queries of the "
-                "new release may fail on a replica until it has replayed them.\n"
+                "new release may fail on a replica until it has replayed them.",
                 "Let replication catch up, and run the command again before the "
-                'rollout. To continue anyway, add "--wait 0".'
+                "rollout.\n"
+                'To continue anyway, add "--wait 0".',
             )
         time.sleep(POLL_SECONDS)
         lagging = _select(lagging, is_behind)

@@ -31,6 +31,7 @@ from syzygy.stages.split import (
     split,
 )
 from syzygy.utils import memo
+from syzygy.utils.diagnostics import make_error
 from syzygy.utils.output import format_migration
 
 
@@ -279,15 +280,16 @@ def _make_renamed_error(
 ) -> InconsistentMigrationHistory:
     name = format_migration(key)
     records = " or ".join(format_migration(each) for each in sorted(earlier_names))
-    return InconsistentMigrationHistory(
+    error = make_error(
         f"The data migration {name} may already have run as {records}, which is "
-        "recorded as applied, and has no file. Nothing was changed.\n"
+        "recorded as applied, and has no file. Nothing was changed.",
         "If the file was renamed, restore its name.\n"
         f"If {name} is a new clean-up, move its operations to the beginning of the "
         "pending migration that needs them, and delete its file. Give that migration "
         "stage = Stage.POST_DEPLOY and atomic = False. "
-        f"{IMPORT_STAGE}"
+        f"{IMPORT_STAGE}",
     )
+    return InconsistentMigrationHistory(str(error))
 
 
 def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> CommandError:
@@ -295,10 +297,10 @@ def _make_edited_error(key: MigrationKey, recorded: RolloutMigration) -> Command
         f"{name} (number {position + 1})"
         for position, name in zip(recorded.first_part, recorded.operations, strict=True)
     )
-    return CommandError(
+    return make_error(
         f"{format_migration(key)} is partially applied, and its file has changed "
-        f"since. These operations have run: {operations}. Nothing was changed. Restore "
-        "the file, and put the changes into a new migration."
+        f"since. These operations have run: {operations}. Nothing was changed.",
+        "Restore the file, and put the changes into a new migration.",
     )
 
 

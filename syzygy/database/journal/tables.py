@@ -41,6 +41,7 @@ from syzygy.database.journal.validation import (
     find_invalid_in_rollout,
 )
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import as_code, make_error
 from syzygy.utils.output import name_shell, say
 
 ROLLOUTS_TABLE = "syzygy_rollout"
@@ -78,10 +79,12 @@ class Journal:
         existing = get_backend(self.connection).find_beside_history(self.tables)
         self._prefix = existing.prefix
         if existing.names == [ROLLOUTS_TABLE]:
-            raise CommandError(
-                f"The journal's table {ENTRIES_TABLE} is missing. Nothing was changed. "
-                "Restore it. If you can't, drop the other table, which discards the "
-                f"record of all rollouts:\n{self.format_sql(self.get_drop_sql()[:1])}"
+            raise make_error(
+                f"The journal's table {ENTRIES_TABLE} is missing. Nothing was changed.",
+                "Restore it.\n"
+                "If you can't, drop the other table, which discards the record of all "
+                "rollouts:\n"
+                f"{as_code(self.format_sql(self.get_drop_sql()[:1]))}",
             )
         return existing.names
 

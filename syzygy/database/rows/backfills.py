@@ -16,7 +16,6 @@ from typing import Any
 from uuid import UUID
 
 from django.apps.registry import Apps
-from django.core.management import CommandError
 from django.db import connections, models, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
@@ -45,6 +44,7 @@ from syzygy.database.rows.fields import (
 from syzygy.database.rows.timestamps import find_timestamps, update
 from syzygy.database.rows.verification import format_key, require_visible_rows
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import make_error
 
 # After computing values for this many seconds, a batch commits those that it has.
 COMPUTING_SECONDS = 1.0
@@ -311,10 +311,11 @@ def _assign(row: Model, field: Field, value: object) -> None:
     """Set a field of an instance. A foreign key accepts an instance or its key."""
     if hasattr(value, "resolve_expression"):
         # A driver or a CharField would store the text of the expression.
-        raise CommandError(
+        raise make_error(
             f"The function that backfills {field.name} has returned the expression "
-            f"{value!r}. Return a plain value, or pass the expression itself as the "
-            '"value" of the Backfill.'
+            f"{value!r}.",
+            'Return a plain value, or pass the expression itself as the "value" of the '
+            "Backfill.",
         )
     value = _detach(value)  # The next call may modify it before it is sent.
     if isinstance(value, Model):
@@ -375,10 +376,10 @@ def _require_changed(
         )
     else:
         return
-    raise CommandError(
-        f"{problem} A trigger or a rule prevents the UPDATE. "
-        "Earlier batches stay as they are.\n"
-        "Disable the trigger or the rule, and run the command again."
+    raise make_error(
+        f"{problem} A trigger or a rule prevents the UPDATE. Earlier batches stay as "
+        "they are.",
+        "Disable the trigger or the rule, and run the command again.",
     )
 
 
@@ -490,14 +491,14 @@ def _require_repeatable(
             continue  # A client has inserted the row meanwhile.
         # The stored value may differ from the computed one, if the column rounds it.
         if again.new_value not in (again.old_value, first_values[again.key]):
-            raise CommandError(
+            raise make_error(
                 f"Row {format_key(again.key)} of {get_db_table(batch)} would get yet "
                 "another value if the backfill were interrupted and run again, because "
                 f"{name} is computed from itself. The row's batch is rolled back, but "
-                "the rows of earlier batches keep their new values.\n"
+                "the rows of earlier batches keep their new values.",
                 'Backfill a new field instead, or pass a "where" that no row meets '
                 "once it has its new value, and that also excludes what the new "
-                "release writes."
+                "release writes.",
             )
 
 

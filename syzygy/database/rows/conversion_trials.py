@@ -6,7 +6,6 @@ computes the other side. So ``migrate`` can refuse a conversion before its first
 
 from typing import Any, NamedTuple
 
-from django.core.management import CommandError
 from django.db.models import AutoField, Field
 from django.db.models.sql import Query
 
@@ -16,6 +15,7 @@ from syzygy.database.rows.conversions import Conversion, Side
 from syzygy.database.rows.fields import get_column, get_key_columns
 from syzygy.database.rows.verification import find_unverified_row, format_key
 from syzygy.utils import internals
+from syzygy.utils.diagnostics import make_error
 
 # By the kind of a field: what introspection calls the columns that keep its detail.
 _EXACT_TYPES = {
@@ -64,12 +64,12 @@ def _require_valid_sql(conversion: Conversion, added: Side) -> None:
             backend.query_rows(f"SELECT {condition} FROM {tables} WHERE 1 = 0")
     except Declined as error:
         name = next(iter(conversion.backwards))
-        raise CommandError(
+        raise make_error(
             f"The sync triggers of {conversion.table} can't run, so they weren't "
-            f"created: {error}\n"
+            f"created: {error}",
             "Correct the expressions of ConvertFields. They must refer to a column by "
             f'its field, as in F("{name}") or Func("{name}", template=...), and not in '
-            "RawSQL."
+            "RawSQL.",
         ) from error
 
 
@@ -80,11 +80,12 @@ def _refuse_generated_key(conversion: Conversion) -> None:
     for name, expression in {**conversion.forwards, **conversion.backwards}.items():
         resolved = expression.resolve_expression(Query(conversion.model))
         if key in internals.get_referenced_fields(resolved):
-            raise CommandError(
+            raise make_error(
                 f"The sync triggers of {conversion.table} would compute {name} with 0 "
-                f"in place of a new row's {key.name}, so they weren't created.\n"
-                f"Remove {key.name} from the expression. Or stop the release that is "
-                "running, and run the command without --pre-deploy."
+                f"in place of a new row's {key.name}, so they weren't created.",
+                f"Remove {key.name} from the expression.\n"
+                "Or stop the release that is running, and run the command without "
+                "--pre-deploy.",
             )
 
 
@@ -96,12 +97,12 @@ def refuse_conflicting_triggers(conversion: Conversion) -> None:
         new_columns=conversion.get_columns(conversion.forwards),
     )
     if names:
-        raise CommandError(
+        raise make_error(
             f"The trigger {names[0]} sets a converted column of {conversion.table}. "
             "Sync triggers would take that for a release's write, and lose the real "
-            "one, so they weren't created.\n"
+            "one, so they weren't created.",
             "Drop that trigger until the conversion has ended, and run the command "
-            "again."
+            "again.",
         )
 
 
@@ -115,10 +116,10 @@ def refuse_edited_fields(conversion: Conversion) -> None:
     for field in conversion.get_fields(conversion.forwards):
         column = columns.get(get_column(field))
         if column and _may_round(conversion, column, field):
-            raise CommandError(
+            raise make_error(
                 f"{conversion.table}.{column.name} was added with another type than "
-                "its field has now. The old fields are unchanged.\n"
-                "Undo the rollout, and then run the command again."
+                "its field has now. The old fields are unchanged.",
+                "Undo the rollout, and then run the command again.",
             )
 
 
@@ -152,10 +153,10 @@ def require_repeatable(conversion: Conversion, side: Side) -> None:
         conversion.connection, table, key_columns, " AND ".join(conditions)
     )
     if key is not None:
-        raise CommandError(
+        raise make_error(
             f"In row {key} of {table}, {', '.join(side)} gets another value each time "
-            "that it is computed, so the sync triggers weren't created.\n"
-            "An expression of ConvertFields must always give the same result."
+            "that it is computed, so the sync triggers weren't created.",
+            "An expression of ConvertFields must always give the same result.",
         )
 
 

@@ -10,7 +10,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
 
-from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import names_digest
@@ -37,6 +36,7 @@ from syzygy.database.rows.verification import (
     require_time_zones,
     require_visible_rows,
 )
+from syzygy.utils.diagnostics import make_error
 from syzygy.utils.output import format_database_options, say
 
 # Maps the name of each field to the expression that computes it from the other side.
@@ -294,11 +294,11 @@ class Conversion:
         for name, code in triggers.read_code(self.table).items():
             is_current = all(assignment in code for assignment in assignments)
             if self._get_trigger_prefix() in name and not is_current:
-                raise CommandError(
+                raise make_error(
                     f"The sync triggers of {self.table} have other expressions than "
-                    "the migration. The backfill hasn't run.\n"
+                    "the migration. The backfill hasn't run.",
                     "Restore the earlier expressions. To change them, undo the rollout "
-                    "first."
+                    "first.",
                 )
 
     def get_backfill_sql(self, side: Side) -> str:
@@ -368,10 +368,10 @@ class Conversion:
         kept = self.get_other_side(dropped)
         kept_columns = self._list_columns(kept)
         dropped_columns = self._list_columns(dropped)
-        raise CommandError(
+        raise make_error(
             f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
-            f"{dropped_columns}. Nothing was dropped.\n"
-            f"{self._advise_on_mismatch(dropped)}"
+            f"{dropped_columns}. Nothing was dropped.",
+            self._advise_on_mismatch(dropped),
         )
 
     def _advise_on_mismatch(self, dropped: Side) -> str:
@@ -409,10 +409,10 @@ class Conversion:
         quoted_column = self.backend.quote(column)
         key = self._find_unverified_row(f"{quoted_column} IS NOT NULL")
         if key is not None:
-            raise CommandError(
+            raise make_error(
                 f"In row {key} of {self.table}, the conversion gives NULL for "
-                f"{column}, which is required. Nothing was dropped.\n"
-                "Correct each such row, or the expression, and run the command again."
+                f"{column}, which is required. Nothing was dropped.",
+                "Correct each such row, or the expression, and run the command again.",
             )
 
     def _find_unverified_row(self, condition: str) -> str | None:

@@ -24,7 +24,7 @@ def describe_orphans(
     for foreign_key in fields:
         if isinstance(foreign_key, ForeignKey):
             for counted in count_violation(_get_orphans(foreign_key), connection):
-                yield counted.line
+                yield counted.text
 
 
 def _get_orphans(field: Any) -> Violation:

@@ -8,13 +8,13 @@ out first. So are the other known reasons why a backfill would go wrong in silen
 from collections.abc import Sequence
 from typing import Any
 
-from django.core.management import CommandError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import ExpressionWrapper, Field
 
 from syzygy.database.backends import get_backend
 from syzygy.database.rows.fields import Rows, get_key_columns
+from syzygy.utils.diagnostics import make_error
 
 _FIND_UNVERIFIED_ROW = (
     "SELECT {key_columns} FROM {table} WHERE ({condition}) IS NOT TRUE LIMIT 1"
@@ -26,11 +26,10 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
     backend = get_backend(connection)
     role = backend.find_restricted_role(table)
     if role:
-        raise CommandError(
-            f"Row-level security may hide rows of {backend.quote(table)} from the "
-            f"role {role}, so Syzygy can't backfill or verify them. "
-            "No data was dropped.\n"
-            "Run the command again as a role that has the BYPASSRLS attribute."
+        raise make_error(
+            f"Row-level security may hide rows of {backend.quote(table)} from the role "
+            f"{role}, so Syzygy can't backfill or verify them. No data was dropped.",
+            "Run the command again as a role that has the BYPASSRLS attribute.",
         )
 
 
@@ -40,11 +39,11 @@ def require_exact_key(rows: Rows) -> None:
     inexact = get_backend(connections[rows.db]).find_inexact_columns(table)
     for column in get_key_columns(rows.model):
         if column in inexact and rows.exists():
-            raise CommandError(
+            raise make_error(
                 f"Batches may skip rows of {table}, because of the type of its key "
-                f"{column}. No row was changed.\n"
-                "Give that column the type of its field first, or update the rows "
-                "with RunSQL."
+                f"{column}. No row was changed.",
+                "Give that column the type of its field first, or update the rows with "
+                "RunSQL.",
             )
 
 
@@ -69,10 +68,10 @@ def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -
     """
     zones = get_backend(connection).find_missing_time_zones(sql)
     if zones:
-        raise CommandError(
+        raise make_error(
             f"The expression for {target} would give NULL, because the server's time "
-            f"zone tables lack {' and '.join(zones)}. It wasn't run.\n"
-            "Load these tables with mysql_tzinfo_to_sql, and run the command again."
+            f"zone tables lack {' and '.join(zones)}. It wasn't run.",
+            "Load these tables with mysql_tzinfo_to_sql, and run the command again.",
         )
 
 

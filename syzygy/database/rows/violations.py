@@ -79,9 +79,9 @@ class Outcome(Enum):
 
 
 class CountedRows(NamedTuple):
-    """A line with the number of some rows and their query, and what they mean."""
+    """The number of some rows with their query, and what they mean."""
 
-    line: str
+    text: str
     outcome: Outcome
 
 
@@ -175,8 +175,8 @@ def count_violation(
     count = _describe_count(query, connection)
     if count is not None:
         yield CountedRows(
-            f"{violation.description} in {table}: {count}. "
-            f"This query finds them: {query}",
+            f"{violation.description} in {table}: {count}. This query finds them:\n"
+            f"  {query}",
             violation.outcome if count.isdecimal() else Outcome.NOT_COUNTED,
         )
 

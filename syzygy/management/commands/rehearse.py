@@ -8,7 +8,7 @@ from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
 from syzygy.checks.missing import find_missing_migrations
-from syzygy.checks.pre_deploy import find_refusal
+from syzygy.checks.pre_deploy import find_refusals
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import FORMATS
 from syzygy.rehearsal.releases import find_deployed
@@ -74,7 +74,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             if options["since"] is None:
                 # The real database may have columns or policies that no migration
                 # creates.
-                rehearsal.add_refusal(find_refusal(connections[alias]))
+                rehearsal.add_refusals(find_refusals(connections[alias]))
             rehearsal.findings += find_missing_migrations()
 
         format_report = FORMATS[options["format"]]

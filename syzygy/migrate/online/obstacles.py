@@ -8,7 +8,7 @@ from syzygy import conf
 from syzygy.analysis.description import Effect, describe, describe_parts, is_schema_only
 from syzygy.database.backends.statements import Obstacle
 from syzygy.migrate.transitional.defaults import needs_distinct_values
-from syzygy.stages.recipes import EXPLAIN_RECIPES, RISK_WITHOUT_LOCK
+from syzygy.stages.recipes import EXPLAIN, RISK_WITHOUT_LOCK
 from syzygy.stages.split_advice import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
@@ -18,12 +18,9 @@ LOCK_IS_ACCEPTED = (
     "The migration accepts the lock. Deploy it while few clients use the table."
 )
 
-_SAME_STAGE = (
-    "In each file that changes the schema, declare the stage in which the migration "
-    "runs now."
-)
+_SAME_STAGE = "Declare the migration's current stage in each file of schema changes."
 _MOVE_SCHEMA_CHANGE = (
-    f"Move the change to the schema to a migration of its own.\n{RISK_WITHOUT_LOCK}"
+    f"Give the schema change a migration of its own.\n{RISK_WITHOUT_LOCK}"
 )
 
 
@@ -86,7 +83,7 @@ def find_optional_unique_field(migration: Migration) -> Obstacle | None:
                 f"its migration gives each row a distinct {operation.name}",
                 f"Add {operation.name} without its default. Fill it with a Backfill in "
                 "a second file, and set the default with an AlterField in a third. "
-                f'"Initialize" in "{EXPLAIN_RECIPES}" says what your code must do.',
+                f'"{EXPLAIN} initialize" says what your code must do.',
             )
     return None
 

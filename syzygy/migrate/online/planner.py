@@ -15,7 +15,6 @@ from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from django.core.management import CommandError
 from django.db import DatabaseError, DataError, ProgrammingError
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
@@ -38,6 +37,7 @@ from syzygy.migrate.online.takeover import Substitute, Takeover
 from syzygy.migrate.steps.collecting import CollectedSQL
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step, Steps, make_check_step
+from syzygy.utils.diagnostics import make_error
 
 _REMOVE_OR_CONVERT = (
     "Remove that cause by hand, or in an earlier rollout. Or, unless the field is a "
@@ -137,11 +137,11 @@ class OnlinePlanner:
         if build := self.builder.find_lost_build():
             kind = "index" if build.is_index else "constraint"
             outcome = "reverted" if is_backward else "applied"
-            raise CommandError(
+            raise make_error(
                 f"The {kind} {build.name} on {build.table} was prebuilt as "
                 f"{build.temporary_name}, but is now missing or invalid. Another "
-                f"client may have dropped it. The migration wasn't {outcome}.\n"
-                f"Run migrate again to rebuild the {kind} online."
+                f"client may have dropped it. The migration wasn't {outcome}.",
+                f"Run migrate again to rebuild the {kind} online.",
             )
         yield
         self.prebuilt.forget_taken_over()

@@ -7,8 +7,6 @@ its SQL.
 from collections.abc import Sequence
 from functools import partial
 
-from django.core.management import CommandError
-
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.postgresql import online, shadow_columns, snapshots
@@ -23,6 +21,7 @@ from syzygy.migrate.steps.step import (
     make_backfill_step,
     make_check_step,
 )
+from syzygy.utils.diagnostics import make_error
 
 
 class SwapSteps:
@@ -74,7 +73,10 @@ class SwapSteps:
         table = unquote(shadow.table)
         column = unquote(shadow.column)
         return make_check_step(
-            description=f"Verify the shadow column of {table}.{column}",
+            description=(
+                f"Verify the shadow column of {table}.{column} (the swap makes it the "
+                "table's last column)"
+            ),
             run=partial(self._verify, shadow),
             owner=self.owner,
             table=table,
@@ -87,10 +89,10 @@ class SwapSteps:
         condition = shadow.is_equal_sql
         row_key = find_unverified_row(self.connection, table, key_columns, condition)
         if row_key is not None:
-            raise CommandError(
+            raise make_error(
                 f"In row {row_key} of {shadow.table}, the shadow column of "
-                f"{shadow.column} doesn't have its value. The column wasn't changed.\n"
-                "Run the command again to start over."
+                f"{shadow.column} doesn't have its value. The column wasn't changed.",
+                "Run the command again to start over.",
             )
 
     def check_originals(self, swaps: Sequence[ColumnSwap]) -> None:
@@ -102,11 +104,11 @@ class SwapSteps:
         for swap in swaps:
             for shadow in swap.columns:
                 if self._read_original(shadow) != shadow.original:
-                    raise CommandError(
+                    raise make_error(
                         f"Another client has altered {shadow.table}.{shadow.column}, "
                         "or its indexes or constraints, while its shadow column was "
-                        "built. The column wasn't replaced, and nothing was dropped.\n"
-                        "Run the command again to start over."
+                        "built. The column wasn't replaced, and nothing was dropped.",
+                        "Run the command again to start over.",
                     )
 
     def _read_original(self, shadow: ShadowColumn) -> shadow_columns.CatalogColumn:
@@ -122,21 +124,21 @@ class SwapSteps:
         if an index or a constraint of the column has no copy.
         """
         if not shadow_columns.is_in_sync(self.backend, shadow):
-            raise CommandError(
+            raise make_error(
                 f"The sync trigger of {shadow.table}.{shadow.column} was disabled or "
                 "dropped, so its shadow column may be out of date. The column wasn't "
-                "changed.\n"
-                "Run the command again to start over."
+                "changed.",
+                "Run the command again to start over.",
             )
         dependents = sorted(self._read_original(shadow).dependents)
         missing = [name for name in dependents if not self._has_copy(name, copies)]
         if missing:
-            raise CommandError(
+            raise make_error(
                 f"The shadow column of {shadow.table}.{shadow.column} has no copy of "
                 f"{', '.join(missing)}. The column wasn't replaced, and nothing was "
-                "dropped.\n"
+                "dropped.",
                 "Run the command again to start over. If this error recurs, move the "
-                "change of the type to a migration of its own."
+                "change of the type to a migration of its own.",
             )
         # The planned SQL has an outdated value of the column's sequence. The table is
         # locked now, so the sequence no longer advances.

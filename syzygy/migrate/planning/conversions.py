@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
-from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -43,6 +42,7 @@ from syzygy.operations import (
 )
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
+from syzygy.utils.diagnostics import make_error
 
 # Raises ``CommandError`` if a conversion would lose values. The other arguments are its
 # migration as it is written, and the position of its operation.
@@ -434,9 +434,10 @@ class Synchronizer:
 def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> None:
     missing = conversion.backend.triggers.find_missing_privilege(conversion.table)
     if missing and not conversion.has_triggers():
-        raise CommandError(
+        raise make_error(
             f"{migration}: To create the sync triggers of {conversion.table}, the "
-            f"database user needs {missing}. Nothing was applied.\n"
-            "Ask an administrator for that, and run the command again. Or stop the "
-            "release that is running, and run the command without --pre-deploy."
+            f"database user needs {missing}. Nothing was applied.",
+            "Ask an administrator for that, and run the command again.\n"
+            "Or stop the release that is running, and run the command without "
+            "--pre-deploy.",
         )

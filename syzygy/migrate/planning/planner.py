@@ -26,6 +26,7 @@ from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Steps, StepsToState
 from syzygy.migrate.transitional.schema import AppOperation, TransitionalSchema
 from syzygy.stages.schedule import MigrationPlan, Schedule
+from syzygy.utils.diagnostics import Diagnostic
 
 
 class Planner(ABC):
@@ -93,11 +94,11 @@ class Planner(ABC):
         refusals.check_selection(self.loader, self.selection)
         return self.schedule.migration_plan
 
-    def find_warnings(self) -> Iterator[str]:
+    def find_warnings(self) -> Iterator[Diagnostic]:
         """Yield what the user has to know before the first step."""
         yield from find_warnings(self.database, self.history, self.selection)
         if self.database.is_in_use:
-            yield from replaced_constraints.describe_gaps(
+            yield from replaced_constraints.diagnose_gaps(
                 self.history, self.selection, self.stage
             )
 

@@ -52,7 +52,11 @@ class PostDeployPlanner(Planner):
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # No release inserts rows without the new fields any more.
         yield from temporary.backfill_unique_fields(
-            self.database, schema, keys, is_optional=False
+            self.database,
+            schema,
+            keys,
+            is_optional=False,
+            rows="the old release's rows",
         )
 
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:

@@ -13,7 +13,7 @@ from syzygy.database.backends import replicas
 from syzygy.migrate.planning import replaced_constraints, temporary
 from syzygy.migrate.planning.conversions import RefuseLosses
 from syzygy.migrate.planning.guards import refusals
-from syzygy.migrate.planning.guards.newer_release import describe_missing_undo
+from syzygy.migrate.planning.guards.newer_release import diagnose_missing_undo
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.selection import divide_by_stage
 from syzygy.migrate.steps.resume import interrupted
@@ -24,6 +24,7 @@ from syzygy.operations import find_conversions
 from syzygy.stages.destructive_sql import find_destructive_sql
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.stages.split import is_applied
+from syzygy.utils.diagnostics import Diagnostic
 
 
 class PreDeployPlanner(Planner):
@@ -60,11 +61,11 @@ class PreDeployPlanner(Planner):
             if is_applied(key, applied):
                 applied[key] = schedule.graph.nodes[key]
 
-    def find_warnings(self) -> Iterator[str]:
+    def find_warnings(self) -> Iterator[Diagnostic]:
         """Yield what the user has to know before the first step."""
         yield from super().find_warnings()
         if not (self.schedule.is_backward or self.selection.undo):
-            warning = describe_missing_undo(self.loader, self.schedule)
+            warning = diagnose_missing_undo(self.loader, self.schedule)
             if warning:
                 yield warning
 

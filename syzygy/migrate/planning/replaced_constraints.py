@@ -7,7 +7,6 @@ last in a rollback. ``stages/replacements.py`` finds the replacements.
 from collections.abc import Generator, Iterable, Iterator
 from itertools import product
 
-from django.core.management import CommandError
 from django.db import IntegrityError
 from django.db.migrations.operations.base import Operation
 
@@ -37,6 +36,7 @@ from syzygy.stages.reverse_copies import find_reversed_code
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
 from syzygy.stages.unsupported import is_unsupported
+from syzygy.utils.diagnostics import Diagnostic, Level, make_error
 from syzygy.utils.output import say
 
 _DROPPED = {
@@ -72,9 +72,9 @@ def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
     return find_replacements(migrations, lambda: history.get_state(reverting))
 
 
-def describe_gaps(
+def diagnose_gaps(
     history: History, selection: Selection, stage: Stage
-) -> Iterator[str]:
+) -> Iterator[Diagnostic]:
     """Yield a warning for each gap that a rollback leaves, whatever the rows are."""
     schedule = selection.schedule
     if not schedule.is_backward:
@@ -92,12 +92,12 @@ def describe_gaps(
         removal, addition = replacement.removal, replacement.addition
         has_gap = replacement.has_gap(get_stage(removal), get_stage(addition))
         if has_gap and addition.migration in schedule.selected:
-            yield _describe(replacement)
+            yield replacement.diagnose_gap()
     if stage is Stage.PRE_DEPLOY:
-        yield from _describe_converted(history, schedule)
+        yield from _diagnose_converted(history, schedule)
 
 
-def _describe_converted(history: History, schedule: Schedule) -> Iterator[str]:
+def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagnostic]:
     """Warn of each constraint that is dropped before its field is converted back."""
     parts = [part for each in schedule.running for part in describe_parts(each)]
     converted = {field for part in parts for field in part.converted_fields}
@@ -107,11 +107,11 @@ def _describe_converted(history: History, schedule: Schedule) -> Iterator[str]:
         for declaration in get_declarations(part):
             constraint = read_constraint(declaration, field.model, history.get_state())
             if field.name in constraint.columns:
-                yield (
+                reason = (
                     f"{constraint.table} loses {constraint} before {field} is "
-                    "converted back, and may accept rows that both releases forbid. "
-                    f"[{CONSTRAINT_GAP}]"
+                    "converted back, and may accept rows that both releases forbid."
                 )
+                yield Diagnostic(Level.WARNING, code=CONSTRAINT_GAP, reason=reason)
 
 
 def restore(
@@ -157,9 +157,11 @@ def check_rows(
             is_atomic = migration.atomic and database.backend.can_enclose_migrations()
             has_code = replacement.is_in_one_file and find_reversed_code(migration)
             if not (is_atomic and has_code):
-                raise CommandError(
+                raise make_error(
                     f"{migration} stays applied, so that {old.table} keeps a "
-                    f"constraint. {error}\nCorrect the rows, and run the command again."
+                    "constraint.",
+                    "Correct the rows, and run the command again.",
+                    reason=str(error),
                 ) from error
             say(f"Reverting {migration} fails unless it corrects the rows. {error}")
         except CannotCheck:
@@ -187,9 +189,10 @@ def require_restored(
         except CannotCheck:
             continue  # The summary lists the constraint as not restored.
         except IntegrityError as error:
-            raise CommandError(
-                f"The migrations are reverted, but {old.table} has neither constraint. "
-                f"{error}\nCorrect the rows, and run the command again."
+            raise make_error(
+                f"The migrations are reverted, but {old.table} has neither constraint.",
+                "Correct the rows, and run the command again.",
+                reason=str(error),
             ) from error
 
 
@@ -211,7 +214,9 @@ def _check_constraint(
     def run() -> None:
         if has_rows(violating_rows):
             query = get_sql(violating_rows, database.connection)
-            raise IntegrityError(f"Rows violate {old}. This query finds them: {query}")
+            raise IntegrityError(
+                f"Rows violate {old}. This query finds them:\n  {query}"
+            )
 
     database.forecast.add_caveat(temporary.NOT_RESTORED)
     description = f"Check that the rows of {old.table} satisfy {old}"
@@ -219,11 +224,6 @@ def _check_constraint(
     yield make_check_step(description, run, owner, old.table)
 
 
-def _describe(replacement: Replacement) -> str:
-    gap = replacement.describe_gap()
-    return f"{replacement.addition.migration}: {gap} [{CONSTRAINT_GAP}]"
-
-
 def _warn(database: Database, replacement: Replacement, cause: str) -> None:
     if not database.is_preview:
-        say(f"WARNING: {_describe(replacement)} {cause}")
+        say(str(replacement.diagnose_gap(cause)))

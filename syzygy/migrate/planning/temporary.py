@@ -60,6 +60,7 @@ from syzygy.utils.output import format_migration
 _StepsToRejected: TypeAlias = Generator[
     Step | JournalUpdate | Begin, None, list[AppOperation]
 ]
+_EACH_ROW = "each row"
 # A caveat of the plan.
 NOT_RESTORED = "constraints that existing rows violate are not restored"
 
@@ -359,10 +360,12 @@ def backfill_unique_fields(
     keys: Iterable[ElementKey],
     *,
     is_optional: bool,
+    rows: str = "the remaining rows",
 ) -> Steps:
     """Yield the backfills for those fields that need a distinct value in each row.
 
-    For ``is_optional``, see :class:`Step`.
+    For ``is_optional``, see :class:`Step`. A command may repeat a backfill, so ``rows``
+    names the rows that it is for.
     """
     owners = _get_owners(schema)
     for key in keys:
@@ -377,7 +380,8 @@ def backfill_unique_fields(
             database, model, name, field, owner=owners.get(key)
         )
         for step in steps:
-            yield replace(step, is_optional=is_optional)
+            description = step.description.replace(_EACH_ROW, rows)
+            yield replace(step, description=description, is_optional=is_optional)
 
 
 def backfill_unique_field(
@@ -400,7 +404,7 @@ def backfill_unique_field(
     quoted_table = database.backend.quote(table)
     quoted_column = database.backend.quote(column)
     yield make_backfill_step(
-        description=f"Give each row a distinct value in {table}.{column}",
+        description=f"Give {_EACH_ROW} a distinct value in {table}.{column}",
         run=partial(backfills.backfill_defaults, connection, model, name, field),
         owner=owner,
         table=table,

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -35,13 +34,14 @@ from syzygy.migrate.planning.columns import (
     find_declared_columns,
     find_sql_additions,
     find_sql_drops,
-    format_names,
 )
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step, StepKind, Steps
 from syzygy.migrate.transitional.elements import Elements
 from syzygy.migrate.transitional.schema import TransitionalSchema
-from syzygy.utils.output import say
+from syzygy.utils import output
+from syzygy.utils.diagnostics import make_error
+from syzygy.utils.output import say, warn
 
 # Seconds without a query that needs a column, after which the column counts as unused.
 QUIET_SECONDS = 5
@@ -176,7 +176,9 @@ def wait_until_unused(database: Database, removals: Removals, limit: float) -> S
     reader = _StatisticsReader(database.backend, removals)
     reader.discover_statistics()
     if reader.has_statistics:
-        names = format_names(dropped | defaults)
+        names = output.format_names(
+            sorted(each.describe() for each in dropped | defaults)
+        )
         yield Step(
             kind=StepKind.CHECK,
             description=f"Wait until no client relies on {names}",
@@ -244,10 +246,13 @@ class _StatisticsReader:
             if not uses:
                 continue
             if time.monotonic() > deadline:
-                raise CommandError(
-                    f"{uses[0]}\n"
-                    "Nothing was applied. Stop the program that runs this query, and "
-                    'run the command again. To apply it anyway, add "--wait 0".'
+                raise make_error(
+                    "A client still relies on what would be dropped. Nothing was "
+                    "applied.",
+                    "Stop the program that runs this query, and run the command "
+                    "again.\n"
+                    'To let that query fail instead, add "--wait 0".',
+                    reason=uses[0],
                 )
             if not is_announced:
                 say(
@@ -287,10 +292,7 @@ class _StatisticsReader:
         # Don't warn if the primary has no statistics either: the project doesn't use
         # them.
         if self.reads_primary:
-            say(
-                f'WARNING: The replica "{alias}" keeps no query statistics, so it is '
-                "ignored."
-            )
+            warn(f'The replica "{alias}" keeps no query statistics, so it is ignored.')
 
     def _read(self, backend: Backend, replica: str = "") -> _Reading | None:
         calls = backend.statistics.read_calls(self.pattern, QUIET_SECONDS)
@@ -341,9 +343,9 @@ class _StatisticsReader:
         return None
 
     def _warn_of_blind_spots(self) -> None:
-        """Say in one line why the statistics may hide a use of the removals.
+        """Say in one warning why the statistics may hide a use of the removals.
 
-        Waiting wouldn't help, because the queries of the new release are hidden, too.
+        Waiting wouldn't help, because the queries of the new release are also hidden.
         """
         # By cause, so that only one query of each server is quoted.
         relevant: dict[str, BlindSpot] = {}
@@ -355,15 +357,16 @@ class _StatisticsReader:
             return
         causes = ", and ".join(relevant)
         remedies = dict.fromkeys(spot.remedy for spot in relevant.values())
-        message = (
-            "WARNING: Syzygy can't tell whether a client still uses what is about to "
-            f"be dropped, because {causes}. To see all queries next time, "
-            f"{', and '.join(remedies)}."
-        )
+        reason = f"That is because {causes}."
         queries = [spot.query for spot in relevant.values() if spot.query]
         if queries:
-            message += f" The query begins: {_get_excerpt(queries[0])}"
-        say(message)
+            reason += f" The query begins:\n  {_get_excerpt(queries[0])}"
+        warn(
+            "Syzygy can't tell whether a client still uses what is about to be "
+            "dropped.",
+            reason=reason,
+            advice=f"To see all queries next time, {', and '.join(remedies)}.",
+        )
 
     def _find_blind_spots(self) -> Iterator[tuple[str, BlindSpot]]:
         """Yield each blind spot with its replica, which is "" for the primary."""

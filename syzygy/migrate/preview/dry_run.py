@@ -31,6 +31,7 @@ from syzygy.migrate.steps.step import JournalUpdate, MigrationRun, Step, StepKin
 from syzygy.migrate.transitional.strategies import destroys_data
 from syzygy.migrate.transitional.strategies.base import StrategyContext
 from syzygy.stages.split import get_key
+from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import erasing_progress, show_progress
 
 # Matches a statement that changes the schema, rows or a sequence.
@@ -81,6 +82,12 @@ class LongLock:
     sentence: str
     remedy: str
     is_refused: bool
+
+    def diagnose(self) -> Diagnostic:
+        """Return the warning about the lock, without its place."""
+        return Diagnostic(
+            Level.WARNING, code="long-lock", reason=self.sentence, advice=self.remedy
+        )
 
 
 @dataclass(frozen=True)
@@ -174,7 +181,7 @@ def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
     with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
         for step in steps:
             subject = step.migration or step.description
-            show_progress(f"Planning {subject}", repeats=False)
+            show_progress(f"Planning {subject}", in_log="  Planning the steps...")
             plan.append(assess(preview.database, step))
     return plan
 
@@ -525,7 +532,7 @@ def _make_long_locks(
         if step.allow_long_locks:
             remedy = LOCK_IS_ACCEPTED
         elif step.owner and conf.is_third_party(step.owner[0]):
-            remedy = f"The migration belongs to a third-party app. {ACCEPT_LOCK}"
+            remedy = f"{ACCEPT_LOCK} The migration belongs to a third-party app."
         yield LongLock(
             table=locked.table,
             cause=cause,

@@ -1,6 +1,7 @@
 """Warns of long locks on large tables, and refuses those above the size limit."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
@@ -16,10 +17,20 @@ from syzygy.migrate.preview.dry_run import (
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.split import get_key
-from syzygy.utils.grouping import Occurrence, describe_places
+from syzygy.utils.diagnostics import Diagnostic, Level, render
 from syzygy.utils.output import say
 
 _WILL_REFUSE = '"migrate" will refuse the lock without --allow-long-locks.'
+_ACCEPTING = Diagnostic(
+    Level.NOTE,
+    "If you accept a lock, the queries that it blocks wait until its step has "
+    "finished.",
+    reason=(
+        'To accept the lock, run the command with "--allow-long-locks" while few '
+        "clients use the table. In a migration of your own, you can add "
+        '"allow_long_locks = True" to the class instead.'
+    ),
+)
 
 
 class LongLockGuard:
@@ -56,37 +67,33 @@ class LongLockGuard:
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
         locks = describe_refused_locks(plan)
         if locks:
-            raise CommandError(f"{locks}\n{outcome}")
+            summary = (
+                "A step would block a table that is larger than "
+                "MIGRATION_LONG_LOCK_LIMIT."
+            )
+            raise CommandError("\n\n".join([summary, *locks, outcome]))
 
     def _warn(self, plan: Sequence[PlannedStep]) -> None:
-        places = []
+        warnings = []
         for planned in plan:
             for lock in planned.long_locks:
                 key = planned.step.owner, lock.table
                 if key not in self._warned_of:
                     self._warned_of.add(key)
-                    places.append(_get_place("  WARNING: ", lock, planned.step))
-        for text in describe_places(places):
+                    warnings.append(_diagnose(lock, planned.step))
+        for text in render(warnings):
             say(text)
 
 
-def describe_refused_locks(plan: Sequence[PlannedStep]) -> str:
-    """Return the message about the locks above the limit, or "" if there are none."""
-    places = []
-    for planned in plan:
-        refused = [lock for lock in planned.long_locks if lock.is_refused]
-        places += [_get_place("  ", lock, planned.step) for lock in refused]
-    if not places:
-        return ""
-    locks = "\n".join(describe_places(places))
-    return (
-        "A step would block a table that is larger than MIGRATION_LONG_LOCK_LIMIT:\n"
-        f"{locks}\n"
-        'To accept the lock, run the command with "--allow-long-locks" while few '
-        "clients use the table. In a migration of your own, you can add "
-        '"allow_long_locks = True" to the class instead. Queries that the lock blocks '
-        "then wait until the step has finished."
-    )
+def describe_refused_locks(plan: Sequence[PlannedStep]) -> list[str]:
+    """Return the errors for any locks above the limit, and how to accept them."""
+    errors = [
+        replace(_diagnose(lock, planned.step), level=Level.ERROR)
+        for planned in plan
+        for lock in planned.long_locks
+        if lock.is_refused
+    ]
+    return render([*errors, _ACCEPTING]) if errors else []
 
 
 def find_postponed_locks(
@@ -113,18 +120,15 @@ def find_postponed_locks(
     ]
 
 
-def describe_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[str]:
+def diagnose_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[Diagnostic]:
     """Yield a warning for each long lock that :func:`find_postponed_locks` returns."""
-    places = []
     for planned in plan:
         for lock in planned.long_locks:
-            place = _get_place("After the rollout, ", lock, planned.step)
+            reason = f"After the rollout, {lock.sentence}"
             if lock.is_refused:
-                place = place._replace(advice=f"{place.advice}\n{_WILL_REFUSE}")
-            places.append(place)
-    yield from describe_places(places)
+                reason += f"\n{_WILL_REFUSE}"
+            yield replace(_diagnose(lock, planned.step), reason=reason)
 
 
-def _get_place(prefix: str, lock: LongLock, step: Step) -> Occurrence:
-    title = step.migration or step.description
-    return Occurrence(f"{prefix}{title}: {lock.sentence}", advice=lock.remedy)
+def _diagnose(lock: LongLock, step: Step) -> Diagnostic:
+    return replace(lock.diagnose(), location=step.migration or step.description)

@@ -1,7 +1,9 @@
 """The plan as text for people, and as JSON for programs."""
 
+import textwrap
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 
 from django.db.migrations import Migration
 from django.utils.text import capfirst
@@ -12,6 +14,7 @@ from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
 from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
 from syzygy.migrate.steps.step import Step, StepKind
+from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_bytes, pluralize
 
 _BLOCKS = {
@@ -46,8 +49,8 @@ def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
                 numbers_by_caveat[caveat].append(number)
             continue
         yield f"{label} {_get_title(step, step.description)}"
-        for line in _describe_step(planned, shown_remedies):
-            yield indent + line
+        for text in _describe_step(planned, shown_remedies):
+            yield textwrap.indent(text, indent)
         for lock in planned.long_locks:
             shown_remedies.setdefault(lock.remedy, number)
         if is_complete:
@@ -129,7 +132,7 @@ def summarize(
         locks.append("unknown for Python code or SQL that Syzygy can't judge")
     yield from _format_section("Long locks on large tables", locks)
     if any(planned.is_refused for planned in plan):
-        yield "  WARNING: migrate refuses this plan without --allow-long-locks."
+        yield "  migrate refuses this plan without --allow-long-locks."
 
 
 def count_warnings(plan: Sequence[PlannedStep]) -> int:
@@ -188,10 +191,9 @@ def _describe_step(
         for effect in planned.effects:
             yield describe_effect(effect)
     for lock in planned.long_locks:
-        yield from _describe_long_lock(lock, shown_remedies)
-    yield from step.warnings
-    if planned.is_refused:
-        yield "WARNING: migrate refuses this step without --allow-long-locks."
+        yield str(_diagnose_long_lock(lock, shown_remedies))
+    for warning in step.warnings:
+        yield str(Diagnostic(Level.WARNING, warning))
     if step.is_destructive:
         yield DESTROYS_DATA
     for effect in planned.effects:
@@ -202,15 +204,15 @@ def _describe_step(
         yield f"The SQL may differ, because {reasons}."
 
 
-def _describe_long_lock(
+def _diagnose_long_lock(
     lock: LongLock, shown_remedies: Mapping[str, int]
-) -> Iterator[str]:
-    yield f"WARNING: {lock.sentence}"
+) -> Diagnostic:
+    advice = lock.remedy
     if lock.remedy in shown_remedies:
-        yield f"  See step {shown_remedies[lock.remedy]} for the remedy."
-        return
-    for line in lock.remedy.splitlines():
-        yield f"  {line}"
+        advice = f"See step {shown_remedies[lock.remedy]} for the remedy."
+    if lock.is_refused:
+        advice += "\nmigrate refuses this step without --allow-long-locks."
+    return replace(lock.diagnose(), advice=advice)
 
 
 def _format_statements(step: Step) -> Iterator[str]:

@@ -58,6 +58,7 @@ def _remove_constraint(operation: ops.RemoveConstraint, context: Context) -> Ver
         "no-constraint",
         "The model has no constraint of this name.",
         "Correct the name.",
+        traits=Trait.FIXED_IN_FILE,
     )
 
 

@@ -60,8 +60,7 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
         verdict = unsafe(
             "rename-by-sql",
             "The old release needs the old name, and the new release the new one.",
-            "Keep the name in the database, and set db_column or db_table in "
-            "models.py.",
+            "In models.py, set db_column or db_table to the old name.",
         )
         return with_renamed_tables(verdict, *renamed_tables)
     described = _judge_nested(description.state_operations, context)
@@ -136,9 +135,8 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
         "Split it into two migrations, each with its own state operations:\n"
         f"  File 1, with stage = Stage.PRE_DEPLOY: add {added}\n"
         f"  File 2, with stage = Stage.POST_DEPLOY: drop {dropped}\n"
-        "If the new release needs nothing that the operation adds, set "
-        "stage = Stage.POST_DEPLOY in this migration instead. "
-        f"{IMPORT_STAGE}",
+        "If the new release needs nothing that the operation adds, set stage = "
+        f"Stage.POST_DEPLOY in this migration instead. {IMPORT_STAGE}",
         traits=Trait.FIXED_IN_FILE | Trait.MIXED,
     )
 

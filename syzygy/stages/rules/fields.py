@@ -27,7 +27,7 @@ from syzygy.analysis.fields import (
     has_through_model,
 )
 from syzygy.constants import Stage
-from syzygy.stages.recipes import EXPLAIN_RECIPES, IMPORT_STAGE
+from syzygy.stages.recipes import EXPLAIN, IMPORT_STAGE
 from syzygy.stages.rules.constraints import judge_unique
 from syzygy.stages.rules.models import (
     TABLE_IS_RENAMED,
@@ -55,14 +55,16 @@ from syzygy.stages.rules.verdicts import (
 
 # The fix for changes that no SQL expression can convert.
 _CONVERT_IN_APPLICATION = (
-    f'Add another field, and follow "Move in three releases" in "{EXPLAIN_RECIPES}".'
+    f'Add another field instead, and follow "{EXPLAIN} move-in-three-releases".'
 )
 _REGENERATE = (
-    "Give the field another name. Or, if the old field is generated too, remove it and "
-    "add it in one migration. The old release then reads the new values, and on MySQL "
-    "fails between the two statements. Add to that migration's class:\n"
+    "Give the field another name.\n"
+    "Or, if the old field is generated too, remove it and add it in one migration. The "
+    "old release then reads the new values, and on MySQL fails between the two "
+    "statements. Add to that migration's class:\n"
     "  # syzygy: ignore[replace-field, wrong-stage]\n"
-    f"  stage = Stage.PRE_DEPLOY\n{IMPORT_STAGE}"
+    "  stage = Stage.PRE_DEPLOY\n"
+    f"{IMPORT_STAGE}"
 )
 _OVERRIDE_TYPE = (
     "If both releases can use the same column, use syzygy.operations.AlterField."
@@ -212,8 +214,9 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
         )
         fix = (
             "Give the field another name, or add it in a later release. Either way, "
-            "the values of the old field are lost. If the release that removes the old "
-            "field is already deployed, run migrate first."
+            "the values of the old field are lost.\n"
+            "If the release that removes the old field is already deployed, run "
+            "migrate first."
         )
         if field.generated:
             fix = _REGENERATE
@@ -311,8 +314,8 @@ def _rename_join_table(
     models = context.state.models
     table = get_join_table(operation.old_name, field, context.model, models)
     fix = (
-        f'Keep the join table: add db_table="{table}" to {operation.new_name}, '
-        "and run makemigrations again."
+        f'In models.py, keep the join table: add db_table="{table}" to '
+        f"{operation.new_name}."
     )
     return with_renamed_tables(unsafe("rename-field", TABLE_IS_RENAMED, fix), table)
 
@@ -323,9 +326,8 @@ def _rename_column(
     table = get_table(context.model, context.state.models)
     column = get_column(operation.old_name, field)
     fix = (
-        f'Keep the column: add db_column="{column}" to {operation.new_name}, '
-        "and run makemigrations again.\n"
-        'To rename the column as well, see "Rename a field" in the documentation.'
+        f'In models.py, add db_column="{column}" to {operation.new_name}.\n'
+        'To rename the column too, see "Rename a field" in the documentation.'
     )
     return with_renamed_tables(unsafe("rename-field", _COLUMN_IS_RENAMED, fix), table)
 
@@ -434,7 +436,7 @@ def _compare_fields(
     if old.many_to_many or new.many_to_many:
         yield from _compare_join_tables(name, old, new, context)
     elif old.is_relation == new.is_relation and old_column != new_column:
-        fix = f'Keep the column: db_column="{old_column}".'
+        fix = f'In models.py, give {name} db_column="{old_column}".'
         table = get_table(context.model, context.state.models)
         yield with_renamed_tables(
             unsafe("rename-column", _COLUMN_IS_RENAMED, fix), table
@@ -561,6 +563,6 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
     return unsafe(
         "alter-type",
         "No column type is compatible with both releases.",
-        f'Give the field a new column: add db_column="{column}", '
-        f"and run makemigrations again.\n{_OVERRIDE_TYPE}",
+        f'In models.py, give {name} a new column: add db_column="{column}".\n'
+        f"{_OVERRIDE_TYPE}",
     )

@@ -96,10 +96,7 @@ def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
         return with_renamed_tables(verdict, table, *join_tables)
     if keeps_table:
         return NO_EFFECT
-    fix = (
-        f'Set db_table = "{table}" in the Meta of {new_name}, '
-        "and run makemigrations again."
-    )
+    fix = f'Set db_table = "{table}" in the Meta of {new_name}.'
     return with_renamed_tables(unsafe("rename-model", TABLE_IS_RENAMED, fix), table)
 
 

@@ -417,7 +417,7 @@ def test_log_announces_each_migration_once(
     shop.add(m.RemoveField("Book", "a"), m.RemoveField("Book", "b"))
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
     text = migrate("--pre-deploy", "--plan")
-    assert text.count("Planning shop.0004_step\n") == 1
+    assert text.count("Planning") == 1
 
 
 def test_long_work_says_what_it_is_doing(
@@ -426,7 +426,7 @@ def test_long_work_says_what_it_is_doing(
     shop.add(m.AddField("Book", "n", IntegerField(null=True)))
     assert "Planning" not in migrate("--plan", "--format", "json")
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
-    assert "Planning shop.0003_step\n" in migrate("--plan")
+    assert "Planning the steps" in migrate("--plan")
     assert "Planning" not in migrate("--plan", "--format", "json")
     call_command("rehearse")
     progress = capsys.readouterr().err

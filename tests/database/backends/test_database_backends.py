@@ -13,6 +13,7 @@ import pytest
 from django.db import connection
 
 from tests.support.books import column, execute, only_postgresql, query
+from tests.support.diagnostics import find_warnings
 from tests.support.plugin import leave_out, require_module
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
@@ -329,7 +330,7 @@ def test_backend_with_its_own_online_ddl_opts_out(
 
     plan = site.migrate("--pre-deploy", "--plan", "--verbosity", "2")
     assert 'CREATE INDEX CONCURRENTLY "by_title"' in plan
-    assert "WARNING" not in plan
+    assert not find_warnings(plan)
     site.migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('by the old release')")
     site.migrate("--wait", "0")

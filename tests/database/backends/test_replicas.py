@@ -20,6 +20,7 @@ from syzygy.database.backends import replicas
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support.books import only_mysql, only_postgresql, only_servers
+from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char
 from tests.support.own_server import get_server_kind
 from tests.support.plugin import leave_out
@@ -143,7 +144,7 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
 
     assert process.end() == 0
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0
-    assert "WARNING" not in site.log.read_text()
+    assert not find_warnings(site.log.read_text())
     site.run("migrate", "--pre-deploy", "--check")
 
 
@@ -183,7 +184,7 @@ def test_mirror_that_is_the_primary_is_not_waited_for(site: Site) -> None:
     assert WAITING not in site.run("migrate", "--pre-deploy", "--plan")
     # Only the server can tell that it is the same.
     site.configure(PORT=str(site.primary["PORT"]))
-    assert "WARNING" not in site.run("migrate", "--pre-deploy", "--wait", "0.1")
+    assert not find_warnings(site.run("migrate", "--pre-deploy", "--wait", "0.1"))
 
 
 def test_status_names_the_replicas(
@@ -224,7 +225,10 @@ def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> Non
             wait = ["--wait", "0.1"] if "migrate" in command else []
             output = site.run(*command, *wait)
             assert (
-                output.count('WARNING: Continuing without the replica "replica": ') == 1
+                read_warnings(output).count(
+                    'Continuing without the replica "replica": '
+                )
+                == 1
             )
     assert "Applying shop.0003_remove" in output
 
@@ -316,5 +320,5 @@ def test_waits_by_gtids(site: Site) -> None:
         "migrate", "--pre-deploy", "--wait", "0.1", code=1
     )
     replication.resume()
-    assert "WARNING" not in site.run("migrate", "--pre-deploy")
+    assert not find_warnings(site.run("migrate", "--pre-deploy"))
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0

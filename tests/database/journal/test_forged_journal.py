@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Mapping
 from itertools import product
 from typing import Any
@@ -33,6 +32,7 @@ from tests.support.books import (
     query,
     read_status,
 )
+from tests.support.diagnostics import find_statements
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
@@ -137,7 +137,7 @@ def read_objects() -> tuple[list[str], list[Any]]:
 
 
 def follow(message: str) -> None:
-    statements = re.findall(r"(?m)^[A-Z]+ .*;$", message)
+    statements = find_statements(message)
     assert statements, message
     for statement in statements:
         execute(statement)

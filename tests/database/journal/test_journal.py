@@ -41,6 +41,7 @@ from tests.support.books import (
     query,
     read_status,
 )
+from tests.support.diagnostics import find_statements, find_warnings, read_warnings
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
@@ -80,7 +81,7 @@ def refuse(*arguments: str) -> str:
 
 def follow(message: str) -> None:
     """Run the SQL of a message."""
-    statements = re.findall(r"(?m)^[A-Z]+ .*;$", message)
+    statements = find_statements(message)
     assert statements, message
     for statement in statements:
         execute(statement)
@@ -227,7 +228,7 @@ def test_journal_is_restored_from_before_a_rollout(shop: Books) -> None:
     restore_journal()
     # The last rollout on record is that of the release before.
     assert "The journal may be from an older backup" in refuse("--undo")
-    assert "WARNING: shop_book.size has a default" in migrate()
+    assert "shop_book.size has a default" in read_warnings(migrate())
 
 
 def test_table_of_the_journal_is_missing(shop: Books) -> None:
@@ -341,7 +342,7 @@ def test_migration_of_another_branch_stops_nothing(shop: Books, operation: Any) 
     migrate()
     delete_file(shop, 3)
     shop.project.add("shop", "0003_shelf", [CREATE_SHELF])
-    assert "WARNING" not in migrate()
+    assert not find_warnings(migrate())
     assert "shop_shelf" in connection.introspection.table_names()
 
 
@@ -360,10 +361,10 @@ def rewrite_history(books: Books, *, is_recorded_again: bool, **fields: Any) -> 
 
 
 def assert_leftovers_can_be_dropped(name: str, output: str) -> None:
-    assert f"WARNING: {name} stays" in output
+    assert f"{name} stays" in read_warnings(output)
     assert f"Next: {name} stays" in migrate("--status")
     follow(output)
-    assert "WARNING" not in migrate()
+    assert not find_warnings(migrate())
     assert read_status()["next"] == "Nothing."
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
@@ -375,7 +376,7 @@ def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
     assert "the other fields may be incomplete" in output
     follow(output)
     assert 'run "migrate shop 0001_step"' in output
-    assert "WARNING" not in migrate("shop", "0001_step")
+    assert not find_warnings(migrate("shop", "0001_step"))
     assert read_status()["next"] == "Nothing."
     execute("INSERT INTO shop_book (title, n) VALUES ('new', 1)")
     assert column("n") == [12, 1]
@@ -406,7 +407,7 @@ def test_column_that_a_pending_migration_drops_is_no_leftover(shop: Books) -> No
     shop.add(ADD_SIZE)
     migrate(PRE)
     shop.add(m.RemoveField("Book", "size"))
-    assert "WARNING" not in migrate(PRE)
+    assert not find_warnings(migrate(PRE))
 
 
 def test_advice_on_leftovers_spares_the_rest_of_their_rollout(books: Books) -> None:
@@ -432,10 +433,10 @@ def test_advice_on_leftovers_spares_the_rest_of_their_rollout(books: Books) -> N
 def test_old_release_gets_no_warning(shop: Books, release: str) -> None:
     for operations in RELEASES[release]:
         shop.add(*operations)
-    assert "WARNING" not in migrate(PRE)
+    assert not find_warnings(migrate(PRE))
     for number in range(2, shop.count + 1):
         delete_file(shop, number)
-    assert "WARNING" not in migrate()
+    assert not find_warnings(migrate())
 
 
 def test_undo_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
@@ -508,9 +509,9 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
         execute("INSERT INTO shop_note_related (note_id, book_id) VALUES (1, 1)")
     shop.add(removal)
     migrate(PRE)
-    assert "WARNING" not in migrate(PRE, "--undo", "--plan")
+    assert not find_warnings(migrate(PRE, "--undo", "--plan"))
     execute("DELETE FROM shop_book")
-    warning = f"refers to a deleted row in {table}: 1. This query finds them: (.*)"
+    warning = rf"refers to a deleted row in {table}: 1. This query finds them:\s+(.*)"
     for arguments in (["--plan"], []):
         [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
         assert query(sql) == [(1,)]

@@ -303,7 +303,7 @@ def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     migrate(PRE)
     books.add(m.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(
-        CommandError, match=r'Rollout 1 isn\'t complete.* run "migrate" with'
+        CommandError, match=r'Rollout 1 isn\'t complete.*\n.* run "migrate" with'
     ):
         migrate(PRE)
 

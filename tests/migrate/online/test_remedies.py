@@ -21,6 +21,7 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.interference import after_each_statement, other_session
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
@@ -65,7 +66,7 @@ def deploy() -> None:
         client("SET lock_timeout = '10s'")
         update = partial(client, "UPDATE shop_book SET title = md5(title)::char(9)")
         with after_each_statement("", update):
-            assert "WARNING" not in migrate("--pre-deploy")
+            assert not find_warnings(migrate("--pre-deploy"))
             migrate()
 
 
@@ -97,7 +98,7 @@ def deploy() -> None:
         (
             (sql("ALTER TABLE shop_book ADD n int; UPDATE shop_book SET n = 1"), ""),
             "also runs Python code or SQL",
-            "Move the change to the schema to a migration of its own",
+            "Give the schema change a migration of its own",
             [
                 (sql("ALTER TABLE shop_book ADD n int"), ""),
                 (sql("UPDATE shop_book SET n = 1"), "stage = Stage.PRE_DEPLOY"),
@@ -248,7 +249,7 @@ def test_long_lock_is_reported_with_the_other_problems(shop: Books) -> None:
     write(shop, 2, INDEX, NOT_ATOMIC)
     write(shop, 3, f'{ADD}, m.RemoveField("book", "pages")')
     message = refusal()
-    assert "error[ambiguous-stage]" in message
+    assert find_diagnostics(message, "error", "ambiguous-stage")
     assert "shop.0002_step: shop_book is locked" in message
 
 
@@ -301,7 +302,7 @@ def test_mixed_migration_with_a_long_lock_gets_one_split(shop: Books) -> None:
 def test_refused_migration_gets_no_warning_of_its_locks(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {INDEX}, {BACKFILL}", "stage = Stage.POST_DEPLOY")
     report = check_migrations("--all")
-    assert "error[atomic-backfill]" in report
+    assert find_diagnostics(report, "error", "atomic-backfill")
     assert "long-lock" not in report
 
 

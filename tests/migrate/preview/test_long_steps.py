@@ -26,6 +26,7 @@ from tests.support.books import (
     only_servers,
     query,
 )
+from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
@@ -69,9 +70,9 @@ def test_long_lock_is_refused_before_anything_is_applied(huge: Books) -> None:
     ):
         migrate()
     assert applied() == ["0001"]
-    assert "WARNING: shop.0003_step: shop_book is locked" in migrate(
-        "--allow-long-locks"
-    )
+    [warning] = find_warnings(migrate("--allow-long-locks"), "long-lock")
+    assert "shop.0003_step" in warning
+    assert "shop_book is locked" in warning
     huge.assert_same_as_django()
 
 
@@ -90,7 +91,8 @@ def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(ADD_STOCK)
     huge.add(get_locking_operation(), atomic=False)
     for arguments in ([PRE, "--plan"], [PRE]):
-        _, _, warning = migrate(*arguments).partition("WARNING: After the rollout, ")
+        [warning] = find_warnings(migrate(*arguments), "long-lock")
+        assert "After the rollout, " in warning
         assert warning.startswith("shop.0003_step: shop_book is locked")
         assert "will refuse" in warning
     assert applied() == ["0001", "0002"]
@@ -99,7 +101,7 @@ def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
 @pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 def test_sqlite_is_exempt(huge: Books) -> None:
     huge.add(ADD_CHECK, atomic=False)
-    assert "WARNING" not in migrate()
+    assert not find_warnings(migrate())
 
 
 @only_postgresql

@@ -30,6 +30,7 @@ from tests.support.books import (
     only_servers,
     rename_by_conversion,
 )
+from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.schema import schema
@@ -232,7 +233,7 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
         "rewrites the table, blocks reads and writes (ACCESS EXCLUSIVE) |"
         in report.getvalue()
     )
-    assert f"WARNING: {warning}" in migrate(PRE, "--plan")
+    assert warning in read_warnings(migrate(PRE, "--plan"))
     assert warning in migrate(PRE)
 
 
@@ -241,7 +242,7 @@ def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
     books.deploy("'a'")
     books.count_as_large()
     books.add(ADD_STOCK, m.RunPython(delete_books))
-    assert "WARNING: shop_book is locked" in migrate("--plan")
+    assert "shop_book is locked" in read_warnings(migrate("--plan"))
 
 
 def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:

@@ -124,7 +124,7 @@ def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
         call_command("check", tags=["syzygy"])
     for message in (str(error.value), check_migrations(), refusal()):
         assert 'add db_column="place" to shelf' in message
-        assert message.count("delete its file") == 1
+        assert message.count("Delete its file") == 1
 
     books.project.path("shop", "0002_step").unlink()
     rename_and_deploy(books, shelf())

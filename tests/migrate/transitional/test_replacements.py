@@ -50,6 +50,12 @@ from tests.support.books import (
     rename_by_conversion,
 )
 from tests.support.changes import changed, develop
+from tests.support.diagnostics import (
+    find_diagnostics,
+    find_queries,
+    find_warnings,
+    read_warnings,
+)
 from tests.support.fields import char, refer
 from tests.support.interference import before_statement, other_session
 from tests.support.planned import migrate_as_planned
@@ -110,13 +116,13 @@ def refuse() -> str:
     with pytest.raises(CommandError, match=r"error\[constraint-gap\]") as refusal:
         migrate("--pre-deploy")
     assert schema() == before
-    assert "error[constraint-gap]" in review()
+    assert find_diagnostics(review(), "error", "constraint-gap")
     return str(refusal.value)
 
 
 def follow(books: Books, advice: str, choice: str) -> None:
     """Make the edit that the advice offers."""
-    edits = re.findall(r'- In shop\.(\w+), (?:set |add ")(.+?)"?\.\n', advice)
+    edits = re.findall(r'In shop\.(\w+), (?:set |add ")(.+?)"?\.\s', advice)
     [(name, line)] = [edit for edit in edits if choice in edit[1]]
     source = books.project.path("shop", name).read_text()
     books.project.write("shop", name, f"from syzygy import Stage\n{source}    {line}\n")
@@ -292,7 +298,7 @@ def test_choice_has_the_announced_effect(
 ) -> None:
     deploy(books, meta(unique("code", "n")))
     follow(books, make(meta(unique("code", "title"))), choice)
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
     assert accepts("'t', 'c', 2") == accepts_old
     assert accepts("'other', 'c', 1") == accepts_new
     migrate()
@@ -452,7 +458,7 @@ def test_key_that_the_old_release_leaves_null_needs_a_decision(books: Books) -> 
 def test_unrelated_constraints_need_no_decision(books: Books) -> None:
     deploy(books, meta(unique("code")))
     assert "decision" not in make(meta(unique("title", name="v")))
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
     assert accepts(ROW)
 
 
@@ -461,7 +467,7 @@ def test_check_constraint_gets_a_warning(books: Books) -> None:
     make(meta(CheckConstraint(condition=Q(n__gte=1), name="u")))
     assert "[constraint-gap]" in migrate("--pre-deploy", "--plan")
     advice = review()
-    assert "warning[constraint-gap]" in advice
+    assert find_diagnostics(advice, "warning", "constraint-gap")
     follow(books, advice, "POST_DEPLOY")
     roll_out_and_back(books, row="'t', 'c', -1")
 
@@ -509,7 +515,7 @@ def test_rollback_keeps_the_replacement_while_there_are_duplicates(
         migrate("--undo", "--pre-deploy")
         with pytest.raises(CommandError, match="stays applied") as stop:
             migrate("--undo")
-        [sql] = re.findall("This query finds them: (.*)", str(stop.value))
+        [sql] = find_queries(str(stop.value))
         assert query(sql) == [("c", 2)]
         assert not accepts(ROW)
     assert accepts("'t', 'd', 1")  # This also deletes the duplicate.
@@ -530,9 +536,11 @@ def test_first_command_of_a_rollback_only_warns_of_duplicates(books: Books) -> N
     books.add(REMOVE, add("code", "n"), stage="post_deploy")
     migrate()
     execute(f"{INSERT} ('t', 'c', 2)")
-    assert "[constraint-gap] Rows violate u." in migrate("--undo", "--pre-deploy")
+    assert "Rows violate u." in read_warnings(
+        migrate("--undo", "--pre-deploy"), "constraint-gap"
+    )
     for _ in range(2):
-        with pytest.raises(CommandError, match=r"neither constraint.* SELECT"):
+        with pytest.raises(CommandError, match=r"(?s)neither constraint.* SELECT"):
             migrate("--undo")
     execute("DELETE FROM shop_book WHERE n = 2")
     migrate("--undo")
@@ -651,7 +659,7 @@ def test_replacement_that_a_later_file_takes_back_needs_a_decision(
     deploy(books, meta(unique("code", "n")))
     books.add(REMOVE, add("code", "title"))
     books.add(REMOVE, add("code", "n", name="v"))
-    assert "error[constraint-gap]" in review()
+    assert find_diagnostics(review(), "error", "constraint-gap")
 
 
 def test_addition_of_a_replacement_is_not_skipped(books: Books) -> None:

@@ -25,7 +25,7 @@ from syzygy.analysis.table_changes import (
     TableChange,
 )
 from syzygy.database.backends.statements import Obstacle
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN
 
 # These changes have no online form.
 EXCLUSION = Obstacle(
@@ -34,7 +34,7 @@ EXCLUSION = Obstacle(
 )
 STORED_COLUMN = Obstacle(
     "PostgreSQL computes a stored generated column for each row",
-    f'Add an ordinary field instead, and follow "Derive" in "{EXPLAIN_RECIPES}".',
+    f'Add an ordinary field instead, and follow "{EXPLAIN} derive".',
 )
 VOLATILE_DEFAULT = Obstacle(
     "PostgreSQL computes the default of the new column for each row",

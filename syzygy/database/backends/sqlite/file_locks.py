@@ -9,10 +9,10 @@ from threading import Lock
 from typing import TextIO
 
 from django.core.files import locks
-from django.core.management import CommandError
 
 from syzygy.database.backends.base import MigrationLock
 from syzygy.database.backends.errors import CannotLock
+from syzygy.utils.diagnostics import make_error
 
 # The locks of the databases in memory, by alias.
 _memory_locks: dict[str, Lock] = {}
@@ -108,9 +108,9 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
     beside the database could otherwise make the command create any file.
     """
     if path.is_symlink() or (path.exists() and not path.is_file()):
-        raise CommandError(
-            f"The lock file {path} isn't a regular file. Find out who created it, "
-            "remove it, and run the command again."
+        raise make_error(
+            f"The lock file {path} isn't a regular file.",
+            "Find out who created it, remove it, and run the command again.",
         )
     # A link or a pipe may have been created since. Windows has neither of these flags.
     flags |= getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)

@@ -1,6 +1,7 @@
 """Finds the ``Backfill`` operations that can select no row, whatever the data."""
 
 from collections.abc import Collection, Iterator
+from typing import NamedTuple
 
 from django.db.migrations import AddField
 from django.db.migrations.graph import MigrationGraph
@@ -23,21 +24,29 @@ from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
 from syzygy.analysis.states import ModelKey, State
 from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
-from syzygy.stages.recipes import EXPLAIN_RECIPES
+from syzygy.stages.recipes import EXPLAIN, EXPLAIN_RECIPES
 
-_ONLY_NULLS = (
-    'Without "where", only NULLs are filled. To initialize the field, add it with '
-    "null=True and no default. To derive it from other fields, pass where=models.Q(), "
-    f'which overwrites all rows. "{EXPLAIN_RECIPES}" explains both recipes.'
+_ONLY_NULLS = 'Without "where", only NULLs are filled.'
+_TWO_RECIPES = (
+    "To initialize the field, add it with null=True and no default. To derive it from "
+    "other fields, pass where=models.Q(), which overwrites all rows.\n"
+    f'"{EXPLAIN} initialize" and "--explain derive" have the two recipes.'
 )
 _TIMESTAMPS = (
     "Add the field with null=True and without auto_now or auto_now_add, and set that "
-    f'option in a file after the Backfill: see "Initialize" in "{EXPLAIN_RECIPES}". If '
-    "the field is already deployed, pass a where that selects the rows to overwrite. "
-    "If the Backfill is deployed too, it has done nothing: move it to a new file, "
-    "and give it such a where."
+    f'option in a file after the Backfill: see "{EXPLAIN} initialize".\n'
+    "If the field is already deployed, pass a where that selects the rows to "
+    "overwrite. If the Backfill is deployed too, it has done nothing: move it to a new "
+    "file, and give it such a where."
 )
 _CLEARED = "If you do mean NULLs that are written later, select them with where."
+
+
+class _NoRows(NamedTuple):
+    """Why a ``Backfill`` selects no row, and what to write instead."""
+
+    cause: str
+    fix: str
 
 
 def find_empty_backfills(
@@ -59,35 +68,39 @@ def find_empty_backfills(
         for operation in migration.operations:
             for part in flatten([operation]):
                 if isinstance(part, Backfill) and key in checked:
-                    fix = _find_fix(part, migration.app_label, state)
-                    fix = fix or _find_fix_for_default(part, key, graph, rollout)
-                    if fix:
-                        reason = f"{part.describe()} can select no row."
-                        yield StageError(migration, reason, fix)
+                    found = _find_cause(part, migration.app_label, state)
+                    found = found or _find_default(part, key, graph, rollout)
+                    if found:
+                        reason = f"{part.describe()} can select no row. {found.cause}"
+                        yield StageError(migration, reason, found.fix)
             operation.state_forwards(migration.app_label, state)
 
 
-def _find_fix(backfill: Backfill, app_label: str, state: State) -> str | None:
+def _find_cause(backfill: Backfill, app_label: str, state: State) -> _NoRows | None:
     model = app_label, backfill.model_name.lower()
     if not has_table(get_options(model, state.models)):
-        return "Migrations skip proxy and unmanaged models. Name a managed model."
+        return _NoRows(
+            "Migrations skip proxy and unmanaged models.", "Name a managed model."
+        )
     field = _find_field(model, backfill.name, state)
     if field is None:
         return None  # It may be inherited from an app that isn't loaded.
     if field.generated or not has_column(field):
-        return f'The field has no column to write. For links, see "{EXPLAIN_RECIPES}".'
+        return _NoRows(
+            "The field has no column to write.", f'For links, see "{EXPLAIN_RECIPES}".'
+        )
     if backfill.where is None and not field.null:
-        return f"The field is NOT NULL. {_ONLY_NULLS}"
+        return _NoRows(f"The field is NOT NULL. {_ONLY_NULLS}", _TWO_RECIPES)
     return None
 
 
-def _find_fix_for_default(
+def _find_default(
     backfill: Backfill,
     key: MigrationKey,
     graph: MigrationGraph,
     rollout: Collection[MigrationKey],
-) -> str | None:
-    """Return a fix if the field is new, and its rows get a value in place of NULL.
+) -> _NoRows | None:
+    """Return a cause if the field is new, and its rows get a value in place of NULL.
 
     Clients may have written NULL to an older field, even if it has a default.
     """
@@ -111,11 +124,12 @@ def _find_fix_for_default(
     if field is None:
         return None
     if is_automatic_timestamp(field):
-        return f"The rows get the current time. {_TIMESTAMPS} {_CLEARED}"
+        return _NoRows("The rows get the current time.", f"{_TIMESTAMPS}\n{_CLEARED}")
     defaults = field.default, field.db_default
     has_value = any(each is not None and each is not NOT_PROVIDED for each in defaults)
     if has_value or not field.null:
-        return f"The rows get the default of the new field. {_ONLY_NULLS} {_CLEARED}"
+        cause = f"The rows get the default of the new field. {_ONLY_NULLS}"
+        return _NoRows(cause, f"{_TWO_RECIPES}\n{_CLEARED}")
     return None
 
 

@@ -6,6 +6,7 @@ unusable for this release, or may rely on values that this release doesn't maint
 
 from datetime import datetime
 
+from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.recorder import MigrationRecorder
@@ -18,11 +19,12 @@ from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Rollout, Status
 from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level, make_error
 from syzygy.utils.output import format_database_options, format_migration
 
 
-def describe_unusable_table(loader: Loader, models: ProjectState) -> str | None:
-    """Return the message about a table to which this release can't write, if any.
+def find_unusable_table(loader: Loader, models: ProjectState) -> CommandError | None:
+    """Return the error about a table to which this release can't write, if any.
 
     ``models`` is the state of the applied migrations that this release has.
     """
@@ -41,14 +43,21 @@ def describe_unusable_table(loader: Loader, models: ProjectState) -> str | None:
         if problem:
             newer_migration = newer_migrations[app_label]
             options = format_database_options(connection.alias)
-            return (
-                f"This release can't write to {table}, because {problem}. The database "
-                f"has applied {newer_migration}, which this release doesn't have.\n"
-                "To roll back, first run this with the newer release: "
-                f"migrate --pre-deploy --undo{options}\n"
-                f"To revert a rename, then also run: migrate --undo{options}\n"
-                "If other migrations have replaced that migration: "
-                f"migrate {app_label} --prune{options}"
+            advice = [
+                "To roll back, first run this with the newer release:",
+                f"  migrate --pre-deploy --undo{options}",
+                "To revert a rename, then also run:",
+                f"  migrate --undo{options}",
+                "If other migrations have replaced that migration:",
+                f"  migrate {app_label} --prune{options}",
+            ]
+            return make_error(
+                f"This release can't write to {table}, because {problem}.",
+                "\n".join(advice),
+                reason=(
+                    f"The database has applied {newer_migration}, which this release "
+                    "doesn't have."
+                ),
             )
     return None
 
@@ -92,7 +101,7 @@ def _find_column_problem(
     return None
 
 
-def describe_missing_undo(loader: Loader, schedule: Schedule) -> str | None:
+def diagnose_missing_undo(loader: Loader, schedule: Schedule) -> Diagnostic | None:
     """Return a warning if a newer rollout has applied a post-deploy migration."""
     newer = _find_later_records(loader, schedule)
     if not newer:
@@ -113,14 +122,22 @@ def describe_missing_undo(loader: Loader, schedule: Schedule) -> str | None:
             rollouts.append(rollout)
     if not names:
         return None
-    undos = "\n".join(_describe_undo(loader, each) for each in reversed(rollouts))
-    return (
-        "A newer rollout has applied post-deploy migrations that this release doesn't "
-        f"have: {', '.join(names)}. Unless they are reverted, the next deployment "
-        "skips them, and may lose what this release writes.\n"
+    lines = [
         "If you are rolling back, undo one release at a time, with its own code, and "
         "replace it with the previous release between the two commands. The second "
-        f"command drops the release's new columns and tables, with their data:\n{undos}"
+        "command drops the release's new columns and tables, with their data:"
+    ]
+    for number, rollout in enumerate(reversed(rollouts), start=1):
+        lines.append(f"  {number}. {_describe_undo(loader, rollout)}")
+    return Diagnostic(
+        Level.WARNING,
+        "The next deployment may lose what this release writes.",
+        reason=(
+            "A newer rollout has applied post-deploy migrations that this release "
+            f"doesn't have: {', '.join(names)}. Unless they are reverted, the next "
+            "deployment skips them."
+        ),
+        advice="\n".join(lines),
     )
 
 
@@ -138,7 +155,7 @@ def _describe_undo(loader: Loader, rollout: Rollout) -> str:
             "would revert too much."
         )
     target += format_database_options(loader.journal.connection.alias)
-    return f'  "migrate --pre-deploy {target}", and then "migrate {target}".{caution}'
+    return f'"migrate --pre-deploy {target}", and then "migrate {target}".{caution}'
 
 
 def _find_later_records(

@@ -19,6 +19,7 @@ from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleEr
 
 from syzygy.analysis.fields import has_table
 from syzygy.analysis.graph import find_exempt_migrations, find_squashes
+from syzygy.analysis.naming import name_operation
 from syzygy.analysis.states import copy_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
@@ -28,7 +29,7 @@ from syzygy.database.journal.tables import Journal
 from syzygy.migrate.planning.backwards import is_only_recorded
 from syzygy.migrate.planning.guards import restores, taken_over_tables
 from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
-from syzygy.migrate.planning.guards.newer_release import describe_unusable_table
+from syzygy.migrate.planning.guards.newer_release import find_unusable_table
 from syzygy.migrate.planning.guards.rewritten_history import find_foreign_records
 from syzygy.migrate.planning.request import Faking
 from syzygy.migrate.planning.selection import Selection
@@ -50,6 +51,13 @@ from syzygy.stages.ordering import may_overtake
 from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_graph_key, get_key
+from syzygy.utils.diagnostics import (
+    Diagnostic,
+    Level,
+    diagnose_stage_error,
+    make_error,
+    make_refusal,
+)
 from syzygy.utils.output import format_database_options, format_migration
 
 # The selected migrations, in either stage.
@@ -86,19 +94,20 @@ def refuse_undo_without_files(loader: Loader, undo: Undo) -> None:
                 break
         if replacement is None and not undo.accepts_missing_file(key):
             name = format_migration(key)
-            raise CommandError(
-                f"This release doesn't have the migration {name}. Nothing was undone. "
-                "Run the command with the release that applied the migration."
+            raise make_error(
+                f"This release doesn't have the migration {name}. Nothing was undone.",
+                "Run the command with the release that applied the migration.",
             )
 
 
 def _refuse_squash_of_earlier(undo: Undo, squashed: Migration) -> None:
     if undo.migrations.keys() >= set(squashed.replaces):
         return
-    raise CommandError(
+    raise make_error(
         f"{squashed} is a squashed migration. Reverting it would also revert "
-        "migrations of earlier rollouts. Nothing was undone. Run the command with a "
-        "commit that has the replaced files, without the squash."
+        "migrations of earlier rollouts. Nothing was undone.",
+        "Run the command with a commit that has the replaced files, without the "
+        "squash.",
     )
 
 
@@ -113,13 +122,13 @@ def refuse_undo_of_dependency(
         for key in staying.intersection(descendants):
             dependent = loader.get_node(key)
             if not may_overtake(dependent, migration, loader.graph):
-                raise CommandError(
+                raise make_error(
                     f"{dependent} depends on {migration}, but isn't in "
-                    f"{undo.describe()}. Nothing was undone.\n"
+                    f"{undo.describe()}. Nothing was undone.",
                     "If that migration belongs to an earlier rollout, run --undo with "
                     "the earlier rollout's ID. This reverts both rollouts, and drops "
                     "the columns and tables that the earlier rollout has added. So "
-                    "return to the release before it."
+                    "return to the release before it.",
                 )
 
 
@@ -145,13 +154,13 @@ def refuse_unrecorded_tables(loader: Loader, selection: Selection) -> None:
             # On MySQL, the migration may have created the table before it stopped.
             if table in existing and not find_point(loader.journal, subject):
                 options = format_database_options(connection.alias)
-                raise CommandError(
+                raise make_error(
                     f"The table {table} exists, but {migration} isn't recorded as "
                     "applied, so --pre-deploy can't tell what the old release uses. "
-                    "Nothing was changed.\n"
+                    "Nothing was changed.",
                     f'For each such app, first run "migrate APP NAME --fake{options}", '
-                    "where NAME is the last migration that its tables match. If no "
-                    "release uses the database, omit --pre-deploy instead."
+                    "where NAME is the last migration that its tables match.\n"
+                    "If no release uses the database, omit --pre-deploy instead.",
                 )
 
 
@@ -174,7 +183,7 @@ def refuse_ambiguous_schedule(journal: Journal, selection: Selection) -> None:
         return
     refusal, *others = (problem.error for problem in problems)
     for other in others:
-        refusal.add_note(str(other))
+        refusal.add_note(f"\n{diagnose_stage_error(other)}")
     note_forgotten_migrate(refusal, journal, selection)
     raise refusal
 
@@ -209,18 +218,18 @@ def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
     if partially_applied:
         name = format_migration(min(partially_applied))
         options = format_database_options(journal.connection.alias)
-        raise CommandError(
-            f"{name} is partially applied, and this release has squashed it. "
-            f'Nothing was applied. Run "migrate{options}" with a release from before '
-            "the squash first."
+        raise make_error(
+            f"{name} is partially applied, and this release has squashed it. Nothing "
+            "was applied.",
+            f'Run "migrate{options}" with a release from before the squash first.',
         )
 
 
 def refuse_mismatched_journal(loader: Loader, schema: TransitionalSchema) -> None:
     """Refuse a database whose tables contradict the journal, as after a restore."""
-    message = restores.describe_mismatch(loader, schema)
-    if message:
-        raise CommandError(message)
+    error = restores.find_mismatch(loader, schema)
+    if error:
+        raise error
 
 
 def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
@@ -229,18 +238,21 @@ def refuse_undo_of_other_history(loader: Loader, undo: Undo) -> None:
         return
     foreign = find_foreign_records(loader, since=undo.rollouts[0])
     options = format_database_options(loader.journal.connection.alias)
-    advice = f'Nothing was undone. Revert each app with "migrate APP NAME{options}".'
+    advice = f'Revert each app with "migrate APP NAME{options}".'
     recorded_again = [key for key in foreign if key in undo.migrations]
     if recorded_again:
-        raise CommandError(
+        raise make_error(
             f"{format_migration(recorded_again[0])} was recorded again after "
-            f"{undo.describe()}, so its file may have other operations now. {advice}"
+            f"{undo.describe()}, so its file may have other operations now. Nothing "
+            "was undone.",
+            advice,
         )
     if foreign and undo.argument == LAST:
-        raise CommandError(
+        raise make_error(
             f"{format_migration(foreign[0])} was applied after {undo.describe()} "
             "began, and the journal doesn't have it. The journal may be from an older "
-            f"backup. {advice}"
+            "backup. Nothing was undone.",
+            advice,
         )
 
 
@@ -260,12 +272,11 @@ def refuse_undo_of_earlier_release(loader: Loader, selection: Selection) -> None
     recorded = {*undo.migrations, *loader.journal.get_open_migrations()}
     for migration in loader.get_unapplied():
         if get_key(migration) not in recorded:
-            raise CommandError(
+            raise make_error(
                 f"{migration} isn't deployed, so {undo.describe()} may belong to an "
-                "earlier release that is still running. Nothing was undone.\n"
-                "If the deployment has applied nothing, you need no undo. "
-                "To revert that rollout anyway, "
-                f'pass "--undo {rollout.id}".'
+                "earlier release that is still running. Nothing was undone.",
+                "If the deployment has applied nothing, you need no undo.\n"
+                f'To revert that rollout anyway, pass "--undo {rollout.id}".',
             )
 
 
@@ -281,28 +292,31 @@ def refuse_irreversible(selection: Selection) -> None:
             continue
         for operation in migration.operations:
             if not operation.reversible:
-                description = operation.describe()
-                lines.append(f"{migration}: {description} is irreversible.")
+                name = name_operation(operation)
+                lines.append(f"{migration}: {name} is irreversible.")
     if not lines:
         return
-    lines.append(
-        "Nothing was undone. To keep the effect of such an operation, give it "
+    advice = (
+        "To keep the effect of such an operation, give it "
         "reverse_code=migrations.RunPython.noop or reverse_sql=migrations.RunSQL.noop."
     )
     if selection.undo:
-        lines.append(
-            "If you can't edit it, add --fake. With --fake, none of this migration is "
-            "reverted, not even its schema changes. The old release or the next "
-            "deployment may then fail."
+        advice += (
+            "\n"
+            "If you can't edit it, you can leave all of this migration in place, even "
+            "its schema changes. The old release or the next deployment may then fail. "
+            "To accept that, add --fake."
         )
-    raise IrreversibleError("\n".join(lines))
+    headline = "The release can't be rolled back. Nothing was undone."
+    raise IrreversibleError(str(make_error(headline, advice, reason="\n".join(lines))))
 
 
 def refuse_conversion_of_kept_field(loader: Loader, selection: Selection) -> None:
     """Refuse a ``ConvertFields`` that would overwrite a field which stays."""
     for migration in selection.migrations:
         for error in find_kept_fields(loader.graph, migration):
-            raise CommandError(f"{migration}: {error}\nNothing was changed.")
+            diagnostic = diagnose_stage_error(error, "convert-fields")
+            raise make_refusal(diagnostic, "Nothing was changed.")
 
 
 def refuse_empty_backfill(loader: Loader, selection: Selection, stage: Stage) -> None:
@@ -320,7 +334,8 @@ def refuse_empty_backfill(loader: Loader, selection: Selection, stage: Stage) ->
         exempt = find_exempt_migrations(loader)
         keys = [key for key in keys if key not in exempt]
     for error in find_empty_backfills(loader.graph, keys, each_alone=each_alone):
-        raise CommandError(f"{error.migration}: {error}\nNothing was changed.")
+        diagnostic = diagnose_stage_error(error, "empty-backfill")
+        raise make_refusal(diagnostic, "Nothing was changed.")
 
 
 def refuse_losing_temporary_changes(
@@ -330,10 +345,10 @@ def refuse_losing_temporary_changes(
     for migration, table in taken_over_tables.find_relaxed(schema, schedule, history):
         options = format_database_options(schema.connection.alias)
         command = f"migrate {migration.app_label} {migration.name}{options}"
-        raise CommandError(
+        raise make_error(
             f"Reverting {migration} removes the model of {table} before the "
-            "constraints and defaults of that table are restored. Nothing was undone. "
-            f'Run "{command}" first, and then this command again.'
+            "constraints and defaults of that table are restored. Nothing was undone.",
+            f'Run "{command}" first, and then this command again.',
         )
 
 
@@ -348,14 +363,15 @@ def refuse_index_on_text(history: History, schedule: Schedule) -> None:
     elements = strategies.relax(schedule.postponed, models, connection)
     for key, element in elements.items():
         if is_indexed_as_text(models, key, element):
-            raise CommandError(
-                f"A postponed migration makes {key.app_label}.{key.model_name}."
-                f"{key.name} a TextField, which the new release needs. But the column "
-                "has an index until then, and MySQL can't index a text column. Nothing "
-                "was applied.\n"
+            raise make_error(
+                "A postponed migration makes "
+                f"{key.app_label}.{key.model_name}.{key.name} a TextField, which the "
+                "new release needs. But the column has an index until then, and MySQL "
+                "can't index a text column. Nothing was applied.",
                 "Remove the index in a migration of its own before that one, with "
-                "stage = Stage.PRE_DEPLOY. The old release then runs without the index."
-                f" {IMPORT_STAGE}"
+                "stage = Stage.PRE_DEPLOY. The old release then runs without the "
+                "index.\n"
+                f"{IMPORT_STAGE}",
             )
 
 
@@ -388,9 +404,9 @@ def refuse_unusable_table(
     """
     if schedule.is_backward:
         return
-    message = describe_unusable_table(loader, schema.models)
-    if message:
-        raise CommandError(message)
+    error = find_unusable_table(loader, schema.models)
+    if error:
+        raise error
 
 
 def refuse_incompatible_operations(
@@ -420,8 +436,12 @@ def note_forgotten_migrate(
     for rollout in journal.get_open():
         is_this_release = selection.keys.issubset(rollout.migrations)
         if rollout.status is Status.EXPANDED and not is_this_release:
-            refusal.add_note(
-                f"Rollout {rollout.id} isn't complete, which may be the cause. If "
-                f'its release is live, run "migrate{option}" with the code of that '
-                "release, and then this command again."
+            note = Diagnostic(
+                Level.NOTE,
+                f"Rollout {rollout.id} isn't complete, which may be the cause.",
+                advice=(
+                    f'If its release is live, run "migrate{option}" with the code of '
+                    "that release, and then this command again."
+                ),
             )
+            refusal.add_note(str(note))

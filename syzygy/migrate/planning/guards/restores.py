@@ -14,6 +14,7 @@ from copy import deepcopy
 from functools import cached_property
 from typing import Any, NamedTuple
 
+from django.core.management import CommandError
 from django.db.migrations import CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -34,6 +35,7 @@ from syzygy.migrate.planning.columns import (
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.stages.split import get_key
+from syzygy.utils.diagnostics import as_code, make_error
 from syzygy.utils.output import format_migration, name_shell
 
 _NOT_RESTORED = (
@@ -41,9 +43,9 @@ _NOT_RESTORED = (
     "you must create it by hand:"
 )
 _SAFEST_FIX = (
-    "Nothing was changed. If you have restored a backup, restore the apps' tables, "
-    "django_migrations and the journal from the same backup. If you have changed a "
-    "table by hand, revert that change."
+    "If you have restored a backup, restore the apps' tables, django_migrations and "
+    "the journal from the same backup. If you have changed a table by hand, revert "
+    "that change."
 )
 
 
@@ -173,8 +175,8 @@ def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list
     return statements
 
 
-def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
-    """Return a message with the fix if the catalog contradicts the journal."""
+def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | None:
+    """Return an error with the fix if the catalog contradicts the journal."""
     journal = loader.journal
     if not journal.exists():
         return None
@@ -189,7 +191,7 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
         problems.append(f"{entry.describe()}, for {owner}, but {reason}")
     for part in parts:
         if part.existing:
-            return _format_message(problems, _advise_on_partial(part))
+            return _make_mismatch_error(problems, _advise_on_partial(part))
     statements = _get_forgetting_sql(journal, {part.key for part in parts})
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
@@ -197,19 +199,20 @@ def describe_mismatch(loader: Loader, schema: TransitionalSchema) -> str | None:
     advice = (
         "If the tables are right, and django_migrations agrees with them, correct the "
         f"journal in {shell}, and run the command again:\n"
-        f"{journal.format_sql(statements)}"
+        f"{as_code(journal.format_sql(statements))}"
     )
     lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
     if lost:
         advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
-    return _format_message(problems, advice)
+    return _make_mismatch_error(problems, advice)
 
 
-def _format_message(problems: Iterable[str], advice: str) -> str:
-    lines = ["The database differs from the journal:"]
-    lines += [f"  {problem}" for problem in problems]
-    lines += [_SAFEST_FIX, advice]
-    return "\n".join(lines)
+def _make_mismatch_error(problems: Iterable[str], advice: str) -> CommandError:
+    return make_error(
+        "The database differs from the journal. Nothing was changed.",
+        f"{_SAFEST_FIX}\n{advice}",
+        reason="\n".join(f"{problem}." for problem in problems),
+    )
 
 
 def _advise_on_partial(part: _DamagedPart) -> str:

@@ -25,6 +25,7 @@ from syzygy.migrate.planning.columns import (
     get_name,
 )
 from syzygy.migrate.transitional.translation import locate
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import format_migration, name_shell
 
 # Entries that no migration will end.
@@ -106,7 +107,7 @@ def _exists(loader: Loader, name: ColumnOrTable) -> bool:
     return backend.has_table(name.table)
 
 
-def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
+def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic:
     """Return a warning about the result of :func:`find_stranded`, with the fix."""
     journal = loader.journal
     backend = get_backend(journal.connection)
@@ -135,12 +136,21 @@ def advise_on_stranded(loader: Loader, stranded: Collection[Entry]) -> str:
     caution = ""
     # Only the columns of a conversion have NULL as their temporary default.
     if unused and any(entry.definition.get("is_null") for entry in stranded):
-        caution = "Its conversion hasn't ended, so the other fields may be incomplete. "
-    return (
-        f"{names} stays as it is: no migration of this release changes it, although "
-        f"the journal has it on record for {migrations}. {caution}If this is an old "
-        f"release, do nothing. If the migrations were rewritten or faked, {fix} "
-        f"in {name_shell(journal.connection.alias)}:\n{journal.format_sql(statements)}"
+        caution = " Its conversion hasn't ended, so the other fields may be incomplete."
+    shell = name_shell(journal.connection.alias)
+    sql = as_code(journal.format_sql(statements))
+    return Diagnostic(
+        Level.WARNING,
+        f"{names} stays as it is.",
+        reason=(
+            "No migration of this release changes it, although the journal has it on "
+            f"record for {migrations}.{caution}"
+        ),
+        advice=(
+            "If this is an old release, do nothing.\n"
+            f"If the migrations were rewritten or faked, {fix} in {shell}:\n"
+            f"{sql}"
+        ),
     )
 
 
@@ -223,7 +233,7 @@ def _has_recorded(
     )
 
 
-def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
+def diagnose_unrecorded_changes(loader: Loader) -> Iterator[Diagnostic]:
     """Yield a warning for each new column whose temporary change the journal has lost.
 
     Only the migrations that are newer than the journal are examined.
@@ -236,12 +246,12 @@ def describe_unrecorded_changes(loader: Loader) -> Iterator[str]:
             continue
         for operation in loader.get_node(key).operations:
             if isinstance(operation, AddField):
-                yield from _describe_relaxed_column(loader, key, operation)
+                yield from _diagnose_relaxed_column(loader, key, operation)
 
 
-def _describe_relaxed_column(
+def _diagnose_relaxed_column(
     loader: Loader, key: MigrationKey, operation: AddField
-) -> Iterator[str]:
+) -> Iterator[Diagnostic]:
     app_label, _ = key
     model = app_label, operation.model_name_lower
     models = loader.project_state()
@@ -259,8 +269,15 @@ def _describe_relaxed_column(
         symptom, fix = "allows NULL", "replace the NULLs and set NOT NULL"
     else:
         return
-    yield (
-        f"{name.describe()} {symptom}, unlike its field. The journal doesn't have "
-        f"{format_migration(key)}, and may be from an older backup. Restore the "
-        f"current journal, or {fix} by hand when only the new release is running."
+    yield Diagnostic(
+        Level.WARNING,
+        f"{name.describe()} {symptom}, unlike its field.",
+        reason=(
+            f"The journal doesn't have {format_migration(key)}, and may be from an "
+            "older backup."
+        ),
+        advice=(
+            f"Restore the current journal, or {fix} by hand when only the new release "
+            "is running."
+        ),
     )

@@ -12,7 +12,7 @@ from syzygy.migrate.planning.selection import Selection, divide_by_stage
 from syzygy.migrate.steps.database import Database, DatabaseUse
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.stages.reverse_copies import find_reversed_code, find_written_tables
-from syzygy.utils.grouping import Occurrence, describe_places
+from syzygy.utils.diagnostics import Diagnostic, Level
 
 _SKIP_REVERSE = (
     "To skip a reverse, first set reverse_code=migrations.RunPython.noop or "
@@ -27,22 +27,22 @@ _FINISH_FIRST = (
 
 def find_warnings(
     database: Database, history: History, selection: Selection
-) -> Iterator[str]:
+) -> Iterator[Diagnostic]:
     """Yield what the user has to know before the first step."""
     if selection.schedule.is_backward and database.use is DatabaseUse.LIVE:
-        yield from describe_places(_find_overwrites(history, selection))
+        yield from _find_overwrites(history, selection)
     if not database.journal.exists():
         return
     stranded = rewritten_history.find_stranded(history)
     if stranded:
-        yield rewritten_history.advise_on_stranded(history.loader, stranded)
-    yield from rewritten_history.describe_unrecorded_changes(history.loader)
+        yield rewritten_history.diagnose_stranded(history.loader, stranded)
+    yield from rewritten_history.diagnose_unrecorded_changes(history.loader)
     if selection.request.abandons_later_migrations:
         schema = database.read_schema(history.get_state())
-        yield from _describe_orphaned_rows(schema, selection)
+        yield from _diagnose_orphaned_rows(schema, selection)
 
 
-def _find_overwrites(history: History, selection: Selection) -> Iterator[Occurrence]:
+def _find_overwrites(history: History, selection: Selection) -> Iterator[Diagnostic]:
     """Yield each reverse, of either stage, that may write to the old release's rows."""
     if not any(find_reversed_code(migration) for migration in selection.migrations):
         return
@@ -54,23 +54,30 @@ def _find_overwrites(history: History, selection: Selection) -> Iterator[Occurre
             continue
         is_later = judged.migration in schedule.postponed
         when = "after the rollback" if is_later else "in this command"
-        is_editable = not conf.is_third_party(judged.migration.app_label)
-        yield Occurrence(
-            f"{judged.migration}: Its reverse runs {when}, and may overwrite or delete "
-            f"what the old release has written by then to {tables}.",
-            reason=_FINISH_FIRST if is_later else "",
-            advice=_SKIP_REVERSE if is_editable else "",
+        advice = [_FINISH_FIRST] if is_later else []
+        if not conf.is_third_party(judged.migration.app_label):
+            advice.append(_SKIP_REVERSE)
+        yield Diagnostic(
+            Level.WARNING,
+            "Reverting a data migration may lose the old release's writes.",
+            location=str(judged.migration),
+            reason=(
+                f"Its reverse runs {when}, and may overwrite or delete what the old "
+                f"release has written by then to {tables}."
+            ),
+            advice="\n".join(advice),
         )
 
 
-def _describe_orphaned_rows(
+def _diagnose_orphaned_rows(
     schema: TransitionalSchema, selection: Selection
-) -> Iterator[str]:
+) -> Iterator[Diagnostic]:
     """Yield a warning for each dropped foreign key that fails the old release."""
     for key, entry in schema.entries:
         is_foreign_key = entry.key.kind is EntryKind.DROPPED_FOREIGN_KEY
         if not is_foreign_key or not selection.withdraws(entry.owner):
             continue
         model = schema.models.apps.get_model(*key.model)
-        for line in describe_orphans(model, key.field_name, schema.connection):
-            yield f"The old release may fail to read these rows. {line}"
+        headline = "The old release may fail to read these rows."
+        for rows in describe_orphans(model, key.field_name, schema.connection):
+            yield Diagnostic(Level.WARNING, headline, reason=rows)

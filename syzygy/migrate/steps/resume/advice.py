@@ -6,11 +6,13 @@ from typing import NamedTuple
 from django.core.management import CommandError
 from django.db.migrations import RunSQL
 
+from syzygy.analysis.naming import name_operation
 from syzygy.analysis.sql.text import get_scripts
 from syzygy.analysis.sql.transactions import get_control
 from syzygy.migrate.steps.database import ResumeAt
 from syzygy.migrate.steps.resume.outline import Outline
 from syzygy.migrate.steps.resume.progress import Progress, ResumePoint, drops_data
+from syzygy.utils.diagnostics import make_error
 
 _DONE = "done"
 _TO_DO = "to do"
@@ -63,44 +65,41 @@ def refuse(
     recorded = point.progress.tables
     actual = point.read_digests()
     changed = [table for table in recorded if actual[table] != recorded[table]]
-    lines = [
+    cause = reason.format(tables=", ".join(changed))
+    return make_error(
         f"{point.subject.describe()} was interrupted, and isn't resumed, because "
-        f"{reason.format(tables=', '.join(changed))}. It stays as it was left.",
-        *_format_rows(point, outline, progress),
-        fix,
-        _advise_option(point, outline),
-    ]
-    return CommandError("\n".join(lines))
+        f"{cause}. It stays as it was left.",
+        f"{fix}\n{_advise_option(point, outline)}",
+        reason=_format_rows(point, outline, progress),
+    )
 
 
 def refuse_place(
     point: ResumePoint, outline: Outline, resume_at: ResumeAt
 ) -> CommandError:
     """Return the error for a ``--resume-at`` whose place doesn't exist."""
-    lines = [
+    return make_error(
         f"{resume_at.label} has no operation or statement {resume_at.place}. Nothing "
         "was changed.",
-        *_format_rows(point, outline, point.progress),
         _advise_option(point, outline),
-    ]
-    return CommandError("\n".join(lines))
+        reason=_format_rows(point, outline, point.progress),
+    )
 
 
-def describe_half_done(point: ResumePoint, outline: Outline) -> str:
-    """Return the message for a ``--resume-at`` that leaves half of an operation."""
+def refuse_half_done(point: ResumePoint, outline: Outline) -> CommandError:
+    """Return the error for a ``--resume-at`` that leaves half of an operation."""
     number = point.progress.place.position + 1
-    lines = [
+    return make_error(
         f"Operation {number} of {point.subject.label} has run in part. Nothing was "
         "changed.",
-        *_format_rows(point, outline, point.progress),
         "Continue at one of its statements, with the operation as it was in the file. "
         "Or first complete or revert that operation by hand.",
-    ]
-    return "\n".join(lines)
+        reason=_format_rows(point, outline, point.progress),
+    )
 
 
-def describe_altered_table(point: ResumePoint, table: str) -> str:
-    """Return the message for a step that alters a table of an interrupted migration."""
+def refuse_altered_table(point: ResumePoint, table: str) -> CommandError:
+    """Return the error for a step that alters a table of an interrupted migration."""
     subject = point.subject
     app_label, _, name = subject.label.partition(".")
     if subject.is_backward:
@@ -116,28 +115,29 @@ def describe_altered_table(point: ResumePoint, table: str) -> str:
     if not point.is_trusted:
         reason, _ = Doubt.SIGNATURE.value
         finishing += f" Its tables are unknown, because {reason}."
-    return (
+    return make_error(
         f"{subject.describe()} was interrupted, and no other step may alter {table} "
-        "until it has finished. The steps before this one have run.\n"
+        "until it has finished. The steps before this one have run.",
         f"To finish it, {finishing}\n"
         "To abandon it, revert its changes by hand, and run this command again with "
-        f"--resume-at {subject.label}:1."
+        f"--resume-at {subject.label}:1.",
     )
 
 
-def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
-    """Return the message for a command that turns back from an interrupted drop."""
+def refuse_abandoned_drop(point: ResumePoint, progress: Progress) -> CommandError:
+    """Return the error for a command that turns back from an interrupted drop."""
     command = '"migrate --undo"' if point.subject.is_backward else '"migrate"'
-    lines = [
+    headline = (
         f"{point.subject.describe()} was interrupted, and may have dropped a column or "
         "a table. This command doesn't complete that drop. Nothing was changed."
-    ]
+    )
+    lines = []
     ran = progress.statements[: progress.done]
     has_dropped = progress.has_dropped or drops_data(ran)
     if not has_dropped and drops_data(progress.remaining) and not progress.is_under_way:
         lines.append(
-            "The drop itself hasn't run. To keep the data, revert these statements by "
-            "hand, and run the command again:"
+            "To keep the data, revert these statements by hand, and run the command "
+            "again. The drop itself hasn't run."
         )
         lines += [f"  {_format_statement(sql)}" for sql in ran]
     lines.append(
@@ -145,7 +145,7 @@ def describe_abandoned_drop(point: ResumePoint, progress: Progress) -> str:
         "with the release that ran it. Then run this command again. Converted fields "
         "return with their data. Other columns and tables return without their data."
     )
-    return "\n".join(lines)
+    return make_error(headline, "\n".join(lines))
 
 
 def describe_failure(point: ResumePoint) -> str:
@@ -192,7 +192,7 @@ def _advise_option(point: ResumePoint, outline: Outline) -> str:
     )
 
 
-def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> list[str]:
+def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> str:
     lines = []
     for row in _list_rows(outline, progress):
         status = row.status if point.is_trusted else _UNKNOWN
@@ -200,7 +200,7 @@ def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> li
         lines.append("  " + " ".join(columns))
     if progress.descriptions and outline.is_edited(progress):
         lines += ["Before the file was edited:", *_list_effects(progress)]
-    return lines
+    return "\n".join(lines)
 
 
 def _list_effects(progress: Progress) -> list[str]:
@@ -222,7 +222,7 @@ def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
     rows = []
     for position, operation in enumerate(outline.operations):
         status = _get_status(outline, progress, position)
-        rows.append(_Row(str(position + 1), status, operation.describe()))
+        rows.append(_Row(str(position + 1), status, name_operation(operation)))
     statements = []
     for index, sql in enumerate(progress.statements):
         status = _DONE if index < progress.done else _TO_DO

@@ -104,7 +104,7 @@ def refuse_altering(
         for statement in statements:
             for table in find_altered_tables(statement.sql):
                 if table in point.progress.tables or not point.is_trusted:
-                    raise CommandError(advice.describe_altered_table(point, table))
+                    raise advice.refuse_altered_table(point, table)
 
 
 def settle(
@@ -172,7 +172,7 @@ def _refuse_abandoned_drop(
     # The pre-deploy stage of a newer release postpones the migration again.
     is_known = point.entry.owner in loader.get_known()
     if withdraws or not is_known or point.subject.is_backward:
-        raise CommandError(advice.describe_abandoned_drop(point, progress))
+        raise advice.refuse_abandoned_drop(point, progress)
 
 
 def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps:

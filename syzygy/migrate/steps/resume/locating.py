@@ -2,8 +2,6 @@
 
 from dataclasses import replace
 
-from django.core.management import CommandError
-
 from syzygy.analysis.sql.text import matches
 from syzygy.migrate.steps.database import ResumeAt
 from syzygy.migrate.steps.resume import advice, definitions
@@ -138,7 +136,7 @@ def _take_users_word(
     if resume_at.place not in advice.list_places(outline, progress):
         raise advice.refuse_place(point, outline, resume_at)
     if resume_at.statement is None and _is_half_done(point):
-        raise CommandError(advice.describe_half_done(point, outline))
+        raise advice.refuse_half_done(point, outline)
     if resume_at.place == "1":
         return Progress()
     recoveries = {

@@ -1,6 +1,5 @@
 """``AddField``. The old release omits the new column, which needs a default."""
 
-from django.core.management import CommandError
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddField, AlterField, RunPython
 from django.db.migrations.operations.base import Operation
@@ -28,6 +27,7 @@ from syzygy.migrate.transitional.strategies.base import (
 from syzygy.operations import ConvertFields, RevertConversion
 from syzygy.stages.classifier import advise_on_file
 from syzygy.stages.rules.fields import refuse_taken_column
+from syzygy.utils.diagnostics import make_error
 
 
 class AddFieldStrategy(Strategy):
@@ -57,9 +57,9 @@ class AddFieldStrategy(Strategy):
                 continue
             if get_column(name, field) == column:
                 verdict = refuse_taken_column(column, name, operation.name)
-                raise CommandError(
-                    f"{operation.describe()}: {verdict.reason} Nothing was applied.\n"
-                    f"{advise_on_file(verdict, files[0])}"
+                raise make_error(
+                    f"{operation.describe()}: {verdict.reason} Nothing was applied.",
+                    advise_on_file(verdict, files[0]),
                 )
 
     def relax(self, context: RelaxContext) -> Elements:

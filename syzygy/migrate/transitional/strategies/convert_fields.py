@@ -9,7 +9,6 @@ backfills the old fields, and drops the new fields.
 
 from collections.abc import Container, Iterable
 
-from django.core.management import CommandError
 from django.db.migrations import AddField, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -28,6 +27,7 @@ from syzygy.migrate.transitional.strategies.base import (
     StrategyContext,
 )
 from syzygy.operations import ConvertFields
+from syzygy.utils.diagnostics import make_error
 
 
 class ConvertFieldsStrategy(Strategy):
@@ -41,12 +41,12 @@ class ConvertFieldsStrategy(Strategy):
             return
         description = self.operation.describe()
         names = ", ".join(self.operation.forwards)
-        raise CommandError(
-            f"{description}: the old release also has {names}, so a sync trigger "
-            "can't tell whether a release means to write the old or the new fields. "
-            "Nothing was applied.\n"
-            "Convert to a field that the same rollout adds. Or stop the old release, "
-            "and run the command without --pre-deploy."
+        raise make_error(
+            f"{description}: the old release also has {names}, so a sync trigger can't "
+            "tell whether a release means to write the old or the new fields. Nothing "
+            "was applied.",
+            "Convert to a field that the same rollout adds.\n"
+            "Or stop the old release, and run the command without --pre-deploy.",
         )
 
     def relax(self, context: RelaxContext) -> Elements:

@@ -10,6 +10,7 @@ from django.db import migrations as m
 from django.db.models import IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.diagnostics import find_warnings
 from tests.support.sources import remove, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -38,7 +39,7 @@ def test_older_release_names_the_undo(
     remove(shop, *missing)
     output = migrate("--pre-deploy")
     assert "doesn't have: shop.0003_step" in output
-    assert "WARNING" not in migrate()
+    assert not find_warnings(migrate())
 
     write_newer_release(shop)
     advice = output.replace("APP NAME", f"shop {kept}")
@@ -47,7 +48,7 @@ def test_older_release_names_the_undo(
         execute("UPDATE shop_book SET pages = pages + 1")
     assert applied()[-1] == kept
     remove(shop, *missing)
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
 
     write_newer_release(shop)
     migrate("--pre-deploy")
@@ -95,7 +96,7 @@ def test_advice_keeps_a_later_rollout_of_this_release(shop: Books) -> None:
 
 def test_withdrawn_release_is_no_reason(shop: Books) -> None:
     remove(shop, 2, 3)
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
 
 
 def test_squash_is_no_reason(shop: Books) -> None:
@@ -104,14 +105,14 @@ def test_squash_is_no_reason(shop: Books) -> None:
     for replaces in ([("shop", "0002_step"), ("shop", "0003_step")], []):
         write(shop, 2, ADD, f"replaces = {replaces}")
         rename(shop, "0002_step", "0002_squashed")
-        assert "WARNING" not in migrate("--pre-deploy")
+        assert not find_warnings(migrate("--pre-deploy"))
 
 
 def test_renamed_file_is_no_reason(shop: Books) -> None:
     migrate()
     rename(shop, "0003_step", "0003_renamed")
     for _ in range(2):
-        assert "WARNING" not in migrate("--pre-deploy")
+        assert not find_warnings(migrate("--pre-deploy"))
         migrate("--fake")
 
 
@@ -120,7 +121,7 @@ def test_removed_app_is_no_reason(shop: Books, settings: Any) -> None:
     migrate("--pre-deploy")
     migrate()
     settings.INSTALLED_APPS = ["syzygy", "tests.press"]
-    assert "WARNING" not in migrate("--pre-deploy")
+    assert not find_warnings(migrate("--pre-deploy"))
 
 
 def rename(books: Books, old: str, new: str) -> None:

@@ -13,7 +13,7 @@ from tests.support.fields import char
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-REFUSAL = 'Nothing was undone. Run "migrate shop 0003_step" first'
+REFUSAL = 'Nothing was undone.\n.* Run "migrate shop 0003_step" first'
 
 
 @pytest.fixture

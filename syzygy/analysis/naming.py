@@ -1,0 +1,40 @@
+"""Names an operation so that a reader can find it in its file."""
+
+import re
+
+from django.db.migrations import RunPython, RunSQL, SeparateDatabaseAndState
+from django.db.migrations.operations.base import Operation
+
+from syzygy.analysis.sql.text import get_scripts
+
+_FIRST_WORDS = 4
+_COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
+
+
+def name_operation(operation: Operation) -> str:
+    """Return Django's description, unless that is the same for the whole class.
+
+    Examples are ``RunPython(fill_pages)`` and ``RunSQL("UPDATE shop_book SET a ...")``.
+    """
+    cls = type(operation)
+    if isinstance(operation, RunPython) and cls.describe is RunPython.describe:
+        function = getattr(operation.code, "func", operation.code)  # A partial().
+        argument = getattr(function, "__name__", type(function).__name__)
+    elif isinstance(operation, RunSQL) and cls.describe is RunSQL.describe:
+        argument = f'"{_get_first_words(operation)}"'
+    elif type(operation) is SeparateDatabaseAndState:
+        nested = [*operation.database_operations, *operation.state_operations]
+        argument = name_operation(nested[0]) if nested else ""
+    else:
+        return operation.describe()
+    return f"{cls.__name__}({argument})"
+
+
+def _get_first_words(operation: RunSQL) -> str:
+    sql = _COMMENT.sub(" ", "\n".join(get_scripts(operation.sql)))
+    # A literal may be a secret, which doesn't belong in a log.
+    before_literal, _, _ = sql.partition("'")
+    words = before_literal.split()[:_FIRST_WORDS]
+    if words != sql.split():
+        words.append("...")
+    return " ".join(words)

@@ -1,0 +1,26 @@
+"""How ``makemigrations`` words the changes for which it writes no migration."""
+
+from collections.abc import Iterable
+
+from django.db.migrations.operations.base import Operation
+
+from syzygy.exceptions import Refused
+from syzygy.stages.rules.verdicts import Verdict
+from syzygy.utils.diagnostics import Diagnostic, Level, render
+
+
+def diagnose_unsafe(operation: Operation, verdict: Verdict) -> Diagnostic:
+    """Return the error for a detected operation that is safe in no stage."""
+    return Diagnostic(
+        Level.ERROR,
+        code=verdict.code,
+        operation=operation.describe(),
+        reason=verdict.reason,
+        advice=verdict.fix,
+    )
+
+
+def refuse_changes(errors: Iterable[Diagnostic]) -> Refused:
+    """Return the exception that ends the command."""
+    summary = "No migration was written. After a fix, run makemigrations again."
+    return Refused("\n\n".join([summary, *render(errors)]))

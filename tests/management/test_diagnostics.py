@@ -1,0 +1,147 @@
+"""The shape of a diagnostic, in a log and at a terminal."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from io import StringIO
+
+import pytest
+from django.core.management import call_command
+from django.db.models import IntegerField
+
+from tests.management.test_terminal import RENAME, Screen
+from tests.support.books import Books, migrate
+from tests.support.diagnostics import (
+    find_codes,
+    find_diagnostics,
+    find_places,
+    find_queries,
+    find_warnings,
+)
+from tests.support.sources import check_migrations, refusal, write
+
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
+UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
+AT_80_COLUMNS = """\
+error[rename-field]: Renaming a field breaks one of the releases.
+  --> FILE:8: Rename field title on book to name
+    The old release needs the old column name, and the new release the new one.
+    help: Keep the name in the database. Unless the file is deployed:
+          1. If your own database has applied it, run "migrate shop 0001_step".
+          2. Delete its file, and those that depend on it. Keep a copy of
+             anything that was written by hand.
+          3. In models.py, add db_column="title" to name.
+          4. Run makemigrations.
+    note: To rename the column too, see "Rename a field" in the documentation.
+
+note: You can deploy without a fix, at this price:
+    - The old release may fail until it is replaced (shop_book).
+    To accept these risks, add to the class in FILE:
+      # syzygy: ignore[rename-field] Your reason.
+      stage = Stage.PRE_DEPLOY  # from syzygy import Stage
+
+1 migration checked. 1 error, 0 warnings.
+"""
+
+
+@pytest.fixture
+def shop(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
+    books.deploy("'a', NULL", pages=IntegerField(null=True))
+    monkeypatch.chdir(books.project.path("shop", "0001_step").parent)
+    monkeypatch.setenv("COLUMNS", "80")
+    return books
+
+
+def print_to(stream: StringIO, *arguments: str) -> str:
+    with suppress(SystemExit):
+        call_command(*arguments, stdout=stream)
+    return stream.getvalue()
+
+
+def test_terminal_wraps_what_a_log_has_in_whole_lines(shop: Books) -> None:
+    write(shop, 2, RENAME)
+    screen = print_to(Screen(), "check_migrations", "--no-color")
+    assert screen == AT_80_COLUMNS.replace("FILE", "0002_step.py")
+    log = check_migrations()
+    assert log == re.sub(r"\n {13}", " ", screen)
+    assert find_diagnostics(refusal()) == find_diagnostics(log)
+    assert find_codes(log, "error") == ["rename-field"]
+    assert len(find_diagnostics(log, "note")) == 1
+
+
+def test_code_and_short_commands_stay_whole(shop: Books) -> None:
+    shop.monkeypatch.setenv("COLUMNS", "30")
+    write(shop, 2, REQUIRE)
+    [query] = find_queries(migrate("--pre-deploy", "--plan"))
+    assert query in print_to(Screen(), "migrate", "--pre-deploy", "--plan")
+    write(shop, 2, RENAME)
+    screen = print_to(Screen(), "check_migrations", "--no-color")
+    assert '"migrate shop 0001_step"' in screen
+    assert "# syzygy: ignore[rename-field] Your reason." in screen
+
+
+def test_script_in_a_plan_stays_whole(shop: Books) -> None:
+    script = f"SELECT 1 /*\n{'Many words. ' * 9}The end.\n*/"
+    write(shop, 2, f"m.RunSQL([{script!r}])")
+    assert script in print_to(Screen(), "migrate", "--plan", "--verbosity=2")
+
+
+@pytest.mark.parametrize("name", ["github", "gitlab", "markdown"])
+def test_other_formats_have_the_headline_and_ignore_the_terminal(
+    shop: Books, name: str
+) -> None:
+    write(shop, 2, RENAME)
+    screen = print_to(Screen(), "check_migrations", "--force-color", "--format", name)
+    assert screen == check_migrations("--format", name)
+    assert "Renaming a field breaks one of the releases." in screen
+
+
+def test_colors_can_be_forced_into_a_log(shop: Books) -> None:
+    write(shop, 2, UPDATE)
+    log = print_to(StringIO(), "check_migrations", "--force-color")
+    assert log.startswith("\x1b[33;1mwarning[undeclared-stage]:\x1b[0m ")
+    assert re.sub(r"\x1b\[[\d;]*m", "", log) == check_migrations()
+
+
+@pytest.mark.parametrize("operation", [UPDATE, REQUIRE], ids=["code", "no code"])
+def test_warning_of_a_deployment_is_found_and_counted(
+    shop: Books, operation: str
+) -> None:
+    """So an assertion that an output has no warning can fail."""
+    write(shop, 2, operation)
+    plan = migrate("--pre-deploy", "--plan")
+    assert "Warnings: 1." in plan
+    [warning] = find_warnings(plan)
+    assert find_warnings(migrate("--pre-deploy")) == [warning]
+
+
+def test_warning_is_silenced_as_the_review_says(shop: Books) -> None:
+    write(shop, 2, UPDATE)
+    [comment] = re.findall('To silence a warning, add "(.+)"', check_migrations())
+    write(shop, 2, f"\n{comment.replace('CODE', 'undeclared-stage')}\n{UPDATE}")
+    assert not find_diagnostics(check_migrations())
+
+
+@pytest.mark.parametrize("choice", [0, 1])
+def test_advised_stage_answers_the_finding(shop: Books, choice: int) -> None:
+    write(shop, 2, UPDATE)
+    lines = re.findall(r"stage = \S+", check_migrations())
+    write(shop, 2, UPDATE, lines[choice])
+    assert not find_diagnostics(check_migrations() + migrate("--pre-deploy"))
+
+
+@pytest.mark.parametrize(
+    ("operation", "name"),
+    [
+        ("m.RunPython(fill)", "RunPython(fill)"),
+        ("m.RunPython(partial(fill))", "RunPython(fill)"),
+        (r"m.RunSQL('-- Why.\nSELECT\n1')", 'RunSQL("SELECT 1")'),
+        ("m.RunSQL([\"SELECT 'secret'\"])", 'RunSQL("SELECT ...")'),
+    ],
+)
+def test_operation_is_named_by_its_code(shop: Books, operation: str, name: str) -> None:
+    head = "from functools import partial\ndef fill(apps, editor): pass"
+    write(shop, 2, operation, head=head)
+    [place] = find_places(check_migrations(), "warning", "irreversible")
+    assert place.endswith(f": {name}")

@@ -1,0 +1,71 @@
+"""Finds the diagnostics in an output, so that other tests needn't know their layout.
+
+``tests/management/test_diagnostics.py`` verifies that each kind is found.
+"""
+
+import re
+from textwrap import dedent, indent
+
+from syzygy.utils.codes import CODES
+from syzygy.utils.diagnostics import Level
+
+# A heading, and the lines that are indented below it.
+_DIAGNOSTIC = r"^( *)({levels})(?:\[([\w-]+)\])?: .*(?:\n\1(?:  --> |    ).*)*"
+
+
+def find_diagnostics(output: str, level: str = "", code: str = "") -> list[str]:
+    """Return the text of each diagnostic of a level and a code, by default of any.
+
+    An unknown level or code is an error, because no output would ever have it.
+    """
+    assert code in {"", "rehearsal", *CODES}, code
+    pattern = _DIAGNOSTIC.format(levels=Level(level) if level else "|".join(Level))
+    found = []
+    for match in re.finditer(pattern, output, re.MULTILINE):
+        indent, own_level, own_code = match.groups()
+        is_advice = indent and own_level == Level.NOTE
+        if not is_advice and code in {"", own_code}:
+            found.append(match[0])
+    return found
+
+
+def find_warnings(output: str, code: str = "") -> list[str]:
+    """Return the text of each warning with a code, by default with any."""
+    return find_diagnostics(output, Level.WARNING, code)
+
+
+def read_warnings(output: str, code: str = "") -> str:
+    """Return these warnings as one text, for a test of what they name."""
+    return "\n".join(find_warnings(output, code))
+
+
+def find_codes(output: str, *levels: str) -> list[str]:
+    """Return the code of each diagnostic that has one, and is of one of the levels."""
+    texts = [text for level in levels for text in find_diagnostics(output, level)]
+    return [match[1] for text in texts if (match := re.match(r" *\w+\[(.+?)\]", text))]
+
+
+def find_places(output: str, level: str, code: str) -> list[str]:
+    """Return the places of these diagnostics, such as "0002_a.py:7: Add field ..."."""
+    text = "\n".join(find_diagnostics(output, level, code))
+    return re.findall(r"--> (?:\S*/)?(.*)", text)
+
+
+def find_queries(output: str) -> list[str]:
+    """Return the queries with which a message tells the user to find rows."""
+    return re.findall(r"^ +(SELECT .*)", output, re.MULTILINE)
+
+
+def find_statements(output: str) -> list[str]:
+    """Return the SQL that a message tells the user to run."""
+    return re.findall(r"^ *([A-Z]+ .*;)$", output, re.MULTILINE)
+
+
+def read_offer(output: str) -> tuple[str, dict[int, str]]:
+    """Return the price of accepting errors, and the lines for each file, by number."""
+    [offer] = [
+        each for each in find_diagnostics(output, "note") if "this price" in each
+    ]
+    price, _, edits = offer.partition("To accept these risks")
+    found = re.findall(r"(\d+)_step.py:((?:\n {6}.*)+)", edits)
+    return price, {int(number): indent(dedent(code), "    ") for number, code in found}
