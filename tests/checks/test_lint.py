@@ -712,7 +712,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
     assert run("--explain", "irreversible").startswith(
         "The migration can't be reverted"
     )
-    examples = []
+    examples: list[str] = []
     for code in [*EXPLANATIONS, "rehearsal"]:
         report = run("--explain", code)
         _, _, example = report.partition(":\n\n    ")
