@@ -67,7 +67,7 @@ class Constraint:
 
     @property
     def terms(self) -> list[object]:
-        """The parts of the condition that all have to be true."""
+        """The terms of the condition that all have to be true."""
         condition = self.condition
         if condition is None:
             return []

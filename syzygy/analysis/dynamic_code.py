@@ -184,7 +184,7 @@ def _builds_strings(instructions: Sequence[dis.Instruction]) -> bool:
 
 
 def _is_piece_of_name(text: str, field_names: Iterable[str]) -> bool:
-    """Return whether a string, such as "price_" or "%s_en", is a part of a name."""
+    """Return whether a string, such as "price_" or "%s_en", may be within a name."""
     piece = _PLACEHOLDER.sub("", text)
     if piece.endswith("_"):
         return any(name.startswith(piece) for name in field_names)

@@ -17,8 +17,8 @@ from django.db.models import Field
 from django.db.models.options import normalize_together
 
 from syzygy.analysis.column_types import can_store
-from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_field, get_options, has_constraint
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
@@ -64,9 +64,9 @@ class _FieldOrConstraint(NamedTuple):
 
 
 # The operations that have altered a field, and the restrictions that each has added.
-_FieldHistory: TypeAlias = dict[Description, set[Restriction]]
+_FieldHistory: TypeAlias = dict[OperationInfo, set[Restriction]]
 # The operations that have altered a unique_together, and the entries that each added.
-_UniqueHistory: TypeAlias = dict[Description, UniqueSets]
+_UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
 
 
 @dataclass(frozen=True)
@@ -76,7 +76,7 @@ class Reversal:
     ``is_complete`` is true if it lifts all restrictions of the earlier operation.
     """
 
-    lifting: Description
+    lifting: OperationInfo
     is_complete: bool
 
 
@@ -89,23 +89,19 @@ class RestrictionLog:
     """
 
     def __init__(self) -> None:
-        self.reversals: dict[Description, Reversal] = {}
-        self.reinstated: dict[Description, Description] = {}
+        self.reversals: dict[OperationInfo, Reversal] = {}
+        self.reinstated: dict[OperationInfo, OperationInfo] = {}
         self._lifted: dict[_FieldOrConstraint, _FieldHistory] = defaultdict(dict)
         self._fields: dict[_FieldOrConstraint, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
         # The operation that has added each constraint.
-        self._constraints: dict[_FieldOrConstraint, Description] = {}
+        self._constraints: dict[_FieldOrConstraint, OperationInfo] = {}
 
-    def record(
-        self, description: Description, model: ModelKey, state: ProjectState
-    ) -> None:
+    def record(self, info: OperationInfo, model: ModelKey, state: ProjectState) -> None:
         """Record an operation on a model. ``state`` is the state before it."""
-        operation = description.operation
+        operation = info.operation
         if isinstance(operation, ops.AlterField):
-            self._alter_field(
-                description, _FieldOrConstraint(model, operation.name), state
-            )
+            self._alter_field(info, _FieldOrConstraint(model, operation.name), state)
         elif isinstance(operation, ops.RenameField):
             for histories in (self._fields, self._lifted):
                 history = histories.pop(
@@ -113,32 +109,32 @@ class RestrictionLog:
                 )
                 histories[_FieldOrConstraint(model, operation.new_name)] = history
         elif isinstance(operation, ops.RemoveField):
-            self._remove_field(description, _FieldOrConstraint(model, operation.name))
+            self._remove_field(info, _FieldOrConstraint(model, operation.name))
         elif isinstance(operation, ops.DeleteModel):
-            self._delete_model(description, model)
+            self._delete_model(info, model)
         elif isinstance(operation, ops.AlterUniqueTogether):
             new_sets = get_unique_sets(operation.option_value)
-            self._alter_unique_together(description, model, new_sets, state)
+            self._alter_unique_together(info, model, new_sets, state)
         elif isinstance(operation, ops.AddConstraint):
             self._constraints[_FieldOrConstraint(model, operation.constraint.name)] = (
-                description
+                info
             )
         elif isinstance(operation, ops.RemoveConstraint):
             addition = self._constraints.pop(
                 _FieldOrConstraint(model, operation.name), None
             )
             if addition:
-                self.reversals[addition] = Reversal(description, is_complete=True)
+                self.reversals[addition] = Reversal(info, is_complete=True)
 
     def _record_reversal(
-        self, earlier: Description, lifting: Description, *, is_complete: bool
+        self, earlier: OperationInfo, lifting: OperationInfo, *, is_complete: bool
     ) -> None:
         """Record that a restriction of ``earlier`` is lifted, unless one already is."""
         if earlier not in self.reversals:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
     def _alter_field(
-        self, alteration: Description, key: _FieldOrConstraint, state: ProjectState
+        self, alteration: OperationInfo, key: _FieldOrConstraint, state: ProjectState
     ) -> None:
         new_field = _get_field(alteration)
         history = self._fields[key]
@@ -166,7 +162,7 @@ class RestrictionLog:
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[key][alteration] = lifted - ignored
 
-    def _remove_field(self, removal: Description, key: _FieldOrConstraint) -> None:
+    def _remove_field(self, removal: OperationInfo, key: _FieldOrConstraint) -> None:
         history = self._fields.pop(key, {})
         for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
@@ -174,7 +170,7 @@ class RestrictionLog:
             if lifted:
                 self._record_reversal(earlier, removal, is_complete=False)
 
-    def _delete_model(self, deletion: Description, model: ModelKey) -> None:
+    def _delete_model(self, deletion: OperationInfo, model: ModelKey) -> None:
         # The new release doesn't write to the table, but it deletes rows that the table
         # refers to.
         for key in list(self._fields):
@@ -187,7 +183,7 @@ class RestrictionLog:
 
     def _alter_unique_together(
         self,
-        alteration: Description,
+        alteration: OperationInfo,
         model: ModelKey,
         new_sets: UniqueSets,
         state: ProjectState,
@@ -204,6 +200,6 @@ class RestrictionLog:
         history[alteration] = new_sets - old_sets
 
 
-def _get_field(alteration: Description) -> Field:
+def _get_field(alteration: OperationInfo) -> Field:
     """Return the field that an ``AlterField`` defines."""
     return cast("ops.AlterField", alteration.operation).field

@@ -1,6 +1,6 @@
 """What an operation adds to a table or alters in it, as far as the models tell.
 
-This combines a ``Description`` with a project state. The backends predict long locks
+This combines a ``OperationInfo`` with a project state. The backends predict long locks
 from the result, without a query.
 """
 
@@ -17,7 +17,6 @@ from django.db.models import BaseConstraint, F, Field, Index, OrderBy, UniqueCon
 from django.db.models.constants import LOOKUP_SEP
 
 from syzygy.analysis.column_types import has_same_type
-from syzygy.analysis.description import Description
 from syzygy.analysis.fields import (
     find_field,
     find_join_tables,
@@ -29,6 +28,7 @@ from syzygy.analysis.fields import (
     has_constraint,
     has_table,
 )
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import ModelKey
 
@@ -123,14 +123,14 @@ TableChange: TypeAlias = (
 
 
 def find_table_changes(
-    description: Description, state: ProjectState
+    info: OperationInfo, state: ProjectState
 ) -> Iterator[TableChange]:
     """Yield the changes of an operation. ``state`` is the state before it."""
-    for nested in description.database_operations:
+    for nested in info.database_operations:
         yield from find_table_changes(nested, state)
-    model = description.model
+    model = info.model
     if model is not None and has_table(get_options(model, state.models)):
-        yield from _find_own_changes(description.operation, model, state)
+        yield from _find_own_changes(info.operation, model, state)
 
 
 def _find_own_changes(

@@ -2,8 +2,8 @@
 
 Begin with ``detector.py``. Before it judges the operations, ``renames.py`` and
 ``conversions.py`` rewrite those for which a safe alternative exists.
-``rewriting.py`` is about the commands that rewrite an existing file, and
-``announcing.py`` says when the new files run.
+``rewriting.py`` is about the commands that rewrite an existing file.
+``announcing.py`` says when the new files run, and ``refusals.py`` why none is written.
 """
 
 from typing import TYPE_CHECKING

@@ -14,9 +14,9 @@ from django.db.migrations.questioner import (
 from django.db.migrations.state import ProjectState
 
 from syzygy import operations
-from syzygy.analysis.description import Description, get_parts
 from syzygy.analysis.fields import get_options
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import OperationInfo, flatten_infos
 from syzygy.autodetector.conversions import add_conversions
 from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.autodetector.renames import RenameDetector, keep_tables
@@ -178,10 +178,10 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
 
         If the developer chooses none, record a refusal.
         """
-        description, verdict = judged.description, judged.verdict
+        info, verdict = judged.info, judged.verdict
         if verdict.safe:
             return judged
-        operation = description.operation
+        operation = info.operation
         answer = self._ask_for_stage(operation, verdict)
         if answer == _Answer.QUIT:
             # Carry on, so that the error lists all unsafe changes.
@@ -190,9 +190,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         if answer == _Answer.PRE_DEPLOY:
             stage = Stage.PRE_DEPLOY
         return JudgedOperation(
-            description=Description(
-                _with_stage(operation, stage), description.app_label
-            ),
+            info=OperationInfo(_with_stage(operation, stage), info.app_label),
             verdict=Verdict(DECLARED, stage, "The developer chose this stage."),
         )
 
@@ -378,7 +376,7 @@ def _place_index(
     judged: JudgedOperation, whole: JudgedMigration, before: ProjectState
 ) -> JudgedOperation:
     """Keep the removal of an index with a pre-deploy operation that may need it."""
-    removal, model = judged.operation, judged.description.model
+    removal, model = judged.operation, judged.info.model
     if not isinstance(removal, RemoveIndex) or model is None:
         return judged
     indexes = get_options(model, before.models).get("indexes", [])
@@ -388,7 +386,7 @@ def _place_index(
         is_needed = False
         if isinstance(operation, AddIndex):
             is_needed = operation.index.name == removal.name
-        elif isinstance(operation, AlterField) and other.description.model == model:
+        elif isinstance(operation, AlterField) and other.info.model == model:
             # MySQL can't index a long text.
             is_longer = any(each.code == "lengthen" for each in other.verdict.changes)
             names = dict(old.fields_orders) if old else {}
@@ -411,8 +409,8 @@ def _split_by_stage(
         # No migration can overtake a rename, so a safe rename isn't postponed with
         # other operations.
         is_post_deploy = verdict.stage is Stage.POST_DEPLOY
-        parts = get_parts(judged.description for judged in judged_operations)
-        postpones_rename = is_post_deploy and any(part.renamed for part in parts)
+        infos = flatten_infos(judged.info for judged in judged_operations)
+        postpones_rename = is_post_deploy and any(info.renamed for info in infos)
         indexes = [each for each in judged_operations if each.verdict.has(Trait.INDEX)]
         suits_indexes = all(each.verdict.stage is verdict.stage for each in indexes)
         if suits_indexes and not postpones_rename:

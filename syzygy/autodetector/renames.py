@@ -204,8 +204,8 @@ def _deconstruct(value: Any, new_names: Mapping[str, str]) -> object:
         case Expression():
             path, arguments, options = value.deconstruct()
             # A string is a field in Lower("name"), but not in Value("name").
-            parts: list[object] = list(value.flatten())
-            arguments = [F(each) if F(each) in parts else each for each in arguments]
+            nodes: list[object] = list(value.flatten())
+            arguments = [F(each) if F(each) in nodes else each for each in arguments]
             return _deconstruct([path, arguments, options], new_names)
     return value
 

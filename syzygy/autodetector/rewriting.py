@@ -13,8 +13,8 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.writer import MigrationWriter
 
 from syzygy import conf
-from syzygy.analysis.description import Description, describe
 from syzygy.analysis.graph import MigrationKey, get_ancestry
+from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.checks.source import find_ignored_codes, read_lines
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
@@ -140,24 +140,24 @@ def _find_loss(original: Migration, rewritten: Migration) -> str | None:
 def _find_lost_stage(original: Migration, rewritten: Migration) -> str | None:
     if _get_declared_stage(original):
         return None  # It takes precedence over the stages of the operations.
-    for description in describe(original.operations, original.app_label):
-        if description.declared_stage and _loses_stage(description, rewritten):
-            return f'The stage of "{description.operation.describe()}" would be lost.'
+    for info in analyze(original.operations, original.app_label):
+        if info.declared_stage and _loses_stage(info, rewritten):
+            return f'The stage of "{info.operation.describe()}" would be lost.'
     return None
 
 
-def _loses_stage(description: Description, rewritten: Migration) -> bool:
+def _loses_stage(info: OperationInfo, rewritten: Migration) -> bool:
     """Return whether the new file lacks the stage that an operation declares."""
-    operation = description.operation
-    stage = description.declared_stage
+    operation = info.operation
+    stage = info.declared_stage
     # Django's own AddField has the same stage as that of Syzygy 1.x.
-    if description.added and stage is Stage.PRE_DEPLOY:
+    if info.added and stage is Stage.PRE_DEPLOY:
         return False
     if not any(other is operation for other in rewritten.operations):
         return True  # The optimizer has merged it with another one.
     _, args, kwargs = operation.deconstruct()
     written = type(operation)(*args, **kwargs)
-    return Description(written, description.app_label).declared_stage is not stage
+    return OperationInfo(written, info.app_label).declared_stage is not stage
 
 
 def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str | None:

@@ -12,8 +12,8 @@ Three commands use the same findings, which ``rollout.py`` collects for a schedu
 
 Begin with ``per_operation/``, which has the checks on one operation, and ``linter.py``,
 which calls each check with a ``LintedOperation`` from ``operation.py``. ``registry.py``
-and ``codes.py`` list all checks. ``findings.py`` has their result, and ``source.py``
-reads ignore comments.
+lists all checks, and ``explanations.py`` documents the other codes. ``findings.py`` has
+the result of a check, and ``source.py`` reads ignore comments.
 
 About files
     ``edited.py`` and ``missing.py``. ``saves.py`` finds a ``save()`` in their code.
@@ -26,7 +26,8 @@ About rows
     ``conversions.py`` finds the values that a conversion loses, and
     ``rows_at_stake.py`` words the warnings that a deployment repeats.
 Advice
-    ``splits.py`` for a mixed migration, and ``accepting.py`` for accepting an error.
+    ``mixed_migrations.py`` for a mixed migration, and ``accepting.py`` for accepting an
+    error.
 
 ``django.setup()`` imports this file, so it imports nothing.
 """

@@ -6,8 +6,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.loader import MigrationLoader
 
 from syzygy import conf
-from syzygy.analysis.description import Effect
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import Effect
 from syzygy.checks.copies import COPY_THEN_DROP
 from syzygy.checks.findings import Acceptance, Finding, group_by_migration, shorten_path
 from syzygy.checks.rollout import examine
@@ -85,7 +85,7 @@ def find_acceptances(
             codes &= {COPY_THEN_DROP}
         if codes or is_declared:
             risks = _find_risks(judged, accepted.verdicts[judged.key].stage, ignored)
-            if is_declared and any(part.is_about_rows for part in judged.parts):
+            if is_declared and any(info.is_about_rows for info in judged.flattened):
                 risks[ROWS_ARE_MISSED] = []
             acceptance = Acceptance(
                 migration=str(migration),
@@ -137,7 +137,7 @@ def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
     if Stage.POST_DEPLOY not in stages:
         return False
     return all(
-        item.description.effect is Effect.DATA_ONLY
+        item.info.effect is Effect.DATA_ONLY
         for item in judged.operations
         if item.verdict.code != NO_EFFECT.code
     )

@@ -100,7 +100,7 @@ def _find_difference(text: str, other: str) -> int:
 
 
 def _shorten(text: str, position: int) -> str:
-    """Return the part of a text around a position."""
+    """Return an excerpt of a text around a position."""
     if len(text) > position + _CONTEXT:
         text = f"{text[: position + _CONTEXT]}..."
     if position > _CONTEXT:

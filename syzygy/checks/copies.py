@@ -9,8 +9,8 @@ from django.db.migrations import AlterField, Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy import conf
-from syzygy.analysis.description import FieldOrModel, Rename
 from syzygy.analysis.fields import find_model
+from syzygy.analysis.operation_info import FieldOrModel, Rename
 from syzygy.analysis.sql.actions import find_unique_indexes
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.operation import LintedOperation, get_subjects
@@ -51,7 +51,7 @@ class Use(NamedTuple):
 
     subject: LintedOperation
     # If the data migration only may use it: why Syzygy can't read the code.
-    obstacle: str = ""
+    why_unreadable: str = ""
 
 
 @dataclass
@@ -65,7 +65,7 @@ class CopyAndDrop:
     mentioned: list[Drop] = field(default_factory=list)
     # Those that it may use without mentioning them, and why Syzygy can't tell.
     possible: list[Drop] = field(default_factory=list)
-    obstacle: str = ""
+    why_unreadable: str = ""
 
     @property
     def has_third_party(self) -> bool:
@@ -87,11 +87,11 @@ class CopyAndDrop:
         if not mentioned:
             return (
                 f"Syzygy can't tell whether {copying} copies {possible}, which "
-                f"{dropper} drops, because {self.obstacle}."
+                f"{dropper} drops, because {self.why_unreadable}."
             )
         text = f"{copying} mentions and may copy {mentioned}, which {dropper} drops."
         if possible:
-            text += f" It may also copy {possible}, because {self.obstacle}."
+            text += f" It may also copy {possible}, because {self.why_unreadable}."
         return text
 
 
@@ -107,12 +107,12 @@ def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDr
         if is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
             continue
         for drop in subject.drops:
-            for copy, obstacle in find_lost_copies(subject, drop):
+            for copy, why_unreadable in find_lost_copies(subject, drop):
                 key = copy.migration, subject.migration
                 pair = pairs.setdefault(key, CopyAndDrop(copy, subject))
-                if obstacle:
+                if why_unreadable:
                     pair.possible.append(drop)
-                    pair.obstacle = obstacle
+                    pair.why_unreadable = why_unreadable
                 else:
                     pair.mentioned.append(drop)
     return list(pairs.values())
@@ -132,7 +132,7 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
 
 
 def _prefer_evident(uses: list[Use]) -> list[Use]:
-    return [use for use in uses if not use.obstacle] or uses
+    return [use for use in uses if not use.why_unreadable] or uses
 
 
 def _find_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
@@ -159,7 +159,7 @@ def diagnose_unreversed_copies(
     sources = defaultdict(list)
     for subject in get_subjects(rollout, verdicts, backend):
         # A field that has only left the state still has its values.
-        if subject.description.is_separate:
+        if subject.info.is_separate:
             continue
         for drop in subject.drops:
             for use in _prefer_evident(_find_copies(subject, drop)):
@@ -182,13 +182,13 @@ def diagnose_unreversed_copies(
 def _loses_copy_in_reverse(copy: LintedOperation) -> bool:
     """Return whether an operation has no reverse, and may have filled new fields."""
     reversed_operations = [
-        part.operation for part in find_reversed_code(copy.migration)
+        info.operation for info in find_reversed_code(copy.migration)
     ]
-    if copy.description.conversion or copy.operation in reversed_operations:
+    if copy.info.conversion or copy.operation in reversed_operations:
         return False
     new = copy.judged.new_release
-    mentions = read_mentions(copy.description, copy.judged)
-    if mentions.obstacle:
+    mentions = read_mentions(copy.info, copy.judged)
+    if mentions.why_unreadable:
         return bool(new.fields or new.models)
     return _names_addition(mentions, copy.judged)
 
@@ -203,7 +203,7 @@ def _is_plausible(use: Use, dropping: LintedOperation) -> bool:
         return True
     is_own_drop = not conf.is_third_party(dropping.migration.app_label)
     is_new_app = _is_being_installed(use.subject)
-    if use.obstacle:
+    if use.why_unreadable:
         return not (is_own_drop or is_new_app)
     return not (is_own_drop and is_new_app)
 
@@ -218,7 +218,7 @@ def _is_being_installed(subject: LintedOperation) -> bool:
 
 def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
     """Return whether a model leaves the state only because another app takes it."""
-    written = subject.judged.operations[subject.position].description
+    written = subject.judged.operations[subject.position].info
     if drop.field or not written.is_separate:
         return False
     migrations = {other.migration for other in subject.rollout}
@@ -238,7 +238,7 @@ def diagnose_possible_copies(
     migrations = set()
     drops = set()
     for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
-        is_data_migration = subject.description.is_about_rows
+        is_data_migration = subject.info.is_about_rows
         dropped = _name_unreported_drops(subject)
         if not (is_data_migration or dropped):
             continue
@@ -264,7 +264,7 @@ def _name_unreported_drops(subject: LintedOperation) -> list[str]:
         return [f"{each.table}.{each.column}".removesuffix(".") for each in actions]
     converted = set()
     for other in subject.earlier:
-        if conversion := other.description.conversion:
+        if conversion := other.info.conversion:
             converted |= {(other.model, name) for name in conversion.backwards}
     return [
         str(drop)
@@ -318,7 +318,7 @@ def _find_restricted_models(subject: LintedOperation) -> Iterator[ModelKey]:
     """Yield the model that an operation alters, or those that its SQL makes unique."""
     if subject.model and subject.table:
         yield subject.model
-    for index in find_unique_indexes(subject.description.sql):
+    for index in find_unique_indexes(subject.info.sql):
         model = find_model(index.table, subject.judged.models)
         if model:
             yield model
@@ -332,7 +332,7 @@ def _find_unrepeated(
     for use in _find_uses(subject, target, only_copies=only_copies):
         if use.subject.stage is Stage.PRE_DEPLOY:
             pre_deploy.append(use)
-        elif not use.obstacle:
+        elif not use.why_unreadable:
             return []
     return pre_deploy
 
@@ -354,9 +354,9 @@ def _find_uses(
     old_release = subject.judged.new_release.old_release
     is_converted = False
     for other in [*reversed(later), *_look_back(subject)]:
-        conversion = other.description.conversion
-        if other.description.renamed:
-            target = _before_rename(target, other.description.renamed)
+        conversion = other.info.conversion
+        if other.info.renamed:
+            target = _before_rename(target, other.info.renamed)
         elif conversion:
             if other.model != target.model or target.name not in conversion.backwards:
                 continue
@@ -365,9 +365,7 @@ def _find_uses(
             else:
                 yield Use(other)  # It ends before the rollout, so it is only a copy.
         elif other.is_data_migration:
-            mentions = read_mentions(
-                other.description, other.judged, only_copies=only_copies
-            )
+            mentions = read_mentions(other.info, other.judged, only_copies=only_copies)
             if is_converted and not _names_addition(mentions, other.judged):
                 continue  # The conversion moves the values, which this may prepare.
             models = {**other.judged.models, **subject.judged.models}
@@ -377,13 +375,13 @@ def _find_uses(
             if mentions.has_source(target, models, old_release):
                 yield Use(other)
             elif may_hide and mentions.may_hide_use(target.model, models):
-                yield Use(other, mentions.obstacle)
+                yield Use(other, mentions.why_unreadable)
 
 
 def _look_back(subject: LintedOperation) -> Iterator[LintedOperation]:
     # One script can copy a column and drop it, but no release writes to an archive.
-    has_archive = any(each.is_copy for each in subject.description.sql_additions)
-    if subject.description.sql_drops and not has_archive:
+    has_archive = any(each.is_copy for each in subject.info.sql_additions)
+    if subject.info.sql_drops and not has_archive:
         yield subject
     yield from reversed(subject.earlier)
 

@@ -89,13 +89,13 @@ def _find_new_fields(
     judged: JudgedMigration, position: int
 ) -> Iterator[tuple[ModelKey, Field]]:
     new = judged.new_release
-    for part in judged.operations[position].description.running_parts:
-        operation = part.operation
+    for info in judged.operations[position].info.running_operations:
+        operation = info.operation
         if isinstance(operation, CreateModel):
             for _, field in operation.fields:
-                yield (part.app_label, operation.name_lower), field
+                yield (info.app_label, operation.name_lower), field
         elif isinstance(operation, AddField | AlterField):
             # An AlterField may give a new field its constraint.
-            model = part.app_label, operation.model_name_lower
+            model = info.app_label, operation.model_name_lower
             if model in new.models or (*model, operation.name) in new.fields:
                 yield model, operation.field

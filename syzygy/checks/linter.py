@@ -10,12 +10,12 @@ from django.db.migrations.loader import MigrationLoader
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey, find_exempt_migrations
 from syzygy.checks.findings import Finding
+from syzygy.checks.mixed_migrations import advise_on_refusal
 from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.per_operation.backfills import ATOMIC_BACKFILL
 from syzygy.checks.per_operation.data import report_copies
 from syzygy.checks.registry import CHECKS
 from syzygy.checks.source import locate
-from syzygy.checks.splits import advise_on_refusal
 from syzygy.database.backends import get_backend
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import Trait, Verdict
@@ -68,7 +68,7 @@ def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
     """
     if not judged.verdict.is_declared or finding.rounds_values:
         return False
-    if any(part.conversion for part in judged.parts):
+    if any(info.conversion for info in judged.flattened):
         # In one stage, it has no sync triggers for what the old release writes.
         return False
     unsafe_codes = {

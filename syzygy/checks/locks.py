@@ -4,9 +4,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from syzygy.analysis.description import get_parts
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import flatten_infos
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import find_table
 from syzygy.checks.source import locate
@@ -96,7 +96,7 @@ def _find_position(judged: JudgedMigration, table: str) -> int | None:
     if not judged.operations:
         return None
     for position, item in enumerate(judged.operations):
-        model = item.description.model
+        model = item.info.model
         if model and get_table(model, judged.models) == table:
             return position
     return 0
@@ -120,17 +120,15 @@ def describe_estimated_locks(
     locked_tables = {finding.locked_table for finding in long_locks}
     lines = [finding.reason for finding in long_locks]
     effective_operations = [
-        item.description
-        for item in judged.operations
-        if item.verdict.code != NO_EFFECT.code
+        item.info for item in judged.operations if item.verdict.code != NO_EFFECT.code
     ]
-    for part in get_parts(effective_operations):
-        table = find_table(part, judged)
-        if part.may_write_rows and not part.conversion:
+    for info in flatten_infos(effective_operations):
+        table = find_table(info, judged)
+        if info.may_write_rows and not info.conversion:
             lines.append(UNKNOWN_LOCKS)
         elif table and table not in locked_tables:
             lines.append(f"{table}, briefly")
-        if table and part.conversion:
+        if table and info.conversion:
             lines.append(
                 f"the rows of {table}, in batches: a million rows may take minutes"
             )

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from django.db.migrations import Migration
 from django.db.migrations.operations.base import Operation
 
-from syzygy.analysis.description import Description, FieldOrModel
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.sql.actions import DDLAction
 from syzygy.analysis.states import ModelKey
 from syzygy.analysis.table_changes import AlteredColumn, TableChange
@@ -25,7 +25,7 @@ from syzygy.utils.output import format_names
 class LintedOperation:
     """An operation in the context of its migration and its rollout."""
 
-    description: Description
+    info: OperationInfo
     # The verdict on the operation. The verdict on its migration is judged.verdict.
     verdict: Verdict
     judged: JudgedMigration
@@ -46,7 +46,7 @@ class LintedOperation:
     @property
     def operation(self) -> Operation:
         """The operation itself."""
-        return self.description.operation
+        return self.info.operation
 
     @property
     def migration(self) -> Migration:
@@ -61,12 +61,12 @@ class LintedOperation:
     @property
     def model(self) -> ModelKey | None:
         """The existing model that the operation changes, if there is one."""
-        return self.description.model
+        return self.info.model
 
     @property
     def table(self) -> str:
         """The altered table, or "" if the old release doesn't use that table."""
-        return find_table(self.description, self.judged)
+        return find_table(self.info, self.judged)
 
     @property
     def altered_columns(self) -> list[AlteredColumn]:
@@ -82,7 +82,7 @@ class LintedOperation:
     @property
     def ddl_actions(self) -> list[DDLAction]:
         """The actions of a ``RunSQL``, except on this rollout's new tables."""
-        actions = self.description.ddl_actions
+        actions = self.info.ddl_actions
         return [action for action in actions if action.table not in self.new_tables]
 
     @property
@@ -100,7 +100,7 @@ class LintedOperation:
     @property
     def runs_python_or_sql(self) -> bool:
         """Whether the operation runs Python or SQL whose effects Syzygy can't know."""
-        return self.has_effect and self.description.may_write_rows
+        return self.has_effect and self.info.may_write_rows
 
     @property
     def is_data_migration(self) -> bool:
@@ -110,9 +110,9 @@ class LintedOperation:
     def may_backfill(self, field: FieldOrModel) -> bool:
         """Return whether the operation may give a field a value in all rows."""
         if isinstance(self.operation, Backfill):
-            return is_backfill_of(self.description, field)
-        if self.description.conversion:
-            return field in self.description.converted_fields
+            return is_backfill_of(self.info, field)
+        if self.info.conversion:
+            return field in self.info.converted_fields
         return self.runs_python_or_sql
 
 
@@ -129,11 +129,11 @@ def get_subjects(
     subjects: list[LintedOperation] = []
     for judged in rollout:
         for position, item in enumerate(judged.operations):
-            nested = item.description.database_operations or [item.description]
+            nested = item.info.database_operations or [item.info]
             for database_operation in nested:
                 is_last = database_operation is nested[-1]
                 subject = LintedOperation(
-                    description=database_operation,
+                    info=database_operation,
                     verdict=item.verdict,
                     judged=judged,
                     backend=backend,
@@ -181,7 +181,7 @@ def describe_failing_release(
             elif item.drops and stage is Stage.PRE_DEPLOY:
                 certain += [get_table(drop.model, judged.models) for drop in item.drops]
             else:
-                possible += _find_changed_tables(item.description, judged)
+                possible += _find_changed_tables(item.info, judged)
     possible = [table for table in possible if table not in certain]
     failures = []
     if certain:
@@ -195,19 +195,17 @@ def describe_failing_release(
     return f"The old release {' and '.join(failures)} until it is replaced."
 
 
-def _find_changed_tables(
-    description: Description, judged: JudgedMigration
-) -> Iterator[str]:
-    for part in description.parts:
-        if part.model and part.model in judged.models:
-            yield get_table(part.model, judged.models)
-        for action in part.ddl_actions:
+def _find_changed_tables(info: OperationInfo, judged: JudgedMigration) -> Iterator[str]:
+    for nested in info.flattened:
+        if nested.model and nested.model in judged.models:
+            yield get_table(nested.model, judged.models)
+        for action in nested.ddl_actions:
             yield action.table
 
 
-def find_table(description: Description, judged: JudgedMigration) -> str:
+def find_table(info: OperationInfo, judged: JudgedMigration) -> str:
     """Return the altered table, or "" if the old release doesn't use that table."""
-    model = description.model
+    model = info.model
     if model is None or model not in judged.models:
         return ""
     if model in judged.new_release.models:

@@ -156,13 +156,13 @@ def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
     names = []
     tables = []
     for position, item in enumerate(judged.operations):
-        lifting = new_release.restrictions.reinstated.get(item.description)
-        model = item.description.model
+        lifting = new_release.restrictions.reinstated.get(item.info)
+        model = item.info.model
         if lifting is None or model is None or model in new_release.models:
             continue
         name = cast("AlterField", item.operation).name
         runs_at_once = (
-            lifting in judged.parts and judged.verdict.stage is Stage.PRE_DEPLOY
+            lifting in judged.flattened and judged.verdict.stage is Stage.PRE_DEPLOY
         )
         if runs_at_once or (*model, name) in new_release.fields:
             continue
@@ -299,7 +299,7 @@ def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
     if subject.stage is Stage.POST_DEPLOY:
         end = "it is replaced" if is_backward else '"migrate" has run'
         return f"The new release may fail until {end}."
-    if subject.description.is_python and not is_backward:
+    if subject.info.is_python and not is_backward:
         return ROWS_ARE_MISSED
     end = "the undo is finished" if is_backward else "it is replaced"
     return f"The old release may fail until {end}."

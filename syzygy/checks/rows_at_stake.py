@@ -58,7 +58,7 @@ def _find_undeclared(
     undeclared: dict[str, LintedOperation] = {}
     for subject in subjects:
         migration = subject.migration
-        if not subject.description.is_about_rows or not lacks_stage(subject):
+        if not subject.info.is_about_rows or not lacks_stage(subject):
             continue
         if conf.is_third_party(migration.app_label) != of_third_party:
             continue
@@ -75,7 +75,7 @@ def _find_undeclared(
 
 def _may_use_old_tables(subject: LintedOperation) -> bool:
     judged = subject.judged
-    mentions = read_mentions(subject.description, judged)
+    mentions = read_mentions(subject.info, judged)
     used = {
         model for model in judged.models if mentions.has_model(model, judged.models)
     }
@@ -83,7 +83,7 @@ def _may_use_old_tables(subject: LintedOperation) -> bool:
     if used & old_models:
         return True
     # Code that Syzygy can't read may use any table of its app.
-    is_unknown = bool(mentions.obstacle) or not used
+    is_unknown = bool(mentions.why_unreadable) or not used
     old_app_labels = {app_label for app_label, _ in old_models}
     return is_unknown and subject.migration.app_label in old_app_labels
 

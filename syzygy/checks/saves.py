@@ -23,12 +23,12 @@ def saves_loaded_rows(subject: LintedOperation) -> bool:
     old_models = judged.models.keys() - judged.new_release.models
     if not subject.is_data_migration or not old_models:
         return False
-    mentions = read_mentions(subject.description, judged)
+    mentions = read_mentions(subject.info, judged)
     if mentions.names.isdisjoint(_LOADS) or "select_for_update" in mentions.names:
         return False
     if "save" not in mentions.names or not any(map(_saves, mentions.functions)):
         return False
-    if subject.stage is Stage.POST_DEPLOY or mentions.obstacle:
+    if subject.stage is Stage.POST_DEPLOY or mentions.why_unreadable:
         return True
     return any(mentions.has_model(model, judged.models) for model in old_models)
 

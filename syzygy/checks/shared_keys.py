@@ -14,12 +14,12 @@ from django.db.models import Case, Field, Q, UniqueConstraint, Value
 from django.db.models.functions import NullIf
 
 from syzygy.analysis.constraints import Constraint, Declaration, read_constraint
-from syzygy.analysis.description import FieldOrModel
 from syzygy.analysis.fields import (
     has_column,
     has_computed_default,
     has_one_default_for_all_rows,
 )
+from syzygy.analysis.operation_info import FieldOrModel
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.operation import LintedOperation
@@ -36,7 +36,7 @@ def find_shared_keys(subject: LintedOperation) -> Iterator[Constraint]:
     if model is None or not subject.table or not subject.has_effect:
         return
     reversals = subject.judged.new_release.restrictions.reversals
-    reversal = reversals.get(subject.description)
+    reversal = reversals.get(subject.info)
     if reversal and reversal.is_complete:
         return  # The same rollout removes the constraint again.
     for declaration in _get_unique_declarations(subject):
@@ -95,7 +95,7 @@ def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) ->
 
     A conversion doesn't count, because its sync triggers cover these rows.
     """
-    if earlier.description.conversion:
+    if earlier.info.conversion:
         return False
     return earlier.stage is Stage.PRE_DEPLOY and subject.stage is Stage.POST_DEPLOY
 

@@ -68,7 +68,7 @@ def check_stages(
         return []  # E002 reports that.
     # Imported here, because most commands don't need these modules.
     from syzygy.utils import internals
-    from syzygy.utils.diagnosis import explained
+    from syzygy.utils.error_messages import explained
 
     checked_apps = app_configs or apps.get_app_configs()
     app_labels = {
@@ -99,8 +99,8 @@ def _check_backfills(loader: MigrationLoader) -> Iterator[Error]:
     if "syzygy.operations" not in sys.modules:
         return
     from syzygy import operations
-    from syzygy.analysis.description import flatten
     from syzygy.analysis.graph import find_exempt_migrations
+    from syzygy.analysis.operation_info import flatten
     from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
 
     checked = loader.graph.nodes.keys() - find_exempt_migrations(loader)
@@ -215,8 +215,8 @@ def _report_refusals(judged: "JudgedMigration") -> Iterator[Error]:
         SAFE_WAYS_TO_MOVE,
         find_copies_and_drops,
     )
+    from syzygy.checks.mixed_migrations import advise_on_refusal
     from syzygy.checks.operation import get_subjects
-    from syzygy.checks.splits import advise_on_refusal
     from syzygy.database.backends import get_backend
 
     subjects = get_subjects([judged], {}, get_backend(connections[DEFAULT_DB_ALIAS]))
@@ -352,7 +352,7 @@ def _find_ineffective_ignores() -> Iterator[str]:
 def _is_replaced(app_label: str, name: str) -> bool:
     """Return whether a squashed migration replaces a migration."""
     from syzygy.analysis.graph import find_squashes
-    from syzygy.utils.diagnosis import explained
+    from syzygy.utils.error_messages import explained
 
     try:
         with explained():

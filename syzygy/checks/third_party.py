@@ -101,7 +101,7 @@ def _is_running(subject: LintedOperation, schedule: Schedule) -> bool:
 def _only_leaves_state(drop: LintedOperation) -> bool:
     """Return whether an operation removes a field or a model, and keeps its data."""
     # A SeparateDatabaseAndState is a subject only if it has no database operations.
-    return drop.description.is_separate
+    return drop.info.is_separate
 
 
 def _keeps_accepting_writes(drop: LintedOperation, schedule: Schedule) -> bool:
@@ -144,7 +144,7 @@ def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
     advanced_keys = add_dependencies(keys, schedule)
     advanced = [judged for judged in schedule.judged if judged.key in advanced_keys]
     dependencies = [judged for judged in advanced if judged.key not in keys]
-    if any(part.is_about_rows for judged in dependencies for part in judged.parts):
+    if any(info.is_about_rows for judged in dependencies for info in judged.flattened):
         return ""  # Before the rollout, such a data migration would miss rows.
     stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
     failure = describe_failing_release(advanced, Stage.PRE_DEPLOY)

@@ -12,7 +12,7 @@ from django.core.management.base import OutputWrapper
 from syzygy.checks.system import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
-from syzygy.utils.diagnosis import explained, explained_in_notes, find_origin
+from syzygy.utils.error_messages import explained, explained_in_notes, find_origin
 from syzygy.utils.layout import MAX_WIDTH, highlight, wrap
 from syzygy.utils.output import at_verbosity, escaping_characters
 

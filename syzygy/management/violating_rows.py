@@ -5,7 +5,11 @@ from itertools import product
 
 from django.db.migrations import AlterField, Migration
 
-from syzygy.analysis.description import Description, FieldOrModel, describe_parts
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    OperationInfo,
+    analyze_migration,
+)
 from syzygy.database.rows.violations import (
     CountedRows,
     Outcome,
@@ -26,20 +30,22 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
     if schedule.is_backward or not schedule.postponed:
         return
     state = planner.state
-    earlier: list[Description] = []
+    earlier: list[OperationInfo] = []
     if not has_run:
         state = planner.database.read_schema(planner.history.get_state()).state
-        earlier = [part for each in schedule.running for part in describe_parts(each)]
+        earlier = [
+            info for each in schedule.running for info in analyze_migration(each)
+        ]
     for migration in schedule.postponed:
-        for part in describe_parts(migration):
-            fields = _find_fields(part)
+        for info in analyze_migration(migration):
+            fields = _find_fields(info)
             is_filled = any(is_backfill_of(*pair) for pair in product(earlier, fields))
             may_be_corrected = any(_may_correct(other, fields) for other in earlier)
-            earlier.append(part)
-            if is_filled or part.model is None:
+            earlier.append(info)
+            if is_filled or info.model is None:
                 continue
             for counted in count_violations(
-                part.app_label, [part.operation], state, planner.connection
+                info.app_label, [info.operation], state, planner.connection
             ):
                 # In a preview, the new fields don't exist yet.
                 if has_run or counted.outcome is not Outcome.NO_QUERY:
@@ -48,11 +54,11 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
                     )
 
 
-def _find_fields(part: Description) -> list[FieldOrModel]:
-    if part.model is None:
+def _find_fields(info: OperationInfo) -> list[FieldOrModel]:
+    if info.model is None:
         return []
-    names = find_restricted_fields(part.operation)
-    return [FieldOrModel(part.model, name) for name in names]
+    names = find_restricted_fields(info.operation)
+    return [FieldOrModel(info.model, name) for name in names]
 
 
 def _diagnose(
@@ -77,8 +83,8 @@ def _diagnose(
     return Diagnostic(level, headline, reason=counted.text, advice=advice)
 
 
-def _may_correct(part: Description, fields: Sequence[FieldOrModel]) -> bool:
-    operation = part.operation
-    if isinstance(operation, AlterField) and part.model:  # It may replace NULLs.
-        return FieldOrModel(part.model, operation.name) in fields
-    return part.is_about_rows and not isinstance(operation, Backfill)
+def _may_correct(info: OperationInfo, fields: Sequence[FieldOrModel]) -> bool:
+    operation = info.operation
+    if isinstance(operation, AlterField) and info.model:  # It may replace NULLs.
+        return FieldOrModel(info.model, operation.name) in fields
+    return info.is_about_rows and not isinstance(operation, Backfill)

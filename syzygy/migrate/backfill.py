@@ -15,8 +15,8 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.db.models import Q
 
-from syzygy.analysis.description import describe_parts
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze_migration
 from syzygy.analysis.sql.locks import ROW_LOCKS, Work
 from syzygy.analysis.states import ModelKey
 from syzygy.database.backends.statements import Access
@@ -127,7 +127,7 @@ def find_jobs(planner: Planner) -> tuple[list[Job], str]:
     schema_migrations = set()
     for migration in planner.selection.migrations:
         key = get_key(migration)
-        if not any(part.may_write_rows for part in describe_parts(migration)):
+        if not any(info.may_write_rows for info in analyze_migration(migration)):
             schema_migrations.add(key)
             continue
         if key not in postponed:

@@ -12,8 +12,12 @@ from django.db import DatabaseError
 from django.db.migrations import AlterField, Migration
 
 from syzygy import signals
-from syzygy.analysis.description import FieldOrModel, describe_parts, is_schema_only
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    analyze_migration,
+    is_schema_only,
+)
 from syzygy.analysis.sql.locks import ROW_LOCKS
 from syzygy.database.backends import errors, timeouts
 from syzygy.database.rows.violations import count_violations
@@ -251,7 +255,9 @@ class Reporter:
         *ancestors, _ = self.loader.graph.forwards_plan(get_key(migration))
         for field in _find_required_fields(migration):
             for earlier in map(self.loader.get_node, reversed(ancestors)):
-                if any(is_backfill_of(part, field) for part in describe_parts(earlier)):
+                if any(
+                    is_backfill_of(info, field) for info in analyze_migration(earlier)
+                ):
                     yield (
                         f"The Backfill of {field} in {earlier} doesn't run again. If "
                         "clients have written NULL since, first deploy code that "
@@ -319,8 +325,8 @@ class _StatementLog:
 
 
 def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:
-    for part in describe_parts(migration):
-        operation = part.operation
+    for info in analyze_migration(migration):
+        operation = info.operation
         if isinstance(operation, AlterField) and not operation.field.null:
             model = migration.app_label, operation.model_name_lower
             yield FieldOrModel(model, operation.name)

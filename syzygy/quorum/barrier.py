@@ -16,7 +16,7 @@ from syzygy.database.backends import get_backend
 from syzygy.database.journal.lock import LockUnavailable, migration_lock
 from syzygy.quorum.backends.cache import CacheQuorum
 from syzygy.quorum.membership import Party, QuorumFailed
-from syzygy.utils.diagnosis import summarize
+from syzygy.utils.error_messages import summarize
 
 POLL_INTERVAL = 0.2  # Seconds.
 _ADVISE_ON_CACHE = """\

@@ -50,8 +50,8 @@ class Footprint:
         return tables | {reference.target for reference in self.references}
 
 
-class _TablePart(NamedTuple):
-    """A part of a table. ``definition`` changes whenever an operation replaces it."""
+class _TableObject(NamedTuple):
+    """An object of a table. ``definition`` changes when an operation replaces it."""
 
     definition: object
     references: frozenset[Reference] = frozenset()
@@ -71,15 +71,15 @@ def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
     return Footprint(added, removed, altered, references)
 
 
-def _list_elements(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TablePart]]:
+def _list_elements(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableObject]]:
     for model, model_state in state.models.items():
         options = model_state.options
         if not has_table(options):
             continue
         table = get_table(model, state.models)
-        yield ColumnOrTable(table), _TablePart(definition=None)
+        yield ColumnOrTable(table), _TableObject(definition=None)
         for constraint in options.get("constraints", ()):
-            yield ColumnOrTable(table, constraint.name), _TablePart(constraint)
+            yield ColumnOrTable(table, constraint.name), _TableObject(constraint)
         unique_sets = get_unique_sets(options.get("unique_together"))
         for name, field in model_state.fields.items():
             own_sets = {names for names in unique_sets if name in names}
@@ -88,7 +88,7 @@ def _list_elements(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableP
             place = _locate(state, model, name, field)
             if place.table:
                 references = _find_references(state, model, field, place.table)
-                yield place, _TablePart(definition, frozenset(references))
+                yield place, _TableObject(definition, frozenset(references))
 
 
 def _locate(

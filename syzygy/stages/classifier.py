@@ -21,16 +21,16 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy import conf
-from syzygy.analysis.description import (
-    Description,
-    Effect,
-    FieldOrModel,
-    describe,
-    get_parts,
-)
 from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
 from syzygy.analysis.naming import name_operation
+from syzygy.analysis.operation_info import (
+    Effect,
+    FieldOrModel,
+    OperationInfo,
+    analyze,
+    flatten_infos,
+)
 from syzygy.analysis.states import ModelKey, State, copy_models
 from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table_changes
 from syzygy.constants import Stage
@@ -73,7 +73,7 @@ class Refusal(NamedTuple):
 class JudgedOperation(NamedTuple):
     """An operation at its position in a migration, with its verdict."""
 
-    description: Description
+    info: OperationInfo
     verdict: Verdict
     # What the operation drops that the old release writes to.
     drops: Sequence[Drop] = ()
@@ -83,7 +83,7 @@ class JudgedOperation(NamedTuple):
     @property
     def operation(self) -> Operation:
         """The operation itself."""
-        return self.description.operation
+        return self.info.operation
 
     @property
     def is_expandable(self) -> bool:
@@ -123,9 +123,9 @@ class JudgedMigration(NamedTuple):
         return self.migration.app_label, self.migration.name
 
     @property
-    def parts(self) -> list[Description]:
+    def flattened(self) -> list[OperationInfo]:
         """The operations, with those that are nested in them."""
-        return get_parts(judged.description for judged in self.operations)
+        return flatten_infos(judged.info for judged in self.operations)
 
     @property
     def has_chosen_stage(self) -> bool:
@@ -185,22 +185,22 @@ def _judge_and_apply(
         inherited = [backfilled.get(key, set()) for key in migration.dependencies]
         new_release.backfilled = set().union(*inherited)
         models_before = dict(state.models)
-        descriptions = describe(migration.operations, migration.app_label)
-        deleted_models = _get_deleted_models(descriptions)
-        converted_fields = _get_converted_fields(descriptions)
+        infos = analyze(migration.operations, migration.app_label)
+        deleted_models = _get_deleted_models(infos)
+        converted_fields = _get_converted_fields(infos)
         operations = []
-        for description in descriptions:
-            judged = _judge_operation(description, state, new_release)
-            if description.model in deleted_models:
+        for info in infos:
+            judged = _judge_operation(info, state, new_release)
+            if info.model in deleted_models:
                 judged = _revise_for_deleted_model(judged)
-            elif description.added in converted_fields:
+            elif info.added in converted_fields:
                 judged = _revise_for_conversion(judged)
             operations.append(judged)
-            new_release.add(description, state)
+            new_release.add(info, state)
             if _is_post_deploy_data_migration(judged, migration):
                 new_release.add_backfill(migration.app_label)
             if known:
-                description.operation.state_forwards(migration.app_label, state)
+                info.operation.state_forwards(migration.app_label, state)
         backfilled[migration.app_label, migration.name] = new_release.backfilled
 
         replacements = [
@@ -253,20 +253,20 @@ def judge_rollouts(
 
 
 def _judge_operation(
-    description: Description, state: ProjectState, new_release: NewRelease
+    info: OperationInfo, state: ProjectState, new_release: NewRelease
 ) -> JudgedOperation:
     return JudgedOperation(
-        description=description,
-        verdict=judge(description.operation, description.app_label, state, new_release),
-        drops=find_drops(description, state, new_release),
-        table_changes=list(find_table_changes(description, state)),
+        info=info,
+        verdict=judge(info.operation, info.app_label, state, new_release),
+        drops=find_drops(info, state, new_release),
+        table_changes=list(find_table_changes(info, state)),
     )
 
 
 def _is_post_deploy_data_migration(
     judged: JudgedOperation, migration: Migration
 ) -> bool:
-    if judged.description.effect is not Effect.DATA_ONLY:
+    if judged.info.effect is not Effect.DATA_ONLY:
         return False
     verdict = find_declared(migration) or judged.verdict
     return verdict.required_stage is Stage.POST_DEPLOY
@@ -288,16 +288,16 @@ def _revise_for_conversion(judged: JudgedOperation) -> JudgedOperation:
     return judged
 
 
-def _get_deleted_models(descriptions: Iterable[Description]) -> set[ModelKey]:
-    drops = [description.dropped for description in descriptions]
+def _get_deleted_models(infos: Iterable[OperationInfo]) -> set[ModelKey]:
+    drops = [info.dropped for info in infos]
     return {drop.model for drop in drops if drop and not drop.name}
 
 
-def _get_converted_fields(descriptions: Iterable[Description]) -> set[FieldOrModel]:
+def _get_converted_fields(infos: Iterable[OperationInfo]) -> set[FieldOrModel]:
     """Return the new fields that a ``ConvertFields`` computes."""
     fields = set()
-    for description in descriptions:
-        fields.update(description.converted_fields)
+    for info in infos:
+        fields.update(info.converted_fields)
     return fields
 
 
@@ -346,7 +346,7 @@ def _find_preparations(
     positions = []
     precedes_restriction = False
     for position in reversed(range(len(operations))):
-        description = operations[position].description
+        info = operations[position].info
         verdict = operations[position].verdict
         is_obeyed = verdict.has(Trait.OBEYED)
         if precedes_restriction and verdict.code == OPAQUE.code:
@@ -355,7 +355,7 @@ def _find_preparations(
             # The operation names no model, so any new field counts.
             precedes_restriction = not models_with_new_fields
         elif _is_post_deploy_restriction(verdict) or (is_post_deploy and is_obeyed):
-            precedes_restriction = description.model not in models_with_new_fields
+            precedes_restriction = info.model not in models_with_new_fields
         else:
             precedes_restriction = False
     return positions
@@ -380,7 +380,7 @@ def _decide(
     """
     verdict, first_part = _choose_stage(migration, operations, replacements)
     for position, item in enumerate(operations):
-        if not any(part.is_stop for part in item.description.parts):
+        if not any(info.is_stop for info in item.info.flattened):
             continue
         if first_part:
             is_postponed = position not in first_part
@@ -529,19 +529,19 @@ def _divide(
     before the rollout.
     """
     positions = []
-    postponed: list[Description] = []
+    postponed: list[OperationInfo] = []
     for position, item in enumerate(operations):
         if stages[position] is Stage.POST_DEPLOY:
             can_run_first = False
         else:
-            can_run_first = can_swap([item.description], postponed)
+            can_run_first = can_swap([item.info], postponed)
 
         if can_run_first:
             positions.append(position)
         elif item.verdict.required_stage is Stage.PRE_DEPLOY:
             return None
         else:
-            postponed.append(item.description)
+            postponed.append(item.info)
     return positions
 
 
@@ -617,7 +617,7 @@ def _explain_conflict(
         f"{name_operation(pre_deploy.operation)}: {requirement}.\n"
         f"{name_operation(post_deploy.operation)}: has to run after the rollout."
     )
-    # For a file that the project can edit, checks/splits.py has the details.
+    # For a file that the project can edit, checks/mixed_migrations.py has the details.
     fix = "Split the migration, so that each stage has a file of its own."
     if migration.replaces:
         fix = "Squash the migrations that it replaces only after they are deployed."

@@ -9,9 +9,9 @@ from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.utils import field_references
 
-from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.fields import find_field
 from syzygy.analysis.graph import MigrationKey, get_migration
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.analysis.states import State
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
@@ -59,9 +59,9 @@ def find_unrelated_fields(
 
 
 def _find_drops(migration: Migration) -> list[FieldOrModel]:
-    return [part.dropped for part in describe_parts(migration) if part.dropped]
+    return [info.dropped for info in analyze_migration(migration) if info.dropped]
 
 
 def _renames_model(graph: MigrationGraph, key: MigrationKey) -> bool:
-    parts = describe_parts(get_migration(graph, key))
-    return any(part.renamed and not part.renamed.old.name for part in parts)
+    infos = analyze_migration(get_migration(graph, key))
+    return any(info.renamed and not info.renamed.old.name for info in infos)

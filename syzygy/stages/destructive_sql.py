@@ -6,7 +6,7 @@ from django.db.migrations import Migration, RemoveConstraint, RemoveIndex
 from django.db.migrations.operations.base import OperationCategory
 
 from syzygy import conf
-from syzygy.analysis.description import Description
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.sql.actions import find_destructive_keyword
 from syzygy.exceptions import AmbiguousStage
 from syzygy.stages.recipes import IMPORT_STAGE
@@ -31,7 +31,7 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
                 continue
             if item.verdict.code == KEEP_COLUMN.code:  # It only drops NOT NULL.
                 continue
-            evidence = _find_evidence(item.description)
+            evidence = _find_evidence(item.info)
             if evidence and schedule.is_running(judged, position):
                 error = _destructive_sql_error(migration, evidence)
                 yield Problem(migration, error, cause=None)
@@ -51,23 +51,23 @@ def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStag
     return AmbiguousStage(migration, reason, fix)
 
 
-def _find_evidence(description: Description) -> str | None:
-    if description.declared_stage:
+def _find_evidence(info: OperationInfo) -> str | None:
+    if info.declared_stage:
         return None
-    for nested in description.database_operations:
+    for nested in info.database_operations:
         evidence = _find_evidence(nested)
         if evidence:
             return evidence
-    if _is_unknown_removal(description):
-        return f'"{description.operation.describe()}" is a removal'
-    keyword = find_destructive_keyword(description.sql)
+    if _is_unknown_removal(info):
+        return f'"{info.operation.describe()}" is a removal'
+    keyword = find_destructive_keyword(info.sql)
     return f"Its SQL contains {keyword}" if keyword else None
 
 
-def _is_unknown_removal(description: Description) -> bool:
-    operation = description.operation
+def _is_unknown_removal(info: OperationInfo) -> bool:
+    operation = info.operation
     # The built-in rules know what these remove, and when that is safe.
     if isinstance(operation, RemoveConstraint | RemoveIndex):
         return False
     is_removal = operation.category == OperationCategory.REMOVAL
-    return is_removal and description.is_custom and not has_project_rule(operation)
+    return is_removal and info.is_custom and not has_project_rule(operation)

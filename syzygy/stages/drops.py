@@ -6,7 +6,6 @@ from typing import NamedTuple
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.description import Description, FieldOrModel
 from syzygy.analysis.fields import (
     find_field,
     get_column,
@@ -14,6 +13,7 @@ from syzygy.analysis.fields import (
     get_table,
     has_through_model,
 )
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
@@ -32,15 +32,13 @@ class Drop(NamedTuple):
         return str(FieldOrModel(self.model, self.name))
 
 
-def find_drops(
-    description: Description, state: ProjectState, new: NewRelease
-) -> list[Drop]:
+def find_drops(info: OperationInfo, state: ProjectState, new: NewRelease) -> list[Drop]:
     """Return what an operation drops that the old release writes to.
 
     ``state`` and ``new`` are as for :func:`~syzygy.stages.rules.registry.judge`.
     """
     drops = []
-    for drop in _find_all(description, state):
+    for drop in _find_all(info, state):
         field_key = (*drop.model, drop.name)
         is_new = drop.model in new.models or field_key in new.fields
         if not is_new and drop not in drops:
@@ -48,21 +46,21 @@ def find_drops(
     return drops
 
 
-def _find_all(description: Description, state: ProjectState) -> Iterator[Drop]:
-    if description.is_separate:
-        removals = _get_removals(description)
-        for nested in [*description.database_operations, *removals]:
+def _find_all(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
+    if info.is_separate:
+        removals = _get_removals(info)
+        for nested in [*info.database_operations, *removals]:
             yield from _find_all(nested, state)
-    elif description.sql_drops:
-        yield from _find_by_table(description, state)
-    elif description.dropped:
-        verdict = judge(description.operation, description.app_label, state)
+    elif info.sql_drops:
+        yield from _find_by_table(info, state)
+    elif info.dropped:
+        verdict = judge(info.operation, info.app_label, state)
         # A proxy, for example, has no table.
         if verdict.code != NO_EFFECT.code:
-            yield from _find_by_name(description.dropped, state)
+            yield from _find_by_name(info.dropped, state)
 
 
-def _get_removals(separate: Description) -> list[Description]:
+def _get_removals(separate: OperationInfo) -> list[OperationInfo]:
     """Return the operations that remove a field or a model, for a later drop."""
     nested = separate.state_operations
     if any(other.added and other.added.name for other in nested):
@@ -82,10 +80,9 @@ def _find_by_name(dropped: FieldOrModel, state: ProjectState) -> Iterator[Drop]:
         yield Drop(model, name, field)
 
 
-def _find_by_table(description: Description, state: ProjectState) -> Iterator[Drop]:
+def _find_by_table(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
     dropped = {
-        (action.table.lower(), action.column.lower())
-        for action in description.sql_drops
+        (action.table.lower(), action.column.lower()) for action in info.sql_drops
     }
     tables = {table for table, column in dropped if not column}
     for model, model_state in state.models.items():

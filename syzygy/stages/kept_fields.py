@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
-from syzygy.analysis.description import FieldOrModel, describe_parts
 from syzygy.analysis.graph import get_migration
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.exceptions import StageError
 from syzygy.stages.recipes import EXPLAIN
 from syzygy.stages.split import get_key
@@ -23,20 +23,20 @@ def find_kept_fields(
 
     Any later migration of the ``graph`` may remove them.
     """
-    for part in describe_parts(migration):
-        conversion = part.conversion
-        if conversion is None or part.model is None:
+    for info in analyze_migration(migration):
+        conversion = info.conversion
+        if conversion is None or info.model is None:
             continue
         removed: set[FieldOrModel | None] = set()
         for key in graph.backwards_plan(get_key(migration)):
-            later_parts = describe_parts(get_migration(graph, key))
-            removed.update(later.dropped for later in later_parts)
+            later_infos = analyze_migration(get_migration(graph, key))
+            removed.update(later.dropped for later in later_infos)
         kept = [
             name
             for name in conversion.backwards
-            if FieldOrModel(part.model, name) not in removed
+            if FieldOrModel(info.model, name) not in removed
         ]
-        if not kept or FieldOrModel(part.model) in removed:
+        if not kept or FieldOrModel(info.model) in removed:
             continue
         names = ", ".join(kept)
         reason = (

@@ -7,7 +7,6 @@ from typing import TypeAlias
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import Description, FieldOrModel, Rename
 from syzygy.analysis.fields import (
     find_field,
     get_column,
@@ -17,6 +16,7 @@ from syzygy.analysis.fields import (
     has_column,
     has_table,
 )
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, Rename
 from syzygy.analysis.restrictions import RestrictionLog
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.old_release import OldRelease
@@ -50,18 +50,18 @@ class NewRelease:
     # What is certain about the rows that the old release writes.
     old_release: OldRelease = dataclasses.field(default_factory=OldRelease)
 
-    def add(self, description: Description, state: ProjectState) -> None:
+    def add(self, info: OperationInfo, state: ProjectState) -> None:
         """Record an operation. ``state`` is the state before it."""
-        if description.added:
-            self._add(description.added)
-        elif description.dropped:
-            self._drop(description.dropped, state)
-        elif description.renamed:
-            self._rename(description.renamed, state)
-        model = description.model
+        if info.added:
+            self._add(info.added)
+        elif info.dropped:
+            self._drop(info.dropped, state)
+        elif info.renamed:
+            self._rename(info.renamed, state)
+        model = info.model
         if model is not None:
-            self.restrictions.record(description, model, state)
-        for nested in _get_nested_operations(description):
+            self.restrictions.record(info, model, state)
+        for nested in _get_nested_operations(info):
             self.add(nested, state)
 
     def add_backfill(self, app_label: str) -> None:
@@ -112,15 +112,15 @@ class NewRelease:
             self.tables.add(join_table)
 
 
-def _get_nested_operations(description: Description) -> Iterable[Description]:
+def _get_nested_operations(info: OperationInfo) -> Iterable[OperationInfo]:
     """Return the nested operations that tell how the releases differ."""
-    if not description.is_separate:
-        return description.state_operations
+    if not info.is_separate:
+        return info.state_operations
     # The old release still uses the table of a model that is only deleted from the
     # state.
     deletions = [
         nested
-        for nested in description.state_operations
+        for nested in info.state_operations
         if isinstance(nested.operation, ops.DeleteModel)
     ]
-    return [*description.database_operations, *deletions]
+    return [*info.database_operations, *deletions]

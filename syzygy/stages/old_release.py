@@ -31,7 +31,6 @@ from syzygy.analysis.constraints import (
     find_constraints,
     read_constraint,
 )
-from syzygy.analysis.description import Description, Effect, describe_parts
 from syzygy.analysis.fields import (
     find_field,
     find_model,
@@ -39,6 +38,7 @@ from syzygy.analysis.fields import (
     get_column,
     is_automatic_timestamp,
 )
+from syzygy.analysis.operation_info import Effect, OperationInfo, analyze_migration
 from syzygy.analysis.sql.actions import find_unique_indexes
 from syzygy.analysis.sql.text import SQL, get_scripts
 from syzygy.analysis.states import ModelKey
@@ -69,8 +69,8 @@ class OldRelease:
     ) -> None:
         self._replacements = replacements
         self._migrations = migrations
-        self._parts = [
-            part for migration in migrations for part in describe_parts(migration)
+        self._flattened = [
+            info for migration in migrations for info in analyze_migration(migration)
         ]
         # Copies, because the operations modify the state. There is often only one
         # migration, so that most models need no copy.
@@ -79,7 +79,7 @@ class OldRelease:
         # The models that lose a field or are deleted, as the old release has them.
         self.shrinking_models: dict[ModelKey, ModelState] = {}
         if state is not None:
-            shrinking = {part.dropped.model for part in self._parts if part.dropped}
+            shrinking = {info.dropped.model for info in self._flattened if info.dropped}
             for model in shrinking & state.models.keys():
                 self.shrinking_models[model] = state.models[model].clone()
             for model in self._find_restricted_models(state):
@@ -95,10 +95,10 @@ class OldRelease:
             ops.AlterUniqueTogether,
             ops.RenameModel,
         )
-        for part in self._parts:
-            if part.model and isinstance(part.operation, restricting):
-                yield part.model
-            for index in find_unique_indexes(part.sql):
+        for info in self._flattened:
+            if info.model and isinstance(info.operation, restricting):
+                yield info.model
+            for index in find_unique_indexes(info.sql):
                 model = find_model(index.table, state.models)
                 if model:
                     yield model
@@ -154,18 +154,18 @@ class OldRelease:
         """Return the fields that are new or become required, as its rows have them."""
         old_fields = self._models[model].fields if model in self._models else {}
         fields = {}
-        for part in self._parts:
-            operation = part.operation
-            if part.model != model:
+        for info in self._flattened:
+            operation = info.operation
+            if info.model != model:
                 continue
             if isinstance(operation, ops.AddField) and not operation.field.generated:
                 fields[operation.name] = operation.field
             elif isinstance(operation, ops.AlterField) and operation.name in old_fields:
                 if old_fields[operation.name].null and not operation.field.null:
                     fields[operation.name] = old_fields[operation.name]
-            elif part.renamed and part.renamed.old.name in fields:
-                fields[part.renamed.new.name] = fields.pop(part.renamed.old.name)
-            for converted in part.converted_fields:
+            elif info.renamed and info.renamed.old.name in fields:
+                fields[info.renamed.new.name] = fields.pop(info.renamed.old.name)
+            for converted in info.converted_fields:
                 fields.pop(converted.name, None)
         return fields
 
@@ -202,10 +202,10 @@ class OldRelease:
     def _may_set(self, model: ModelKey, name: str, field: Field) -> bool:
         """Return whether the rollout may set a new field in old-release rows."""
         column = get_column(name, field)
-        for part in self._parts:
-            if _may_set_column(part.sql, column):
+        for info in self._flattened:
+            if _may_set_column(info.sql, column):
                 return True
-            if _names_model(part, model) and _may_set_field(part, name):
+            if _names_model(info, model) and _may_set_field(info, name):
                 return True
         return False
 
@@ -254,28 +254,28 @@ def _may_set_column(sql: SQL, column: str) -> bool:
     return column.lower() in text and _SETS_COLUMN.search(text) is not None
 
 
-def _names_model(part: Description, model: ModelKey) -> bool:
+def _names_model(info: OperationInfo, model: ModelKey) -> bool:
     """Return whether an operation may affect the fields of a model."""
-    if part.renamed:
-        return model in {part.renamed.old.model, part.renamed.new.model}
+    if info.renamed:
+        return model in {info.renamed.old.model, info.renamed.new.model}
     # In doubt, a custom operation changes the model that it has an attribute for.
-    model_name = str(getattr(part.operation, "model_name", ""))
-    return (part.app_label, model_name.lower()) == model
+    model_name = str(getattr(info.operation, "model_name", ""))
+    return (info.app_label, model_name.lower()) == model
 
 
-def _may_set_field(part: Description, name: str) -> bool:
+def _may_set_field(info: OperationInfo, name: str) -> bool:
     """Return whether an operation on a model may give values to one of its fields."""
-    operation = part.operation
+    operation = info.operation
     if isinstance(operation, ops.RenameModel):
         return True  # Operations on the other name of the model aren't examined.
-    if part.renamed:
-        return name in {part.renamed.old.name, part.renamed.new.name}
+    if info.renamed:
+        return name in {info.renamed.old.name, info.renamed.new.name}
     if isinstance(operation, ops.AddField | ops.AlterField):
         return operation.name == name and not _is_null_if_omitted(operation.field)
-    if part.conversion:
-        return name in part.conversion.forwards
+    if info.conversion:
+        return name in info.conversion.forwards
     # An operation of a third-party app may create a trigger.
-    return part.effect is Effect.UNKNOWN
+    return info.effect is Effect.UNKNOWN
 
 
 class _NotSimple(Exception):

@@ -26,7 +26,6 @@ from django.db.models.expressions import Combinable
 
 from syzygy import conf
 from syzygy.analysis import dynamic_code
-from syzygy.analysis.description import Description
 from syzygy.analysis.dynamic_code import Explanation, Reach
 from syzygy.analysis.fields import (
     get_column,
@@ -35,6 +34,7 @@ from syzygy.analysis.fields import (
     get_related_model,
     get_table,
 )
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.sql.text import parse
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.classifier import JudgedMigration
@@ -67,8 +67,8 @@ class Mentions:
     # The names, and the words of the strings and of lookups, in lower case.
     words: set[str] = field(default_factory=set)
     # Why the data migration may use more than it mentions, or "" if it is readable.
-    obstacle: str = ""
-    # The models that the obstacle concerns.
+    why_unreadable: str = ""
+    # The models that the unreadable code may use.
     reach: Reach = Reach.ALL_MODELS
     # Its Python functions and their helpers.
     functions: list[FunctionType] = field(default_factory=list)
@@ -112,7 +112,7 @@ class Mentions:
     def may_hide_use(self, model: ModelKey, models: Models) -> bool:
         """Return whether the code may use a model's fields without mentioning them."""
         if self.reach is Reach.ALL_MODELS:
-            return bool(self.obstacle)
+            return bool(self.why_unreadable)
         if not any(self._names_model(other, models) for other in models):
             return True  # It gets its models in a way that Syzygy doesn't know.
         # A computed name may also be that of a relation.
@@ -222,7 +222,7 @@ def _get_reverse_names(owner: ModelKey, relation: Field, models: Models) -> list
 
 
 def read_mentions(
-    description: Description,
+    info: OperationInfo,
     judged: JudgedMigration,
     *,
     only_copies: bool = False,
@@ -233,10 +233,10 @@ def read_mentions(
     ``judged`` is its migration. With ``only_copies``, leave out the SQL statements that
     can't copy a value. With ``is_backward``, read what reverts the operation.
     """
-    operation = description.operation
-    if description.is_sql:
-        sql = description.reverse_sql if is_backward else description.sql
-        mentions = Mentions(obstacle=dynamic_code.explain_sql(sql))
+    operation = info.operation
+    if info.is_sql:
+        sql = info.reverse_sql if is_backward else info.sql
+        mentions = Mentions(why_unreadable=dynamic_code.explain_sql(sql))
         for statement in parse(sql):
             if not only_copies or statement.search(dynamic_code.COPIES):
                 mentions.add_string(statement.sql)
@@ -256,7 +256,7 @@ def read_mentions(
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
         explanation = Explanation(f"it imports {from_row} when it runs")
-    reader.mentions.obstacle, reader.mentions.reach = explanation
+    reader.mentions.why_unreadable, reader.mentions.reach = explanation
     return reader.mentions
 
 

@@ -18,8 +18,8 @@ from syzygy.analysis.constraints import (
     find_constraints,
     read_constraint,
 )
-from syzygy.analysis.description import Description, describe, describe_parts
 from syzygy.analysis.fields import has_table
+from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import copy_models
 from syzygy.constants import Stage
@@ -135,11 +135,11 @@ def find_replacements(
     if a constraint may be added. Removals and additions by SQL count only if their
     state operations show them.
     """
-    parts = [part for migration in migrations for part in describe_parts(migration)]
-    if not any(get_declarations(part) for part in parts):
+    infos = [info for migration in migrations for info in analyze_migration(migration)]
+    if not any(get_declarations(info) for info in infos):
         return []
     additions = ops.AddConstraint, ops.AddField, ops.AddIndex, ops.CreateModel
-    if all(isinstance(part.operation, additions) for part in parts):
+    if all(isinstance(info.operation, additions) for info in infos):
         return []  # That spares a copy of all models.
     old_state = get_state()
     pairs = list(_pair_changes(migrations, copy_models(old_state)))
@@ -160,9 +160,9 @@ def _pair_changes(
     additions: list[ConstraintChange] = []
     for migration in migrations:
         app_label = migration.app_label
-        descriptions = describe(migration.operations, app_label)
-        for position, description in enumerate(descriptions):
-            removed, added = _read_changes(description, state)
+        infos = analyze(migration.operations, app_label)
+        for position, info in enumerate(infos):
+            removed, added = _read_changes(info, state)
             for old in removed:
                 removal = ConstraintChange(old, migration, position)
                 removals.append(removal)
@@ -180,7 +180,7 @@ def _pair_changes(
                 for removal in removals:
                     if new.overlaps(removal.constraint):
                         yield Replacement(removal, addition, adds_first=False)
-            description.operation.state_forwards(app_label, state)
+            info.operation.state_forwards(app_label, state)
 
 
 def _matters(
@@ -209,9 +209,9 @@ def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
     return has_own_addition and has_own_removal
 
 
-def get_declarations(part: Description) -> list[Declaration]:
+def get_declarations(info: OperationInfo) -> list[Declaration]:
     """Return the constraints that an operation declares. They may exist already."""
-    operation = part.operation
+    operation = info.operation
     if isinstance(operation, ops.AddConstraint):
         return [operation.constraint]
     if isinstance(operation, ops.AlterUniqueTogether):
@@ -221,9 +221,9 @@ def get_declarations(part: Description) -> list[Declaration]:
     return []
 
 
-def _is_superseded(constraint: Constraint, part: Description) -> bool:
+def _is_superseded(constraint: Constraint, info: OperationInfo) -> bool:
     """Return whether an operation removes a constraint, or declares it anew."""
-    operation = part.operation
+    operation = info.operation
     if isinstance(operation, ops.RemoveConstraint):
         return constraint.name == operation.name
     if isinstance(operation, ops.AlterField):
@@ -233,22 +233,22 @@ def _is_superseded(constraint: Constraint, part: Description) -> bool:
 
 
 def _read_changes(
-    description: Description, state: ProjectState
+    info: OperationInfo, state: ProjectState
 ) -> tuple[list[Constraint], list[Constraint]]:
     """Return the constraints that an operation removes, and those that it adds."""
     removed: list[Constraint] = []
     added: list[Constraint] = []
-    for part in description.parts:
-        model = part.model
+    for nested in info.flattened:
+        model = nested.model
         if model is None or model not in state.models:
             continue
         if not has_table(state.models[model].options):
             continue
         constraints = find_constraints(model, state)
-        before = [each for each in constraints if _is_superseded(each, part)]
+        before = [each for each in constraints if _is_superseded(each, nested)]
         after = [
             read_constraint(declaration, model, state)
-            for declaration in get_declarations(part)
+            for declaration in get_declarations(nested)
         ]
         # The database operations and the state operations may say the same.
         removed += [each for each in before if each not in after + removed]

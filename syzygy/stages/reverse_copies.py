@@ -9,9 +9,9 @@ from collections.abc import Iterator, Sequence
 
 from django.db.migrations import Migration
 
-from syzygy.analysis.description import Description, Effect, describe
 from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.fields import get_column, get_related_model, get_table
+from syzygy.analysis.operation_info import Effect, OperationInfo, analyze
 from syzygy.analysis.sql.text import parse
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
@@ -28,23 +28,23 @@ _WRITING_METHODS = {
 }
 
 
-def find_reversed_code(migration: Migration) -> list[Description]:
+def find_reversed_code(migration: Migration) -> list[OperationInfo]:
     """Return the operations of a migration that may write rows when reverted."""
-    parts = []
-    for description in describe(migration.operations, migration.app_label):
-        parts += description.running_parts
-    return [part for part in parts if _may_write_in_reverse(part)]
+    infos = []
+    for info in analyze(migration.operations, migration.app_label):
+        infos += info.running_operations
+    return [nested for nested in infos if _may_write_in_reverse(nested)]
 
 
-def _may_write_in_reverse(part: Description) -> bool:
-    if part.conversion or not part.operation.reversible:
+def _may_write_in_reverse(info: OperationInfo) -> bool:
+    if info.conversion or not info.operation.reversible:
         return False
-    if part.is_sql:
-        writes = any(each.search(_WRITING_SQL) for each in parse(part.reverse_sql))
-        return writes or bool(explain_sql(part.reverse_sql))
-    if part.effect is not Effect.DATA_ONLY:
+    if info.is_sql:
+        writes = any(each.search(_WRITING_SQL) for each in parse(info.reverse_sql))
+        return writes or bool(explain_sql(info.reverse_sql))
+    if info.effect is not Effect.DATA_ONLY:
         return False
-    return runs_project_code(part.operation, is_backward=True)
+    return runs_project_code(info.operation, is_backward=True)
 
 
 def find_refills(
@@ -59,9 +59,9 @@ def find_refills(
     for later in rollout[keys.index(judged.key) + 1 :]:
         for item in later.operations:
             restored += item.drops
-    for part in find_reversed_code(judged.migration):
-        mentions = read_mentions(part, judged, only_copies=True, is_backward=True)
-        if not part.is_sql and mentions.names.isdisjoint(_WRITING_METHODS):
+    for info in find_reversed_code(judged.migration):
+        mentions = read_mentions(info, judged, only_copies=True, is_backward=True)
+        if not info.is_sql and mentions.names.isdisjoint(_WRITING_METHODS):
             continue
         for drop in restored:
             if mentions.has_source(drop, judged.models, judged.new_release.old_release):
@@ -95,11 +95,11 @@ def find_written_tables(judged: JudgedMigration, applied: Models) -> Iterator[st
     ``applied`` has the models before the rollback. Yields "any table" if in doubt.
     """
     models = {**applied, **judged.models}
-    for part in find_reversed_code(judged.migration):
-        mentions = read_mentions(part, judged, is_backward=True)
+    for info in find_reversed_code(judged.migration):
+        mentions = read_mentions(info, judged, is_backward=True)
         used = {model for model in models if mentions.has_model(model, models)}
-        is_empty = not part.is_sql and not mentions.names
-        if mentions.obstacle or not (used or is_empty):
+        is_empty = not info.is_sql and not mentions.names
+        if mentions.why_unreadable or not (used or is_empty):
             yield "any table"
         if "delete" in mentions.words:
             # The deletion may cascade.

@@ -7,7 +7,7 @@ code of the refused release, a plain ``migrate`` loses what the old release writ
 
 from django.db.migrations import Migration
 
-from syzygy.analysis.description import describe_parts
+from syzygy.analysis.operation_info import analyze_migration
 from syzygy.exceptions import AmbiguousPlan
 from syzygy.stages.rules.verdicts import AMBIGUOUS, Trait, Verdict, unsafe
 
@@ -20,7 +20,7 @@ DEPLOY_IN_TURN = (
 
 def has_stop(migration: Migration) -> bool:
     """Return whether a migration contains a ``RequiredStop``."""
-    return any(part.is_stop for part in describe_parts(migration))
+    return any(info.is_stop for info in analyze_migration(migration))
 
 
 def refuse_postponed_stop(migration: Migration) -> Verdict:

@@ -12,7 +12,7 @@ from django.db.migrations import AddConstraint, Migration, RemoveConstraint
 from django.db.migrations.state import ProjectState
 from django.db.models import BaseConstraint, UniqueConstraint
 
-from syzygy.analysis.description import Description
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.rules.verdicts import SafeIn
@@ -39,7 +39,7 @@ def _find_omitted(
     rollout: Sequence[JudgedMigration],
     state: ProjectState,
     connection: BaseDatabaseWrapper,
-) -> Iterator[Description]:
+) -> Iterator[OperationInfo]:
     """Yield the operations that add or remove a constraint which Django omits."""
     # By their model and their name.
     constraints: dict[tuple[ModelKey | None, str], BaseConstraint] = {
@@ -49,18 +49,18 @@ def _find_omitted(
     }
     constraint: BaseConstraint | None
     for judged in rollout:
-        for part in judged.parts:
-            operation = part.operation
+        for info in judged.flattened:
+            operation = info.operation
             if isinstance(operation, AddConstraint):
                 constraint = operation.constraint
-                constraints[part.model, constraint.name] = constraint
+                constraints[info.model, constraint.name] = constraint
             elif isinstance(operation, RemoveConstraint):
-                constraint = constraints.get((part.model, operation.name))
+                constraint = constraints.get((info.model, operation.name))
             else:
                 continue
             # A subclass of either may have SQL of its own.
-            if not part.is_custom and is_unsupported(constraint, connection):
-                yield part
+            if not info.is_custom and is_unsupported(constraint, connection):
+                yield info
 
 
 def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool:
@@ -70,19 +70,19 @@ def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool
     return not internals.supports_unique_constraint(connection, declaration)
 
 
-def _revise(judged: JudgedMigration, omitted: set[Description]) -> JudgedMigration:
+def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigration:
     """Return a migration in which the ``omitted`` operations need no stage."""
     if judged.verdict.safe:
         # The schedule skips a constraint that the rollout both adds and removes.
         reversals = judged.new_release.restrictions.reversals
         removals = [reversal.lifting for reversal in reversals.values()]
         omitted = omitted.difference(reversals, removals)
-    if omitted.isdisjoint(judged.parts):
+    if omitted.isdisjoint(judged.flattened):
         return judged
     operations = []
     for item in judged.operations:
-        is_omitted = bool(item.description.parts) and omitted.issuperset(
-            item.description.parts
+        is_omitted = bool(item.info.flattened) and omitted.issuperset(
+            item.info.flattened
         )
         if is_omitted and item.verdict.required_stage and not item.verdict.is_declared:
             revised = item.verdict._replace(safe_in=SafeIn.EITHER_STAGE, reason=_REASON)

@@ -14,7 +14,7 @@ from syzygy.database.journal.records import Status
 from syzygy.management.commands import migrate
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.waiting import Removals
-from syzygy.utils.diagnosis import explained
+from syzygy.utils.error_messages import explained
 
 if TYPE_CHECKING:
     from django_tenants.postgresql_backend.base import DatabaseWrapper

@@ -1,6 +1,9 @@
 """What all other folders build on. Nothing here judges or runs a migration.
 
 ``internals.py`` has the uses of Django's private API. ``provenance.py`` tells whose
-code an operation runs. ``output.py``, ``grouping.py`` and ``diagnosis.py`` are for
-messages, and ``memo.py`` keeps results from one tenant to the next.
+code an operation runs. ``memo.py`` keeps results from one tenant to the next.
+
+The other modules are for messages. Begin with ``diagnostics.py``, which has their
+shape. ``codes.py`` has the headlines, ``layout.py`` wraps and colors them,
+``output.py`` prints during a step, and ``error_messages.py`` replaces tracebacks.
 """

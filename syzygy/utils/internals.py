@@ -38,7 +38,7 @@ Undocumented details that other modules rely on:
   that it generates.
 - The texts "Apply all migrations" and "No migrations to apply.", in ``migrate.py``.
 - The local variables ``migration``, ``operation`` and ``self``, in
-  ``utils/diagnosis.py``, and the local pool of django-tenants, in ``tenants/``.
+  ``utils/error_messages.py``, and the local pool of django-tenants, in ``tenants/``.
 - The attributes of ``ProjectState``, ``ModelState`` and ``StateApps``, such as
   ``_relations``, ``all_models``, ``bulk_update()`` and the cached ``apps``, in
   ``analysis/states/``.

@@ -10,7 +10,7 @@ from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
 from django.db.models import DateTimeField, Field, Index, IntegerField, ManyToManyField
 
-from syzygy.analysis.description import describe
+from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering import can_swap
 from tests.support.fields import char, money, refer
 
@@ -20,7 +20,7 @@ BY_N = Index(fields=["n"], name="by_n")
 
 
 def may_overtake(later: Operation, earlier: Operation) -> bool:
-    return can_swap(describe([later], "shop"), describe([earlier], "shop"))
+    return can_swap(analyze([later], "shop"), analyze([earlier], "shop"))
 
 
 @pytest.mark.parametrize(

@@ -7,8 +7,8 @@ from django.db.migrations import AddField, AlterField
 from django.db.migrations.graph import MigrationGraph
 from django.db.models import Q
 
-from syzygy.analysis.description import FieldOrModel
 from syzygy.analysis.fields import has_one_default_for_all_rows
+from syzygy.analysis.operation_info import FieldOrModel
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check

@@ -100,15 +100,15 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
 def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) -> bool:
     """Return whether a migration creates a model, and its code uses no old one."""
     judged = subject.judged
-    if not any(isinstance(part.operation, CreateModel) for part in judged.parts):
+    if not any(isinstance(info.operation, CreateModel) for info in judged.flattened):
         return False
-    for part in judged.parts:
-        if part.may_write_rows:
-            mentions = read_mentions(part, judged)
+    for info in judged.flattened:
+        if info.may_write_rows:
+            mentions = read_mentions(info, judged)
             uses_old = any(
                 mentions.has_model(each, judged.models) for each in old_models
             )
-            if uses_old or mentions.obstacle:
+            if uses_old or mentions.why_unreadable:
                 return False
     return True
 
@@ -151,7 +151,7 @@ def _may_prepare_for(
     for other in [*previous.earlier_in_migration, previous]:
         if not other.is_data_migration:
             continue
-        mentions = read_mentions(other.description, other.judged)
+        mentions = read_mentions(other.info, other.judged)
         # SQL that mentions a view may depend on any table.
         if any(_VIEW.search(text) for text in mentions.strings):
             return True
@@ -283,9 +283,9 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
             ),
         ]
     """
-    if subject.description.is_sql:
+    if subject.info.is_sql:
         argument = "reverse_sql=migrations.RunSQL.noop"
-    elif subject.description.is_python:
+    elif subject.info.is_python:
         argument = "reverse_code=migrations.RunPython.noop"
     else:
         return

@@ -31,7 +31,7 @@ from syzygy.migrate.online.obstacles import (
     suggest_separate_files,
 )
 from syzygy.stages.classifier import JudgedMigration
-from syzygy.stages.split_advice import creates_target
+from syzygy.stages.separate_files import creates_target
 
 _SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
 
@@ -77,7 +77,7 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
             migrations.AlterField("product", "name", models.CharField(max_length=200)),
         ]
     """
-    runs_python = subject.description.is_python
+    runs_python = subject.info.is_python
     condition = "the code is slow" if runs_python else "it is large"
     is_accepted = getattr(subject.migration, "allow_long_locks", False)
     for table, obstacle in dict.fromkeys(_predict_long_locks(subject)):
@@ -113,8 +113,8 @@ def _as_deployed(change: TableChange, subject: LintedOperation) -> TableChange:
     """Return a change as ``migrate`` makes it: a converted column starts out empty."""
     if not isinstance(change, NewColumn):
         return change
-    for part in subject.judged.parts:
-        if subject.description.added in part.converted_fields:
+    for info in subject.judged.flattened:
+        if subject.info.added in info.converted_fields:
             empty = with_options(change.field, null=True, default=NOT_PROVIDED)
             return replace(change, field=empty)
     return change
@@ -123,7 +123,7 @@ def _as_deployed(change: TableChange, subject: LintedOperation) -> TableChange:
 def _find_locks_of_sql(subject: LintedOperation) -> Iterator[PredictedLock]:
     """Yield each table in use that a ``RunSQL`` scans or rewrites under a lock."""
     backend = subject.backend
-    sql = subject.description.sql
+    sql = subject.info.sql
     if not sql or not backend.has_lock_timeout:
         return
     vendor = backend.connection.vendor
@@ -165,7 +165,7 @@ def _find_tables_for_online_ddl(subject: LintedOperation) -> Iterator[str]:
     # Such as AddIndexConcurrently and AddConstraintNotValid.
     if type(subject.operation).__module__.startswith("django.contrib.postgres."):
         return
-    runs_python = subject.description.is_python and subject.runs_python_or_sql
+    runs_python = subject.info.is_python and subject.runs_python_or_sql
     if backend.builds_online and runs_python and subject.migration.atomic:
         # Locks are held until the end of the transaction.
         for other in subject.earlier_in_migration:
@@ -186,27 +186,27 @@ def _find_other_operation(subject: LintedOperation) -> Obstacle | None:
 
 
 def _has_conflict(subject: LintedOperation, conflict: Conflict) -> bool:
-    parts = subject.judged.parts
-    earlier = [other.description for other in subject.earlier_in_migration]
+    infos = subject.judged.flattened
+    earlier = [other.info for other in subject.earlier_in_migration]
     columns = subject.altered_columns
     match conflict:
         case Conflict.EXTENSION:
-            return any(part.is_instance("CreateExtension") for part in parts)
+            return any(info.is_instance("CreateExtension") for info in infos)
         case Conflict.RENAME:
             return _renames(subject.judged)
         case Conflict.INDEX_RENAME:
             if all(has_same_type(each.old, each.new) for each in columns):
                 return False
-            return any(part.is_instance("RenameIndex") for part in parts)
+            return any(info.is_instance("RenameIndex") for info in infos)
         case Conflict.EARLIER_CHANGE:
             return _retypes_changed_column(subject)
         case Conflict.READDED_COLUMN:
             dropped = {other.dropped for other in earlier if other.dropped}
-            return subject.description.added in dropped
+            return subject.info.added in dropped
         case Conflict.DEPENDENT_BACKFILL:
             return any(_has_dependent_backfill(subject, each) for each in columns)
         case Conflict.NEW_TARGET:
-            return any(creates_target(other, subject.description) for other in earlier)
+            return any(creates_target(other, subject.info) for other in earlier)
 
 
 def _renames(judged: JudgedMigration) -> bool:
@@ -246,7 +246,7 @@ def _has_dependent_backfill(subject: LintedOperation, column: AlteredColumn) -> 
     for other in [*subject.earlier_in_migration, subject]:
         if other.model != subject.model:
             continue
-        if other.description.added == (subject.model, column.name):
+        if other.info.added == (subject.model, column.name):
             return True
         codes = {change.code for change in other.verdict.changes}
         if codes & {"remove-constraint", "remove-unique"}:

@@ -151,14 +151,14 @@ def _check_declared_stage(subject: LintedOperation) -> Iterator[Finding]:
 def _check_stage_of_mixture(subject: LintedOperation) -> Iterator[Finding]:
     """Report an operation that adds and drops, if the models show a release to fail."""
     judged = subject.judged
-    parts = judged.operations[subject.position].description.parts
+    infos = judged.operations[subject.position].info.flattened
     stage = judged.verdict.stage
     if stage is Stage.PRE_DEPLOY:
         drops = judged.operations[subject.position].drops
         missing_names = [str(drop) for drop in drops]
         failure = "The old release uses"
     else:
-        missing_names = [str(part.added) for part in parts if part.added]
+        missing_names = [str(info.added) for info in infos if info.added]
         failure = "The new release needs"
     if missing_names:
         names = ", ".join(dict.fromkeys(missing_names))  # Without duplicates.

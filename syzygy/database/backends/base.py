@@ -165,7 +165,7 @@ class OwnQuery(str):
     """The SQL of :meth:`Backend.query_rows`, as execute wrappers get it."""
 
 
-class Part:
+class Component:
     """The queries and statements of a :class:`Backend` about one subject.
 
     Each subclass in this module serves the servers that lack its subject.
@@ -177,7 +177,7 @@ class Part:
         self.quote = backend.quote
 
 
-class Locks(Part):
+class Locks(Component):
     """Lock timeouts, the sessions that hold locks, and users' own transactions."""
 
     # The default of MIGRATION_LOCK_TIMEOUT, in seconds.
@@ -255,7 +255,7 @@ class Locks(Part):
         return []
 
 
-class MigrationLock(Part):
+class MigrationLock(Component):
     """The lock that elects the process that migrates."""
 
     # Whether the migration lock is a lock on a file.
@@ -292,7 +292,7 @@ class MigrationLock(Part):
         """Keep other processes from recording a migration during this transaction."""
 
 
-class Triggers(Part):
+class Triggers(Component):
     """The sync triggers of conversions."""
 
     # The assignment with which a trigger sets a column to a value.
@@ -401,7 +401,7 @@ class Triggers(Part):
         return NotSupportedError(f"Syzygy doesn't support sync triggers on {vendor}.")
 
 
-class Statistics(Part):
+class Statistics(Component):
     """The query statistics, which show whether clients still use a column."""
 
     # Whether the query statistics list only the queries of the last few seconds.
@@ -433,7 +433,7 @@ class Statistics(Part):
         return []
 
 
-class Replication(Part):
+class Replication(Component):
     """The log that replicas replay. Use this only with ``has_replication``."""
 
     def read_server_id(self) -> str:

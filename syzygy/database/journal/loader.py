@@ -14,8 +14,8 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import Effect, describe_parts
 from syzygy.analysis.graph import MigrationKey, get_ancestry
+from syzygy.analysis.operation_info import Effect, analyze_migration
 from syzygy.analysis.states import State, copy_models
 from syzygy.constants import Stage
 from syzygy.database.journal.records import RolloutMigration, Status
@@ -232,8 +232,8 @@ class Loader(MigrationLoader):
         app_label, _ = key
         unknown = self.applied_migrations.keys() - self.get_known()
         orphans = {(app, name) for app, name in unknown if app == app_label}
-        parts = describe_parts(self.get_node(key))
-        if not orphans or not any(part.may_write_rows for part in parts):
+        infos = analyze_migration(self.get_node(key))
+        if not orphans or not any(info.may_write_rows for info in infos):
             return set()
         records = MigrationRecorder(self.journal.connection).applied_migrations()
         ancestors = set(self.graph.forwards_plan(key)) - self.replacements.keys()
@@ -270,9 +270,9 @@ class Loader(MigrationLoader):
         )
         if later_key not in pre_deployed or overtaken <= self.applied_migrations.keys():
             return False
-        parts = describe_parts(self.get_node(key))
-        schema_changes = [part for part in parts if part.effect is not Effect.DATA_ONLY]
-        return can_swap(describe_parts(self.get_node(later_key)), schema_changes)
+        infos = analyze_migration(self.get_node(key))
+        schema_changes = [info for info in infos if info.effect is not Effect.DATA_ONLY]
+        return can_swap(analyze_migration(self.get_node(later_key)), schema_changes)
 
 
 def _make_renamed_error(

@@ -36,7 +36,7 @@ class ConversionRun(NamedTuple):
 
 @dataclass(frozen=True)
 class ConversionRunner:
-    """Runs a conversion's part of a migration, through the migration's ``editor``.
+    """Runs a conversion inside of a migration, through the migration's ``editor``.
 
     The methods raise ``CommandError`` if a row fails the verification.
     """

@@ -35,7 +35,7 @@ from django.db.models.functions import Cast, Length, Round
 
 from syzygy.analysis.column_types import can_store, get_kind, get_size
 from syzygy.analysis.constraints import Constraint
-from syzygy.analysis.description import flatten
+from syzygy.analysis.operation_info import flatten
 from syzygy.analysis.states import model_key
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.errors import (

@@ -18,7 +18,7 @@ from syzygy.migrate.executor import Executor
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
 from syzygy.stages.split import get_key
-from syzygy.utils.diagnosis import explained
+from syzygy.utils.error_messages import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
 
 
@@ -64,7 +64,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             _check_workers(connection, queue)
         planner = PostDeployPlanner(connection, Request())
         executor = Executor(planner, stdout=self.stdout)
-        jobs, obstacle = find_jobs(planner)
+        jobs, why_unfinished = find_jobs(planner)
         with printing_to(self.stdout), lock_timeouts(get_backend(connection)):
             for job in jobs:
                 if not job.position:
@@ -81,10 +81,12 @@ class Command(InterruptibleCommand, ValidatingCommand):
                 # "migrate" runs the operation again for these rows. It must not see the
                 # values of a later Backfill then.
                 if job is not jobs[-1] and job.find_rows() is not None:
-                    obstacle = f'NULLs remain after "{job.operation.describe()}".'
+                    why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break
-        if obstacle:
-            self.stdout.write(f"The remaining work is left for migrate. {obstacle}")
+        if why_unfinished:
+            self.stdout.write(
+                f"The remaining work is left for migrate. {why_unfinished}"
+            )
         elif not jobs:
             self.stdout.write("No Backfill operation is postponed.")
         self._print_next_command(planner)

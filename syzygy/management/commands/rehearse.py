@@ -13,7 +13,7 @@ from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import FORMATS
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import rehearse
-from syzygy.utils.diagnosis import explained
+from syzygy.utils.error_messages import explained
 from syzygy.utils.output import erasing_progress, printing_to
 
 

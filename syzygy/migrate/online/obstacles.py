@@ -5,11 +5,16 @@ from enum import StrEnum
 from django.db.migrations import AddField, Migration
 
 from syzygy import conf
-from syzygy.analysis.description import Effect, describe, describe_parts, is_schema_only
+from syzygy.analysis.operation_info import (
+    Effect,
+    analyze,
+    analyze_migration,
+    is_schema_only,
+)
 from syzygy.database.backends.statements import Obstacle
 from syzygy.migrate.transitional.defaults import needs_distinct_values
 from syzygy.stages.recipes import EXPLAIN, RISK_WITHOUT_LOCK
-from syzygy.stages.split_advice import describe_files, runs_as_written, separate
+from syzygy.stages.separate_files import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'
@@ -60,7 +65,9 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
         return None
     positions = range(len(migration.operations))
     files = separate(migration, positions)
-    effects = {part.effect for part in describe_parts(migration) if not part.conversion}
+    effects = {
+        info.effect for info in analyze_migration(migration) if not info.conversion
+    }
     locks_for_data_migration = migration.atomic and Effect.DATA_ONLY in effects
     if len(files) > 1 and not locks_for_data_migration:
         remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
@@ -93,8 +100,8 @@ def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
 
     The code may correct the rows for a constraint, which can't be built before that.
     """
-    descriptions = describe(migration.operations, migration.app_label)
-    if not any(description.runs_project_code for description in descriptions):
+    infos = analyze(migration.operations, migration.app_label)
+    if not any(info.runs_project_code for info in infos):
         return None
     return Obstacle(
         "reverting its migration also runs Python code", _MOVE_SCHEMA_CHANGE

@@ -23,7 +23,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends import errors
 from syzygy.database.backends.postgresql import online, partitions, shadow_columns
-from syzygy.database.backends.postgresql.online import Build, Recipe
+from syzygy.database.backends.postgresql.online import Build, BuildPlan
 from syzygy.database.backends.postgresql.shadow_columns import ColumnSwap
 from syzygy.database.backends.statements import Obstacle, QuotedColumn, Statement
 from syzygy.database.rows import nulls
@@ -287,15 +287,15 @@ class OnlinePlanner:
         # The SQL that takes over the indexes and constraints of each shadow column. A
         # shadow's ``key`` is that of Django's statement that changes the type.
         finish_sql: dict[str, list[str]] = {shadow.key: [] for shadow in swap.columns}
-        recipes = shadow_columns.get_recipes(
+        build_plans = shadow_columns.get_build_plans(
             self.backend, self.editor, swap, self._shadow_columns
         )
         copies = []
-        # The recipes read the catalog, so get all of them before the first build.
-        for shadow, recipe in list(recipes):
-            yield from self.builder.build(recipe.build)
-            copies.append(recipe.build)
-            finish_sql[shadow.key] += recipe.finish
+        # The build plans read the catalog, so get all of them before the first build.
+        for shadow, build_plan in list(build_plans):
+            yield from self.builder.build(build_plan.build)
+            copies.append(build_plan.build)
+            finish_sql[shadow.key] += build_plan.finish
         # The migration swaps in the shadow columns instead of changing types.
         for shadow in swap.columns:
             finish = finish_sql[shadow.key]
@@ -399,8 +399,8 @@ class OnlinePlanner:
 
     def _prebuild(self, statement: Statement) -> Steps:
         """Build the index or the constraint that a statement creates, if any."""
-        recipe = online.get_recipe(self.editor, statement, self._shadow_columns)
-        if recipe is None:
+        build_plan = online.get_build_plan(self.editor, statement, self._shadow_columns)
+        if build_plan is None:
             return
         yield from self._add_needed_columns(statement)
         table = statement.quoted_table
@@ -410,28 +410,30 @@ class OnlinePlanner:
             if not partitions.is_inherited(self.editor, statement):
                 yield from self._prebuild_on_partitions(statement, leaves)
                 return
-            recipe = partitions.validate_one_by_one(recipe, leaves)
-        backfill = self._find_backfill(recipe.build)
+            build_plan = partitions.validate_one_by_one(build_plan, leaves)
+        backfill = self._find_backfill(build_plan.build)
         last_backfill = None
         if backfill:
             last_backfill = self._nulls.make_last_step(backfill)
-        yield from self.builder.build(recipe.build, last_backfill)
-        self._replace_with_recipe(statement, recipe)
+        yield from self.builder.build(build_plan.build, last_backfill)
+        self._replace_with_build_plan(statement, build_plan)
         if backfill:
             # While the NOT NULL check exists, Django's UPDATE would find no rows.
-            without_sql = Recipe(recipe.build, finish=[])
+            without_sql = BuildPlan(build_plan.build, finish=[])
             skip = partial(self._finish, without_sql)
             self._substitutes[backfill.key] = Substitute(planned=[], confirm=skip)
 
-    def _replace_with_recipe(self, statement: Statement, recipe: Recipe) -> None:
-        """Let the migration take over a recipe's object in place of a statement."""
-        confirm = partial(self._finish, recipe)
+    def _replace_with_build_plan(
+        self, statement: Statement, build_plan: BuildPlan
+    ) -> None:
+        """Let the migration take over a build plan's object in place of a statement."""
+        confirm = partial(self._finish, build_plan)
         referenced = statement.get_placeholder("to_table")
         if referenced and self._is_partitioned(referenced):
             caveat = "the constraints for the referenced partitions are looked up later"
             self._caveats.append(caveat)
-            confirm = partial(self._finish_reference_to_partitions, recipe)
-        substitute = Substitute(planned=recipe.finish, confirm=confirm)
+            confirm = partial(self._finish_reference_to_partitions, build_plan)
+        substitute = Substitute(planned=build_plan.finish, confirm=confirm)
         self._substitutes[statement.key] = substitute
 
     def _find_backfill(self, build: Build) -> Statement | None:
@@ -443,21 +445,23 @@ class OnlinePlanner:
         key = QuotedColumn(build.table, column)
         return self._backfills.get(key)
 
-    def _finish(self, recipe: Recipe) -> list[str] | None:
-        """Return the SQL that takes over a recipe's object, if that exists.
+    def _finish(self, build_plan: BuildPlan) -> list[str] | None:
+        """Return the SQL that takes over a build plan's object, if that exists.
 
         The object existed when the migration began: see ``Builder.find_lost_build()``.
         An earlier statement of the migration may have dropped or taken it over since.
         """
-        if not self.builder.exists(recipe.build):
+        if not self.builder.exists(build_plan.build):
             return None
-        return recipe.finish
+        return build_plan.finish
 
-    def _finish_reference_to_partitions(self, recipe: Recipe) -> list[str] | None:
-        finish = self._finish(recipe)
+    def _finish_reference_to_partitions(
+        self, build_plan: BuildPlan
+    ) -> list[str] | None:
+        finish = self._finish(build_plan)
         if finish is None:
             return None
-        renames = partitions.get_rename_derived_sql(self.backend, recipe.build)
+        renames = partitions.get_rename_derived_sql(self.backend, build_plan.build)
         return [*finish, *renames]
 
     def _prebuild_on_partitions(self, statement: Statement, leaves: list[str]) -> Steps:
@@ -467,14 +471,14 @@ class OnlinePlanner:
         """
         table = statement.quoted_table
         referenced = statement.get_placeholder("to_table")
-        recipes = [
-            partitions.get_recipe(self.editor, statement, leaf) for leaf in leaves
+        build_plans = [
+            partitions.get_build_plan(self.editor, statement, leaf) for leaf in leaves
         ]
         self.prebuilt.partitions.update(unquote(leaf) for leaf in leaves)
         partition_sql = []
-        for recipe in recipes:
-            yield from self.builder.build(recipe.build)
-            partition_sql += recipe.finish
+        for build_plan in build_plans:
+            yield from self.builder.build(build_plan.build)
+            partition_sql += build_plan.finish
         # A writer locks the table before the partition, so the migration must too.
         if partition_sql:
             self._locked_first.add(table)
@@ -485,19 +489,19 @@ class OnlinePlanner:
             self._caveats.append(f"the names of the indexes of {name} are chosen later")
         self._substitutes[statement.key] = Substitute(
             planned=[*partition_sql, statement.sql],
-            confirm=partial(self._finish_on_partitions, statement, recipes),
+            confirm=partial(self._finish_on_partitions, statement, build_plans),
         )
 
     def _finish_on_partitions(
-        self, statement: Statement, recipes: list[Recipe]
+        self, statement: Statement, build_plans: list[BuildPlan]
     ) -> Iterator[str]:
         """Yield the SQL that attaches the objects of the partitions.
 
         Each statement has to run before the next one is requested.
         """
-        for recipe in recipes:
-            if recipe.finish:
-                yield from self._finish(recipe) or ()
+        for build_plan in build_plans:
+            if build_plan.finish:
+                yield from self._finish(build_plan) or ()
         yield statement.sql
         table = statement.quoted_table
         yield from partitions.get_rename_indexes_sql(self.backend, table)

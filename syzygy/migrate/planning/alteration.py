@@ -9,8 +9,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Expression
 
 from syzygy.analysis import states
-from syzygy.analysis.description import describe, flatten
 from syzygy.analysis.fields import get_table
+from syzygy.analysis.operation_info import analyze, flatten
 from syzygy.analysis.sql.transactions import find_isolation_level
 from syzygy.analysis.states import model_key
 from syzygy.database.backends.editor import EditorOptions
@@ -324,13 +324,10 @@ class AlterationPlanner:
         repetition. A conversion keeps its own level. See ``migrate/steps/running.py``.
         """
         migration = self.alteration.migration
-        descriptions = describe(migration.operations, migration.app_label)
-        if not descriptions:
+        infos = analyze(migration.operations, migration.app_label)
+        if not infos:
             return []
-        if self.alteration.is_backward:
-            sql = descriptions[-1].reverse_sql
-        else:
-            sql = descriptions[0].sql
+        sql = infos[-1].reverse_sql if self.alteration.is_backward else infos[0].sql
         level = find_isolation_level(sql)
         if not level or find_conversions([migration]):
             return []

@@ -13,9 +13,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.column_types import can_store, get_kind
-from syzygy.analysis.description import describe
 from syzygy.analysis.fields import find_field
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.states import advance
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -209,7 +209,7 @@ class Reverter:
                 self.database, self.history, migration, earlier.state, is_backward=True
             ),
             migration=adapted,
-            part_counts=adapter.part_counts,
+            piece_counts=adapter.piece_counts,
             before=before,
             after=after,
             destructive_operations=adapter.destructive_operations,
@@ -289,14 +289,14 @@ def is_only_recorded(selection: Selection, migration: Migration) -> bool:
 
 def _relies_on(migration: Migration, key: ElementKey | None) -> bool:
     """Return whether reverting a migration may need an element as declared."""
-    for description in describe(migration.operations, migration.app_label):
-        for part in description.running_parts:
-            operation = part.operation
-            if part.reverse_sql or runs_project_code(operation, is_backward=True):
+    for info in analyze(migration.operations, migration.app_label):
+        for nested in info.running_operations:
+            operation = nested.operation
+            if nested.reverse_sql or runs_project_code(operation, is_backward=True):
                 return True
-            if not isinstance(operation, AlterField) or part.model is None:
+            if not isinstance(operation, AlterField) or nested.model is None:
                 continue
-            if key == field_key(part.model, operation.name):
+            if key == field_key(nested.model, operation.name):
                 return True
     return False
 

@@ -7,8 +7,8 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.description import Description, describe_parts
 from syzygy.analysis.fields import find_field, get_column, get_join_table, get_table
+from syzygy.analysis.operation_info import OperationInfo, analyze_migration
 from syzygy.analysis.states import ModelKey, get_models
 
 
@@ -53,8 +53,8 @@ def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
     """Return the tables and the columns that the SQL of a migration drops."""
     return {
         ColumnOrTable(drop.table, drop.column)
-        for part in _describe_sql(migration, is_backward=is_backward)
-        for drop in part.sql_drops
+        for info in _describe_sql(migration, is_backward=is_backward)
+        for drop in info.sql_drops
     }
 
 
@@ -62,16 +62,16 @@ def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
     """Return the tables, views and columns that the SQL of a migration adds."""
     return {
         ColumnOrTable(addition.name, addition.column)
-        for part in _describe_sql(migration, is_backward=is_backward)
-        for addition in part.sql_additions
+        for info in _describe_sql(migration, is_backward=is_backward)
+        for addition in info.sql_additions
     }
 
 
-def _describe_sql(migration: Migration, *, is_backward: bool) -> list[Description]:
-    parts = describe_parts(migration)
+def _describe_sql(migration: Migration, *, is_backward: bool) -> list[OperationInfo]:
+    infos = analyze_migration(migration)
     if is_backward:
-        return [part.sql_reversal for part in parts]
-    return parts
+        return [info.sql_reversal for info in infos]
+    return infos
 
 
 def find_tables_and_columns(state: ProjectState) -> Names:

@@ -14,8 +14,8 @@ from typing import TypeAlias
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import describe_parts
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze_migration
 from syzygy.database.backends import timeouts
 from syzygy.database.journal.loader import History
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
@@ -271,8 +271,8 @@ class Synchronizer:
 
     def _runs_data_migration(self) -> bool:
         for migration in self.schedule.running:
-            for part in describe_parts(migration):
-                if part.may_write_rows and not part.conversion:
+            for info in analyze_migration(migration):
+                if info.may_write_rows and not info.conversion:
                     return True
         return False
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import Description, describe, describe_parts
 from syzygy.analysis.fields import find_field
+from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
 from syzygy.analysis.states import advance, copy_models
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -166,7 +166,7 @@ class Applier:
             before=before,
             after=after,
             destructive_operations=adapter.destructive_operations,
-            part_counts=adapter.part_counts,
+            piece_counts=adapter.piece_counts,
             known_result=resulting_state,
         )
 
@@ -174,7 +174,7 @@ class Applier:
         self, migration: Migration, state: ProjectState
     ) -> Migration:
         """Return a migration whose functions get the models that Django would pass."""
-        if not any(part.is_python for part in describe_parts(migration)):
+        if not any(info.is_python for info in analyze_migration(migration)):
             return migration
         historical = self._get_historical_state(migration)
         if self.stage is Stage.PRE_DEPLOY or historical != state:
@@ -221,12 +221,12 @@ class Applier:
 
         Later data migrations expect every row to have a value.
         """
-        for description in describe(migration.operations, migration.app_label):
-            operation = description.operation
+        for info in analyze(migration.operations, migration.app_label):
+            operation = info.operation
             if not isinstance(operation, AddField):
                 continue
             field = operation.field
-            if not has_own_values(field) or self._is_converted(description):
+            if not has_own_values(field) or self._is_converted(info):
                 continue
             model = (migration.app_label, operation.model_name_lower)
             # A later operation may have removed the field.
@@ -239,9 +239,9 @@ class Applier:
                     owner=get_key(migration),
                 )
 
-    def _is_converted(self, addition: Description) -> bool:
+    def _is_converted(self, addition: OperationInfo) -> bool:
         """Return whether a selected conversion gives a new field its values."""
         for app_label, operation in find_conversions(self.selection.migrations):
-            if addition.added in Description(operation, app_label).converted_fields:
+            if addition.added in OperationInfo(operation, app_label).converted_fields:
                 return True
         return False

@@ -11,7 +11,7 @@ from django.db import IntegrityError
 from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.constraints import Constraint, read_constraint
-from syzygy.analysis.description import describe_parts
+from syzygy.analysis.operation_info import analyze_migration
 from syzygy.analysis.states import get_model
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -99,12 +99,12 @@ def diagnose_gaps(
 
 def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagnostic]:
     """Warn of each constraint that is dropped before its field is converted back."""
-    parts = [part for each in schedule.running for part in describe_parts(each)]
-    converted = {field for part in parts for field in part.converted_fields}
-    for part, field in product(parts, sorted(converted)):
-        if part.model != field.model:
+    infos = [info for each in schedule.running for info in analyze_migration(each)]
+    converted = {field for info in infos for field in info.converted_fields}
+    for info, field in product(infos, sorted(converted)):
+        if info.model != field.model:
             continue
-        for declaration in get_declarations(part):
+        for declaration in get_declarations(info):
             constraint = read_constraint(declaration, field.model, history.get_state())
             if field.name in constraint.columns:
                 reason = (

@@ -10,8 +10,8 @@ from django.db.migrations import Migration
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
-from syzygy.analysis.description import Effect, describe_parts
 from syzygy.analysis.graph import MigrationKey, find_squashes, get_ancestry
+from syzygy.analysis.operation_info import Effect, analyze_migration
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import Rollout, RolloutMigration, Status
 from syzygy.database.journal.tables import Journal
@@ -199,7 +199,7 @@ def _find_applied_data_migrations(
     found = set()
     for key in keys:
         if key in loader.graph.nodes and key in loader.applied_migrations:
-            effects = {part.effect for part in describe_parts(loader.get_node(key))}
+            effects = {info.effect for info in analyze_migration(loader.get_node(key))}
             if effects == {Effect.DATA_ONLY}:
                 found.add(key)
     return found

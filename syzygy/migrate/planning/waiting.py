@@ -384,7 +384,7 @@ class _StatisticsReader:
 
 
 def _may_hide_use(blind_spot: BlindSpot, removals: Removals) -> bool:
-    """Return whether the hidden part of a query may rely on the removals."""
+    """Return whether the hidden text of a query may rely on the removals."""
     if not blind_spot.query:
         return True
     query = parse_query(blind_spot.query)

@@ -15,7 +15,7 @@ from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.state import ProjectState
 
 from syzygy import conf
-from syzygy.analysis.description import describe
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Lock, Work
 from syzygy.analysis.sql.text import parse
 from syzygy.database.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
@@ -325,10 +325,10 @@ def find_destructive_operations(
         conversions=(),
     )
     return [
-        part.operation.describe()
-        for description in describe(migration.operations, migration.app_label)
-        for part in description.running_parts
-        if destroys_data(part, context, is_backward=planner.schedule.is_backward)
+        nested.operation.describe()
+        for info in analyze(migration.operations, migration.app_label)
+        for nested in info.running_operations
+        if destroys_data(nested, context, is_backward=planner.schedule.is_backward)
     ]
 
 

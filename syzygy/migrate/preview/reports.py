@@ -8,8 +8,8 @@ from dataclasses import replace
 from django.db.migrations import Migration
 from django.utils.text import capfirst
 
-from syzygy.analysis.description import describe
 from syzygy.analysis.dynamic_code import explain_sql
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
 from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
@@ -141,9 +141,9 @@ def count_warnings(plan: Sequence[PlannedStep]) -> int:
 
 
 def _may_hide_locks(migration: Migration) -> bool:
-    descriptions = describe(migration.operations, migration.app_label)
-    parts = [part for each in descriptions for part in each.running_parts]
-    return any(part.runs_project_code or explain_sql(part.sql) for part in parts)
+    infos = analyze(migration.operations, migration.app_label)
+    flattened = [info for each in infos for info in each.running_operations]
+    return any(info.runs_project_code or explain_sql(info.sql) for info in flattened)
 
 
 def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:

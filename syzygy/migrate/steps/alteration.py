@@ -36,7 +36,7 @@ class Alteration:
     # Whether the migration overtakes SQL that drops a column.
     precedes_dropped_column: bool = False
     # How many operations of ``migration`` stand for each of the file's. See Adapter.
-    part_counts: list[int] | None = None
+    piece_counts: list[int] | None = None
     # The next three are set only for a migration of the project.
     migration_run: MigrationRun | None = None
     # Makes sure that no other process has run the migration.

@@ -15,8 +15,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis import states
-from syzygy.analysis.description import Description
 from syzygy.analysis.fields import get_table
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.sql.locks import ROW_LOCKS, Work
 from syzygy.analysis.states import ModelKey
 from syzygy.analysis.table_changes import TableChange, find_table_changes
@@ -145,14 +145,14 @@ class Collector:
         if isinstance(operation, RunPython):
             self._note_python(operation, app_label, state, is_backward=is_backward)
             return
-        description = Description(operation, app_label)
-        if description.is_custom and not description.conversion:
+        info = OperationInfo(operation, app_label)
+        if info.is_custom and not info.conversion:
             class_name = type(operation).__name__
             self.forecast.add_caveat(f"it runs the Python code of {class_name}")
             self.result.runs_python = True
             return
-        if description.conversion and not description.conversion.is_schema_only:
-            model = app_label, description.conversion.model_name_lower
+        if info.conversion and not info.conversion.is_schema_only:
+            model = app_label, info.conversion.model_name_lower
             self._note_backfill(model, state)
         # Some of Django's operations change their own attributes while they run.
         disposable = copy(operation)
@@ -172,7 +172,7 @@ class Collector:
             # doesn't, it fails again in the migration.
             self._note_failure(operation, error)
         if not is_backward:
-            changes = find_table_changes(Description(operation, app_label), state)
+            changes = find_table_changes(OperationInfo(operation, app_label), state)
             self._note_changes(start, changes)
 
     def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:

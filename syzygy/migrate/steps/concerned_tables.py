@@ -13,7 +13,6 @@ from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.description import Description, Effect, describe_parts
 from syzygy.analysis.fields import (
     find_field,
     get_default_table,
@@ -24,6 +23,7 @@ from syzygy.analysis.fields import (
     has_constraint,
     has_table,
 )
+from syzygy.analysis.operation_info import Effect, OperationInfo, analyze_migration
 from syzygy.analysis.states import ModelKey
 from syzygy.database.journal.records import Entry, EntryKind
 from syzygy.migrate.steps.database import Database
@@ -43,13 +43,13 @@ def may_concern_large_table(
         return False
     tables: set[str] = set()
     for migration in migrations:
-        for part in describe_parts(migration):
-            if _may_reach_any_table(part, state):
+        for info in analyze_migration(migration):
+            if _may_reach_any_table(info, state):
                 return True
-            tables.update(_find_tables(part, state))
-            if part.is_sql:
-                tables.update(database.backend.find_named_tables(part.sql))
-                tables.update(database.backend.find_named_tables(part.reverse_sql))
+            tables.update(_find_tables(info, state))
+            if info.is_sql:
+                tables.update(database.backend.find_named_tables(info.sql))
+                tables.update(database.backend.find_named_tables(info.reverse_sql))
     return any(database.is_large(table) for table in sorted(tables))
 
 
@@ -83,19 +83,19 @@ def _is_about_large_table(
     return any(database.is_large(table) for table in sorted(tables))
 
 
-def _may_reach_any_table(part: Description, state: ProjectState) -> bool:
+def _may_reach_any_table(info: OperationInfo, state: ProjectState) -> bool:
     """Return whether only Django's SQL tells which tables an operation concerns.
 
     Django alters the keys that refer to a renamed model or to an altered field, and the
     keys that refer to those. A renamed field may be altered under its new name.
     """
-    operation = part.operation
+    operation = info.operation
     if isinstance(operation, ops.RenameModel):
         return True
-    if isinstance(operation, ops.AlterField | ops.RenameField) and part.model:
-        fields = _find_fields(part, part.model, state)
+    if isinstance(operation, ops.AlterField | ops.RenameField) and info.model:
+        fields = _find_fields(info, info.model, state)
         return any(_may_be_referenced(name, field, state) for name, field in fields)
-    return part.effect is Effect.KNOWN and not part.model and not part.added
+    return info.effect is Effect.KNOWN and not info.model and not info.added
 
 
 def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
@@ -111,15 +111,15 @@ def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
     )
 
 
-def _find_tables(part: Description, state: ProjectState) -> Iterator[str]:
+def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
     """Yield the table of an operation's model, and the tables of its relations.
 
     ``state`` may be from before earlier operations. A table that it doesn't know is
     then among the tables of those operations.
     """
-    operation = part.operation
-    model = part.added.model if part.added else part.model
-    if model is None or not _may_touch_table(part, model, state):
+    operation = info.operation
+    model = info.added.model if info.added else info.model
+    if model is None or not _may_touch_table(info, model, state):
         return
     if isinstance(operation, ops.CreateModel):
         yield operation.options.get("db_table") or get_default_table(model)
@@ -127,13 +127,13 @@ def _find_tables(part: Description, state: ProjectState) -> Iterator[str]:
         yield get_table(model, state.models)
     if isinstance(operation, ops.AlterModelTable):
         yield operation.table or get_default_table(model)
-    for name, field in _find_fields(part, model, state):
+    for name, field in _find_fields(info, model, state):
         yield from _find_related_tables(name, field, model, state)
 
 
-def _may_touch_table(part: Description, model: ModelKey, state: ProjectState) -> bool:
+def _may_touch_table(info: OperationInfo, model: ModelKey, state: ProjectState) -> bool:
     """Return whether an operation has SQL, or lets later operations have some."""
-    operation = part.operation
+    operation = info.operation
     is_managed = has_table(get_options(model, state.models))
     if isinstance(operation, ops.CreateModel):
         return has_table(operation.options)
@@ -143,10 +143,10 @@ def _may_touch_table(part: Description, model: ModelKey, state: ProjectState) ->
 
 
 def _find_fields(
-    part: Description, model: ModelKey, state: ProjectState
+    info: OperationInfo, model: ModelKey, state: ProjectState
 ) -> Iterator[tuple[str, Field]]:
     """Yield the fields that an operation changes, before and after it, with names."""
-    operation = part.operation
+    operation = info.operation
     if isinstance(operation, ops.CreateModel):
         yield from operation.fields
     elif isinstance(operation, FieldOperation):

@@ -12,7 +12,12 @@ from functools import partial
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
-from syzygy.analysis.description import Description, describe, flatten, get_parts
+from syzygy.analysis.operation_info import (
+    OperationInfo,
+    analyze,
+    flatten,
+    flatten_infos,
+)
 from syzygy.operations import Backfill
 from syzygy.utils.provenance import (
     KNOWN_PACKAGES,
@@ -30,8 +35,8 @@ def may_be_slow(migration: Migration) -> bool:
     """Return whether a migration runs such code, be it only the default of a field."""
     if has_own_apply(migration):
         return True
-    descriptions = describe(migration.operations, migration.app_label)
-    if any(description.runs_project_code for description in descriptions):
+    infos = analyze(migration.operations, migration.app_label)
+    if any(info.runs_project_code for info in infos):
         return True
     return any(_computes_values(inner) for inner in flatten(migration.operations))
 
@@ -40,8 +45,8 @@ def is_plain_ddl(migration: Migration, editor_class: type) -> bool:
     """Return whether only Django's schema editor sends a migration's statements."""
     if may_be_slow(migration) or find_project_methods(editor_class):
         return False
-    descriptions = describe(migration.operations, migration.app_label)
-    return not any(part.may_write_rows for part in get_parts(descriptions))
+    infos = analyze(migration.operations, migration.app_label)
+    return not any(info.may_write_rows for info in flatten_infos(infos))
 
 
 def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
@@ -51,8 +56,8 @@ def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
     """
     watched = copy(migration)
     watched.operations = [
-        _watch_operation(description, on_start)
-        for description in describe(migration.operations, migration.app_label)
+        _watch_operation(info, on_start)
+        for info in analyze(migration.operations, migration.app_label)
     ]
     if has_own_apply(migration):
         for name in ("apply", "unapply"):
@@ -60,17 +65,14 @@ def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
     return watched
 
 
-def _watch_operation(
-    description: Description, on_start: Callable[[str], None]
-) -> Operation:
-    operation = description.operation
-    if not description.runs_project_code:
+def _watch_operation(info: OperationInfo, on_start: Callable[[str], None]) -> Operation:
+    operation = info.operation
+    if not info.runs_project_code:
         return operation
     watched = copy(operation)
     if isinstance(watched, SeparateDatabaseAndState):
         watched.database_operations = [
-            _watch_operation(inner, on_start)
-            for inner in description.database_operations
+            _watch_operation(inner, on_start) for inner in info.database_operations
         ]
     for name, is_backward in _METHODS.items():
         if runs_project_code(operation, is_backward=is_backward):

@@ -16,9 +16,9 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.column_types import WIDENED_TYPES, has_capacity_of
-from syzygy.analysis.description import flatten
 from syzygy.analysis.field_copies import with_options, with_type
 from syzygy.analysis.fields import get_column, get_table, has_constraint, has_table
+from syzygy.analysis.operation_info import flatten
 from syzygy.analysis.restrictions import (
     Restriction,
     UniqueSets,

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 
-from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_field, find_model, get_column, get_table
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.sql.actions import (
     DDLKind,
     UniqueIndex,
@@ -41,7 +41,7 @@ _OPAQUE_CODES = {OPAQUE.code, UNKNOWN.code}
 
 @rule(ops.RunPython)
 def _run_python(operation: ops.RunPython, context: Context) -> Verdict:
-    if context.description.is_noop:
+    if context.info.is_noop:
         return NO_EFFECT
     return OPAQUE
 
@@ -52,8 +52,8 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
         return NO_EFFECT
     if _keeps_removed_columns(context):
         return KEEP_COLUMN
-    description = context.description
-    actions = description.ddl_actions
+    info = context.info
+    actions = info.ddl_actions
     renames = {DDLKind.RENAME_TABLE, DDLKind.RENAME_COLUMN}
     renamed_tables = [action.table for action in actions if action.kind in renames]
     if renamed_tables:
@@ -63,8 +63,8 @@ def _run_sql(operation: ops.RunSQL, context: Context) -> Verdict | list[Verdict]
             "In models.py, set db_column or db_table to the old name.",
         )
         return with_renamed_tables(verdict, *renamed_tables)
-    described = _judge_nested(description.state_operations, context)
-    if description.sql_drops:
+    described = _judge_nested(info.state_operations, context)
+    if info.sql_drops:
         return _judge_with_drop([DROP_BY_SQL], described, context)
     if not _describes_unique_indexes(described):
         index_verdict = _judge_unique_indexes(operation, context)
@@ -78,21 +78,21 @@ def _keeps_removed_columns(context: Context) -> bool:
 
     A relation doesn't count: its constraint would keep the new release from deleting.
     """
-    description = context.description
-    if not description.state_operations:
+    info = context.info
+    if not info.state_operations:
         return False
-    scripts = description.database_operations or [description]
+    scripts = info.database_operations or [info]
     relaxed = [find_relaxed_columns(script.sql) for script in scripts]
     if not all(relaxed):
         return False
-    for part in description.state_operations:
-        if not isinstance(part.operation, ops.RemoveField) or part.model is None:
+    for nested in info.state_operations:
+        if not isinstance(nested.operation, ops.RemoveField) or nested.model is None:
             return False
-        name = part.operation.name
-        field = find_field(context.state, *part.model, name)
+        name = nested.operation.name
+        field = find_field(context.state, *nested.model, name)
         if field is None or field.is_relation:
             return False
-        table = get_table(part.model, context.state.models)
+        table = get_table(nested.model, context.state.models)
         column = table.lower(), get_column(name, field).lower()
         if not field.null and not any(column in columns for columns in relaxed):
             return False
@@ -119,15 +119,15 @@ def _refuse_mixture(verdicts: list[Verdict], context: Context) -> Verdict | None
     """
     if not _needs(verdicts, Stage.POST_DEPLOY, Trait.DROPS):
         return None
-    parts = context.description.parts
-    additions = list(_name_sql_additions(parts, context))
+    infos = context.info.flattened
+    additions = list(_name_sql_additions(infos, context))
     if _needs(verdicts, Stage.PRE_DEPLOY, Trait.ADDS):
         # The state operations describe the same additions in the terms of the models.
-        additions = [str(part.added) for part in parts if part.added] or additions
+        additions = [str(info.added) for info in infos if info.added] or additions
     if not additions:
         return None
     added = ", ".join(dict.fromkeys(additions))  # Without duplicates.
-    dropped = ", ".join(dict.fromkeys(_name_drops(parts)))
+    dropped = ", ".join(dict.fromkeys(_name_drops(infos)))
     return unsafe(
         "adds-and-drops",
         "The operation adds what the new release may need, and drops what the old "
@@ -149,11 +149,11 @@ def _needs(verdicts: Iterable[Verdict], stage: Stage, trait: Trait) -> bool:
 
 
 def _name_sql_additions(
-    parts: Iterable[Description], context: Context
+    infos: Iterable[OperationInfo], context: Context
 ) -> Iterator[str]:
     """Yield what SQL adds that wasn't there before, except for archives."""
-    # One part may drop a view, and a later one create it again.
-    scripts = [script for part in parts for script in get_scripts(part.sql)]
+    # One nested operation may drop a view, and a later one create it again.
+    scripts = [script for info in infos for script in get_scripts(info.sql)]
     for addition in find_additions(scripts):
         model = find_model(addition.name.lower(), context.state.models)
         is_archive = addition.is_copy and model is None
@@ -161,14 +161,14 @@ def _name_sql_additions(
             yield _join_names(addition.name, addition.column)
 
 
-def _name_drops(parts: Sequence[Description]) -> list[str]:
+def _name_drops(infos: Sequence[OperationInfo]) -> list[str]:
     """Return what SQL drops, or else what the nested operations drop."""
     by_sql = [
         _join_names(drop.table, drop.column)
-        for part in parts
-        for drop in part.sql_drops
+        for info in infos
+        for drop in info.sql_drops
     ]
-    return by_sql or [str(part.dropped) for part in parts if part.dropped]
+    return by_sql or [str(info.dropped) for info in infos if info.dropped]
 
 
 def _join_names(table: str, column: str) -> str:
@@ -235,7 +235,7 @@ def _judge_unique_index(index: UniqueIndex, context: Context) -> Verdict | None:
 def _custom_operation(
     operation: Operation, context: Context
 ) -> Verdict | list[Verdict]:
-    described = _judge_nested(context.description.state_operations, context)
+    described = _judge_nested(context.info.state_operations, context)
     return _refuse_mixture(described, context) or described or UNKNOWN
 
 
@@ -245,9 +245,9 @@ def _separate_database_and_state(
 ) -> Verdict | list[Verdict]:
     if _keeps_removed_columns(context):
         return KEEP_COLUMN
-    description = context.description
-    database_verdicts = _judge_nested(description.database_operations, context)
-    state_verdicts = _judge_nested(description.state_operations, context)
+    info = context.info
+    database_verdicts = _judge_nested(info.database_operations, context)
+    state_verdicts = _judge_nested(info.state_operations, context)
     if not database_verdicts:
         # A column that is only removed from the state has to accept INSERTs without it.
         removal_code = REMOVE_FIELD.code
@@ -269,11 +269,11 @@ def _separate_database_and_state(
     return _refuse_mixture(verdicts, context) or verdicts
 
 
-def _judge_nested(nested: Iterable[Description], context: Context) -> list[Verdict]:
+def _judge_nested(nested: Iterable[OperationInfo], context: Context) -> list[Verdict]:
     """Return the verdicts on nested operations, except for ``NO_EFFECT``."""
     verdicts = []
-    for description in nested:
-        operation = description.operation
+    for info in nested:
+        operation = info.operation
         verdict = judge(operation, context.app_label, context.state, context.new)
         if verdict.code != NO_EFFECT.code:
             verdicts.append(verdict)

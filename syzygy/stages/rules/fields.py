@@ -236,7 +236,7 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "add-unique-field", reason, fix, traits=Trait.NEEDS_DISTINCT_VALUES
         )
 
-    return ADD_FIELD._replace(parts=(ADD_FIELD, *_judge_new_column(field)))
+    return ADD_FIELD._replace(sub_verdicts=(ADD_FIELD, *_judge_new_column(field)))
 
 
 def refuse_taken_column(column: str, old_name: str, new_name: str) -> Verdict:

@@ -9,8 +9,8 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.description import Description
 from syzygy.analysis.fields import find_field, get_options, has_table
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.constants import Stage
 from syzygy.stages.new_release import NewRelease
@@ -34,7 +34,7 @@ class Context(NamedTuple):
     """What a rule knows in addition to the operation."""
 
     # What the operation does.
-    description: Description
+    info: OperationInfo
     #: The app label and the lowercase name of the model that the operation changes.
     #: For a custom operation, the name is empty unless it has ``model_name_lower`` or
     #: is a ``ModelOperation``. A model that ``state`` lacks has no options or fields.
@@ -47,7 +47,7 @@ class Context(NamedTuple):
     @property
     def app_label(self) -> str:
         """The app of the operation."""
-        return self.description.app_label
+        return self.info.app_label
 
     @property
     def options(self) -> dict[str, Any]:
@@ -109,30 +109,30 @@ def judge(
     Neither is modified. An unsafe operation raises no error: see ``Verdict.safe``.
     Anything but an operation raises ``TypeError``.
     """
-    description = Description(operation, app_label)
+    info = OperationInfo(operation, app_label)
     try:
-        stage = description.declared_stage
+        stage = info.declared_stage
     except ValueError as error:
         return refuse_unknown_stage(error)
     if stage is None:
-        return _judge_by_rule(description, state, new)
+        return _judge_by_rule(info, state, new)
     verdict = Verdict(DECLARED, stage, "The operation declares this stage.")
     if isinstance(operation, ops.RenameField | ops.RenameModel | ops.AlterField):
-        undeclared = _judge_by_rule(description, state, new)
+        undeclared = _judge_by_rule(info, state, new)
         return verdict._replace(renamed_tables=undeclared.renamed_tables)
     return verdict
 
 
 def _judge_by_rule(
-    description: Description, state: ProjectState, new: NewRelease | None
+    info: OperationInfo, state: ProjectState, new: NewRelease | None
 ) -> Verdict:
     """Return the verdict on an operation, whichever stage it declares."""
-    operation = description.operation
-    model = description.model
+    operation = info.operation
+    model = info.model
     if model is None:
-        model = (description.app_label, "")  # No state has such a model.
+        model = (info.app_label, "")  # No state has such a model.
     new_release = new or NewRelease()
-    context = Context(description, model, state, new_release)
+    context = Context(info, model, state, new_release)
     # Django's operations skip proxy and unmanaged models. Those of a project may not.
     if not has_table(context.options) and not has_project_rule(operation):
         return NO_EFFECT
@@ -153,12 +153,14 @@ def _judge_by_rule(
     ):
         # As with any other unique constraint, the operation may also be postponed.
         combined = combined._replace(safe_in=SafeIn.EITHER_STAGE)
-    parts: list[Verdict] = []
+    sub_verdicts: list[Verdict] = []
     renamed_tables: list[str] = []
     for verdict in verdicts:
-        parts.extend(verdict.changes)
+        sub_verdicts.extend(verdict.changes)
         renamed_tables.extend(verdict.renamed_tables)
-    return combined._replace(parts=tuple(parts), renamed_tables=tuple(renamed_tables))
+    return combined._replace(
+        sub_verdicts=tuple(sub_verdicts), renamed_tables=tuple(renamed_tables)
+    )
 
 
 def _get_rule(operation: Operation) -> Rule:

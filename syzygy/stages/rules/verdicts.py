@@ -77,7 +77,7 @@ class Verdict(NamedTuple):
     safe_in: SafeIn = SafeIn.ONE_STAGE
     traits: Trait = Trait.NONE
     # If the operation makes several changes: the verdict on each.
-    parts: "tuple[Verdict, ...]" = ()
+    sub_verdicts: "tuple[Verdict, ...]" = ()
     # The tables of the old release that the operation renames, or in which it renames
     # a column. In either stage, one of the releases fails on these tables.
     renamed_tables: tuple[str, ...] = ()
@@ -102,7 +102,7 @@ class Verdict(NamedTuple):
     @property
     def changes(self) -> "tuple[Verdict, ...]":
         """The verdicts of all rules that apply."""
-        return self.parts or (self,)
+        return self.sub_verdicts or (self,)
 
     def has(self, traits: Trait) -> bool:
         """Return whether a change of the operation has one of these traits."""

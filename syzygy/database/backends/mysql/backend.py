@@ -299,9 +299,10 @@ class MySQLBackend(Backend):
         return int(self.query_value(sql))
 
     def read_definition(self, table: str) -> str:
-        # The name may come from the journal, so each of its parts is quoted again.
-        parts = re.findall(r"`[^`]+`|[\w$]+", table)
-        name = ".".join(self.quote(part) for part in parts)
+        # The name may come from the journal, so each of its identifiers is quoted
+        # again.
+        identifiers = re.findall(r"`[^`]+`|[\w$]+", table)
+        name = ".".join(self.quote(identifier) for identifier in identifiers)
         try:
             [row] = self.query_rows(f"SHOW CREATE TABLE {name}")
         except ProgrammingError as error:

@@ -106,7 +106,7 @@ class MySQLEditor(Editor):
         """Run a statement online, or raise the error by which the server refuses."""
         execute = partial(super().execute, params=params)
         answer = online.execute_online(self.connection, sql, execute)
-        if isinstance(answer, online.Refusal):
+        if isinstance(answer, online.NotOnline):
             answer.error.add_note(
                 f"This statement wasn't run, because it would block writes to {table}, "
                 f"which is larger than MIGRATION_LONG_LOCK_LIMIT: {sql}\n"

@@ -4,7 +4,7 @@ from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 from syzygy.database.backends import errors
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, predictions, probe, probe_fallback
-from syzygy.database.backends.mysql.online import Algorithm, Refusal
+from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, Obstacle, Statement
 
 # Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
@@ -93,7 +93,7 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
 def _interpret(statement: Statement, result: probe.Result) -> Access:
     """Return what a statement does, given the result of trying it on an empty copy."""
     answer = result.answer
-    if isinstance(answer, Refusal):
+    if isinstance(answer, NotOnline):
         if answer.reason:
             return _describe_copy(statement, f"({answer.reason})")
         return _describe_copy(statement, "for this change")

@@ -1,7 +1,7 @@
 """Online DDL: the clauses ALGORITHM and LOCK make the server refuse a long lock.
 
 A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the
-same order on the table itself, where a refusal costs nothing either.
+same order on the table itself, where a rejection costs nothing either.
 """
 
 import re
@@ -28,7 +28,7 @@ _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 UNCHECKED_KEY = "/* without foreign_key_checks: the column is empty */"
 
 # The errors with which the server refuses an algorithm.
-_REFUSALS = {
+_REJECTIONS = {
     1800,  # The algorithm is unknown.
     1845,  # The algorithm or the lock isn't supported for this change.
     1846,  # The same, with a reason.
@@ -70,7 +70,7 @@ class Algorithm(Enum):
 
 
 @dataclass(frozen=True)
-class Refusal:
+class NotOnline:
     """The server has no online algorithm for a statement.
 
     ``error`` is the server's answer to ALGORITHM=INPLACE.
@@ -125,23 +125,24 @@ def find_marker(sql: str) -> str:
 
 def execute_online(
     connection: BaseDatabaseWrapper, sql: str, execute: Callable[[str], object]
-) -> Algorithm | Refusal:
+) -> Algorithm | NotOnline:
     """Run a statement with the cheapest online algorithm that the server accepts.
 
     ``execute`` sends each attempt. Returns the algorithm that was used, or a
-    :class:`Refusal` if the statement hasn't run. Any other ``DatabaseError`` is raised.
+    :class:`NotOnline` if the statement hasn't run. Any other ``DatabaseError`` is
+    raised.
     """
-    refusals = {}
+    rejections = {}
     for algorithm in _list_algorithms(connection, sql):
         try:
             execute(algorithm.add_to(sql))
         except DatabaseError as error:
-            if errors.get_code(error) not in _REFUSALS:
+            if errors.get_code(error) not in _REJECTIONS:
                 raise
-            refusals[algorithm] = Refusal(error)
+            rejections[algorithm] = NotOnline(error)
         else:
             return algorithm
-    return refusals[Algorithm.INPLACE]
+    return rejections[Algorithm.INPLACE]
 
 
 def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:

@@ -46,7 +46,7 @@ ACCEPT_COPY = (
     "Set allow_long_locks = True in the migration, and deploy it while few clients "
     'write to the table. See "When the server has to copy" in the documentation.'
 )
-_NO_RECIPE = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
+_NO_ONLINE_WAY = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
 
 # What decides whether the copy blocks writes.
 _VERSION = "the version of the server: MariaDB 11.2 and later may copy it online"
@@ -77,12 +77,12 @@ def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
         yield from _judge_altered_column(change)
     elif isinstance(change, RetypedReference):
         purpose = f"to change the type of a foreign key to {change.target_table}"
-        yield _copy(purpose, _NO_RECIPE)
+        yield _copy(purpose, _NO_ONLINE_WAY)
     elif isinstance(change, RenamedTarget):
         purpose = f"to check a foreign key to {change.target_table} again"
         yield _copy(purpose, ACCEPT_COPY)
     elif isinstance(change, CheckedJoinTable):
-        yield _copy("to check its foreign keys", _NO_RECIPE)
+        yield _copy("to check its foreign keys", _NO_ONLINE_WAY)
     else:
         yield from _judge_index_or_constraint(change)
 
@@ -103,7 +103,7 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     if field.generated:
         return
     if field.primary_key:
-        yield _copy(f"to add the primary key {name}", _NO_RECIPE)
+        yield _copy(f"to add the primary key {name}", _NO_ONLINE_WAY)
     if has_constraint(field) and not is_empty_relation(field):
         remedy = (
             "Add the field with null=True and no default, and run a Backfill on it in "
@@ -172,19 +172,21 @@ def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
     if has_constraint(new):
         yield from _judge_foreign_key(change)
     if old.primary_key and not new.primary_key:
-        yield _copy(f"to drop the primary key {name}", _NO_RECIPE)
+        yield _copy(f"to drop the primary key {name}", _NO_ONLINE_WAY)
     if not has_same_type(old, new):
         yield from _judge_new_type(change)
     if get_collation(old) != get_collation(new):
         depends_on = (
             "the character set and the indexes of the column, and on the server"
         )
-        yield _copy(f"to change the collation of {name}", _NO_RECIPE, depends_on)
+        yield _copy(f"to change the collation of {name}", _NO_ONLINE_WAY, depends_on)
     if change.is_renamed and has_check(new):
         purpose = f"to add the check of {name} again"
         yield _copy(purpose, "Keep the name of the column with db_column.", _PRODUCT)
     if new.unique and not old.unique and get_internal_type(new) in _LARGE_OBJECTS:
-        yield _copy(f"to make {name}, which has no maximum length, unique", _NO_RECIPE)
+        yield _copy(
+            f"to make {name}, which has no maximum length, unique", _NO_ONLINE_WAY
+        )
 
 
 def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
@@ -192,7 +194,7 @@ def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
     purpose = f"to check the foreign key {change.name}, which Django adds again"
     differences = change.altered_options
     if not has_constraint(change.old):
-        yield _copy(f"to check the foreign key {change.name}", _NO_RECIPE)
+        yield _copy(f"to check the foreign key {change.name}", _NO_ONLINE_WAY)
     elif change.is_renamed:
         yield _copy(purpose, "Keep the name of the column with db_column.")
     elif differences == {"default"}:
@@ -202,7 +204,7 @@ def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
         )
         yield _copy(purpose, remedy)
     elif differences:
-        yield _copy(purpose, _NO_RECIPE)
+        yield _copy(purpose, _NO_ONLINE_WAY)
 
 
 def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
@@ -236,7 +238,7 @@ def _advise_on_type(change: AlteredColumn) -> str:
         with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
     ]
     if not can_compute(*plain_fields):
-        return _NO_RECIPE
+        return _NO_ONLINE_WAY
     if change.is_referenced or _has_db_default(old) or _has_db_default(new):
         return (
             "makemigrations can't convert a field that has a db_default, or that an "
@@ -259,7 +261,9 @@ def _advise_on_type(change: AlteredColumn) -> str:
 def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacle]:
     definition = change.definition
     if isinstance(definition, CheckConstraint):
-        yield _copy(f"to validate the check constraint {definition.name}", _NO_RECIPE)
+        yield _copy(
+            f"to validate the check constraint {definition.name}", _NO_ONLINE_WAY
+        )
     # Django creates no unique constraint with a condition on these servers.
     is_skipped = isinstance(definition, UniqueConstraint) and definition.condition
     if is_index_on_expression(definition) and not is_skipped:

@@ -18,7 +18,7 @@ from syzygy.database.backends import errors
 from syzygy.database.backends.base import PROBE_TABLE, Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, privileges, server
-from syzygy.database.backends.mysql.online import Algorithm, Refusal
+from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Statement
 
 # The name differs from PROBE_TABLE, because a temporary table hides a real table of the
@@ -55,7 +55,7 @@ class Result:
     CREATE TABLE statement of the copy after the statement has run.
     """
 
-    answer: Algorithm | Refusal
+    answer: Algorithm | NotOnline
     is_rebuilt: bool | None
     definition: str
 
@@ -217,7 +217,7 @@ def _run(session: Backend, sql: str) -> Result:
     return Result(answer, is_rebuilt, definition)
 
 
-def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
+def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
     """Alter the copy, online if possible, and return the server's answer."""
     # MariaDB's DROP INDEX has no ALGORITHM clause.
     if not online.takes_algorithm(sql):
@@ -225,7 +225,7 @@ def _alter(session: Backend, sql: str) -> Algorithm | Refusal:
         return Algorithm.INPLACE
     with online.session_for(session.connection, sql):
         answer = online.execute_online(session.connection, sql, session.execute)
-        if isinstance(answer, Refusal):
+        if isinstance(answer, NotOnline):
             session.execute(sql)  # Later statements need its result.
     return answer
 

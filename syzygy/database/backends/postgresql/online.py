@@ -2,7 +2,7 @@
 
 Each index or constraint is built before its migration, under a temporary name that is
 derived from Django's statement. The migration only gives the object its final name. To
-support another statement, add it to :func:`_choose_recipe`.
+support another statement, add it to :func:`_choose_build_plan`.
 
 The names of tables and columns in this module are quoted.
 """
@@ -124,7 +124,7 @@ class Build:
         return not self.validation.startswith("CREATE INDEX")
 
 
-class Recipe(NamedTuple):
+class BuildPlan(NamedTuple):
     """What to build in place of one of Django's statements.
 
     ``finish`` has the SQL that the migration then runs instead of the statement.
@@ -136,7 +136,7 @@ class Recipe(NamedTuple):
 
 @dataclass(frozen=True)
 class _Original:
-    """The statement of Django's that a recipe replaces.
+    """The statement of Django's that a build plan replaces.
 
     ``sql`` has the statement's parameters, for which ``placeholders`` has only "%s".
     """
@@ -272,11 +272,11 @@ def get_validation_sql(table: str, constraint: str) -> str:
     return f"ALTER TABLE {table} VALIDATE CONSTRAINT {constraint}"
 
 
-def get_recipe(
+def get_build_plan(
     editor: type[BaseDatabaseSchemaEditor],
     statement: Statement,
     shadow_columns: ShadowColumns,
-) -> Recipe | None:
+) -> BuildPlan | None:
     """Return how to build the index or the constraint of one of Django's statements.
 
     ``editor`` has Django's templates. The object is built on the ``shadow_columns``
@@ -284,33 +284,33 @@ def get_recipe(
     """
     placeholders = _use_shadow_columns(statement.placeholders, shadow_columns)
     original = _Original(statement.sql, statement.template, placeholders)
-    recipe = _choose_recipe(editor, original)
-    if recipe is None:
+    build_plan = _choose_build_plan(editor, original)
+    if build_plan is None:
         return None
-    # When the recipe is finished, each shadow column has the name of its original.
-    name = _use_original_columns(recipe.build.name, shadow_columns)
-    finish = [_use_original_columns(sql, shadow_columns) for sql in recipe.finish]
-    return Recipe(replace(recipe.build, name=name), finish)
+    # When the build plan is finished, each shadow column has the name of its original.
+    name = _use_original_columns(build_plan.build.name, shadow_columns)
+    finish = [_use_original_columns(sql, shadow_columns) for sql in build_plan.finish]
+    return BuildPlan(replace(build_plan.build, name=name), finish)
 
 
-def _choose_recipe(
+def _choose_build_plan(
     editor: type[BaseDatabaseSchemaEditor], original: _Original
-) -> Recipe | None:
+) -> BuildPlan | None:
     template = original.template
     creates_index = template.startswith("CREATE ") and " INDEX " in template
     if creates_index and "CONCURRENTLY" not in template:
-        return _get_index_recipe(original)
+        return _get_index_build_plan(original)
     if template == editor.sql_create_unique:
-        return _get_unique_recipe(editor, original)
+        return _get_unique_build_plan(editor, original)
     if template in {editor.sql_create_fk, editor.sql_create_check}:
-        return _get_constraint_recipe(original)
+        return _get_constraint_build_plan(original)
     match = _SET_NOT_NULL.fullmatch(original.placeholders.get("changes", ""))
     if match:
-        return _get_not_null_recipe(editor, original, column=match[1])
+        return _get_not_null_build_plan(editor, original, column=match[1])
     return None
 
 
-def _get_index_recipe(original: _Original) -> Recipe:
+def _get_index_build_plan(original: _Original) -> BuildPlan:
     """Build the index concurrently, and rename it."""
     build = Build(
         table=original.table,
@@ -322,12 +322,12 @@ def _get_index_recipe(original: _Original) -> Recipe:
     index = build.temporary_name
     if schema:
         index = f'"{schema}".{index}'
-    return Recipe(build, [f"ALTER INDEX {index} RENAME TO {build.name}"])
+    return BuildPlan(build, [f"ALTER INDEX {index} RENAME TO {build.name}"])
 
 
-def _get_unique_recipe(
+def _get_unique_build_plan(
     editor: type[BaseDatabaseSchemaEditor], original: _Original
-) -> Recipe:
+) -> BuildPlan:
     """Build a unique index concurrently, and turn it into the constraint."""
     create_index = editor.sql_create_unique_index % original.temporary_placeholders
     build = Build(
@@ -341,10 +341,10 @@ def _get_unique_recipe(
         f"ALTER TABLE {build.table} ADD CONSTRAINT {build.name} "
         f"UNIQUE USING INDEX {build.temporary_name}{deferrable}"
     )
-    return Recipe(build, [add_constraint])
+    return BuildPlan(build, [add_constraint])
 
 
-def _get_constraint_recipe(original: _Original) -> Recipe:
+def _get_constraint_build_plan(original: _Original) -> BuildPlan:
     """Add the foreign key or the check as NOT VALID, validate it, and rename it."""
     table = original.table
     temporary_name = original.temporary_name
@@ -357,12 +357,12 @@ def _get_constraint_recipe(original: _Original) -> Recipe:
         validation=get_validation_sql(table, temporary_name),
     )
     rename = f"ALTER TABLE {table} RENAME CONSTRAINT {temporary_name} TO {build.name}"
-    return Recipe(build, [rename])
+    return BuildPlan(build, [rename])
 
 
-def _get_not_null_recipe(
+def _get_not_null_build_plan(
     editor: type[BaseDatabaseSchemaEditor], original: _Original, column: str
-) -> Recipe:
+) -> BuildPlan:
     """Validate an equivalent check, so that SET NOT NULL doesn't read the table."""
     table = original.table
     temporary_name = original.temporary_name
@@ -380,7 +380,7 @@ def _get_not_null_recipe(
         not_null_column=column,
     )
     drop_check = f"ALTER TABLE {table} DROP CONSTRAINT {temporary_name}"
-    return Recipe(build, [original.sql, drop_check])
+    return BuildPlan(build, [original.sql, drop_check])
 
 
 def _concurrently(create_index: str) -> str:

@@ -17,7 +17,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.database.backends.postgresql import online
-from syzygy.database.backends.postgresql.online import Recipe
+from syzygy.database.backends.postgresql.online import BuildPlan
 from syzygy.database.backends.statements import Statement
 
 MAX_NAME_BYTES = 63
@@ -80,12 +80,14 @@ def find_partitions(backend: Backend, table: str) -> list[str]:
     return backend.query_values(_FIND_PARTITIONS, table)
 
 
-def validate_one_by_one(recipe: Recipe, partitions: Sequence[str]) -> Recipe:
-    """Return a recipe that validates an inherited constraint on each partition first.
+def validate_one_by_one(build_plan: BuildPlan, partitions: Sequence[str]) -> BuildPlan:
+    """Return a build plan that first validates a constraint on each partition.
 
-    ``recipe`` is that of a check or of NOT NULL on the partitioned table.
+    ``build_plan`` is that of a check or of NOT NULL on the partitioned table.
     """
-    return Recipe(replace(recipe.build, partitions=partitions), recipe.finish)
+    return BuildPlan(
+        replace(build_plan.build, partitions=partitions), build_plan.finish
+    )
 
 
 def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -> bool:
@@ -96,24 +98,24 @@ def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -
     return statement.template in {editor.sql_create_check, editor.sql_alter_column}
 
 
-def get_recipe(
+def get_build_plan(
     editor: type[BaseDatabaseSchemaEditor], statement: Statement, partition: str
-) -> Recipe:
+) -> BuildPlan:
     """Return what to build on a partition, so that Django's statement can attach it.
 
     Raises ``ValueError`` if the statement has nothing to build.
     """
     placeholders = {**statement.placeholders, "table": partition}
     on_partition = Statement.from_template(statement.template, placeholders)
-    recipe = online.get_recipe(editor, on_partition, shadow_columns={})
-    if recipe is None:
+    build_plan = online.get_build_plan(editor, on_partition, shadow_columns={})
+    if build_plan is None:
         raise ValueError(f"Nothing can be built for {statement.sql}")
-    build = recipe.build
+    build = build_plan.build
     if not build.is_index:
         # The foreign key of a partition has the same name as that of the table.
-        return recipe
+        return build_plan
     if statement.template != editor.sql_create_unique:
-        return Recipe(build, finish=[])
+        return BuildPlan(build, finish=[])
     # A unique constraint takes over only an index that belongs to a constraint.
     name = build.temporary_name
     deferrable = statement.get_placeholder("deferrable")
@@ -121,7 +123,7 @@ def get_recipe(
         f"ALTER TABLE {partition} ADD CONSTRAINT {name} "
         f"UNIQUE USING INDEX {name}{deferrable}"
     )
-    return Recipe(build, finish=[add_constraint])
+    return BuildPlan(build, finish=[add_constraint])
 
 
 def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:

@@ -93,12 +93,12 @@ def _judge_new_column(field: Field) -> Obstacle | None:
 
 def _judge_default(default: BaseExpression) -> Obstacle | None:
     """Return an obstacle if the default of a new column may differ from row to row."""
-    parts = list(default.flatten())
-    if any(type(part).__name__ in _VOLATILE_FUNCTIONS for part in parts):
+    nodes = list(default.flatten())
+    if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):
         return VOLATILE_DEFAULT
-    for part in parts:
-        is_known = type(part).__module__.startswith(_MODULES_OF_FUNCTIONS)
-        if isinstance(part, (Func, RawSQL)) and not is_known:
+    for node in nodes:
+        is_known = type(node).__module__.startswith(_MODULES_OF_FUNCTIONS)
+        if isinstance(node, (Func, RawSQL)) and not is_known:
             depends_on = "whether the default calls a volatile function"
             return VOLATILE_DEFAULT._replace(depends_on=depends_on)
     return None

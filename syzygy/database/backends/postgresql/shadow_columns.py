@@ -26,7 +26,7 @@ from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.base import PREBUILT_PREFIX, Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.postgresql import allowlist, online, probe, triggers
-from syzygy.database.backends.postgresql.online import Recipe
+from syzygy.database.backends.postgresql.online import BuildPlan
 from syzygy.database.backends.postgresql.probe import IndexOrCheck
 from syzygy.database.backends.statements import Statement
 
@@ -444,13 +444,13 @@ def get_backfill_sql(swap: ColumnSwap) -> tuple[str, str]:
     return ", ".join(assignments), " OR ".join(conditions)
 
 
-def get_recipes(
+def get_build_plans(
     backend: Backend,
     editor: type[BaseDatabaseSchemaEditor],
     swap: ColumnSwap,
     shadow_columns: online.ShadowColumns,
-) -> Iterator[tuple[ShadowColumn, Recipe]]:
-    """Yield a recipe for each NOT NULL, index and check that a shadow column needs.
+) -> Iterator[tuple[ShadowColumn, BuildPlan]]:
+    """Yield a build plan for each NOT NULL, index and check that a shadow column needs.
 
     An index or a check on several shadow columns is finished with the first of them.
     """
@@ -458,43 +458,43 @@ def get_recipes(
     remaining = list(swap.indexes_and_checks.values())
     for shadow in swap.columns:
         if shadow.new.is_required:
-            recipe = _get_not_null_recipe(editor, table, shadow, shadow_columns)
-            if recipe is not None:
-                yield shadow, recipe
+            build_plan = _get_not_null_build_plan(editor, table, shadow, shadow_columns)
+            if build_plan is not None:
+                yield shadow, build_plan
         for original in list(remaining):
             if shadow.name not in original.definition:
                 continue
             remaining.remove(original)
-            recipe = _get_copy_recipe(editor, table, original, shadow_columns)
-            if recipe is not None:
-                yield shadow, _restore_constraint(backend, recipe, original.name)
+            build_plan = _get_copy_build_plan(editor, table, original, shadow_columns)
+            if build_plan is not None:
+                yield shadow, _restore_constraint(backend, build_plan, original.name)
 
 
-def _get_not_null_recipe(
+def _get_not_null_build_plan(
     editor: type[BaseDatabaseSchemaEditor],
     table: str,
     shadow: ShadowColumn,
     shadow_columns: online.ShadowColumns,
-) -> Recipe | None:
+) -> BuildPlan | None:
     set_not_null = f"ALTER COLUMN {shadow.name} SET NOT NULL"
     placeholders = {"table": table, "changes": set_not_null}
     statement = Statement.from_template(editor.sql_alter_column, placeholders)
-    recipe = online.get_recipe(editor, statement, shadow_columns)
-    if recipe is None:
+    build_plan = online.get_build_plan(editor, statement, shadow_columns)
+    if build_plan is None:
         return None
-    # When the recipe is finished, the shadow column has the name of its original.
+    # When the build plan is finished, the shadow column has the name of its original.
     column = shadow.column
-    build = replace(recipe.build, name=f"{column} IS NOT NULL")
-    finish = [sql.replace(shadow.name, column) for sql in recipe.finish]
-    return Recipe(build, finish)
+    build = replace(build_plan.build, name=f"{column} IS NOT NULL")
+    finish = [sql.replace(shadow.name, column) for sql in build_plan.finish]
+    return BuildPlan(build, finish)
 
 
-def _get_copy_recipe(
+def _get_copy_build_plan(
     editor: type[BaseDatabaseSchemaEditor],
     table: str,
     original: IndexOrCheck,
     shadow_columns: online.ShadowColumns,
-) -> Recipe | None:
+) -> BuildPlan | None:
     """Return how to build the copy of an index or a check."""
     if original.create_index:
         template = f"{original.create_index} %(name)s ON %(table)s USING %(check)s"
@@ -506,19 +506,21 @@ def _get_copy_recipe(
         "check": original.definition,
     }
     statement = Statement.from_template(template, placeholders)
-    return online.get_recipe(editor, statement, shadow_columns)
+    return online.get_build_plan(editor, statement, shadow_columns)
 
 
-def _restore_constraint(backend: Backend, recipe: Recipe, name: str) -> Recipe:
-    """Return a recipe that ends in a constraint, if the original index has one."""
-    build = recipe.build
+def _restore_constraint(
+    backend: Backend, build_plan: BuildPlan, name: str
+) -> BuildPlan:
+    """Return a build plan that ends in a constraint, if the original index has one."""
+    build = build_plan.build
     table = build.table
     using_index = f" USING INDEX {build.temporary_name}"
     constraint = backend.query_value(_FIND_CONSTRAINT, using_index, table, name)
     if constraint is None:
-        return recipe
+        return build_plan
     add_constraint = f'ALTER TABLE {table} ADD CONSTRAINT "{name}" {constraint}'
-    return Recipe(build, finish=[add_constraint])
+    return BuildPlan(build, finish=[add_constraint])
 
 
 def get_swap_sql(

@@ -8,12 +8,6 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.utils import resolve_relation
 from django.db.models import NOT_PROVIDED, Field
 
-from syzygy.analysis.description import (
-    Description,
-    FieldOrModel,
-    describe_parts,
-    flatten,
-)
 from syzygy.analysis.fields import (
     get_options,
     has_column,
@@ -21,6 +15,12 @@ from syzygy.analysis.fields import (
     is_automatic_timestamp,
 )
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    OperationInfo,
+    analyze_migration,
+    flatten,
+)
 from syzygy.analysis.states import ModelKey, State
 from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
@@ -66,12 +66,12 @@ def find_empty_backfills(
     for key in get_ancestry(graph, checked):
         migration = get_migration(graph, key)
         for operation in migration.operations:
-            for part in flatten([operation]):
-                if isinstance(part, Backfill) and key in checked:
-                    found = _find_cause(part, migration.app_label, state)
-                    found = found or _find_default(part, key, graph, rollout)
+            for nested in flatten([operation]):
+                if isinstance(nested, Backfill) and key in checked:
+                    found = _find_cause(nested, migration.app_label, state)
+                    found = found or _find_default(nested, key, graph, rollout)
                     if found:
-                        reason = f"{part.describe()} can select no row. {found.cause}"
+                        reason = f"{nested.describe()} can select no row. {found.cause}"
                         yield StageError(migration, reason, found.fix)
             operation.state_forwards(migration.app_label, state)
 
@@ -115,12 +115,12 @@ def _find_default(
     # The history of an app that is being installed spans many releases, and no rows.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
-    parts = []
+    infos = []
     for ancestor in graph.forwards_plan(key):
         if ancestor in recent:
-            parts += describe_parts(get_migration(graph, ancestor))
+            infos += analyze_migration(get_migration(graph, ancestor))
     model = migration.app_label, backfill.model_name.lower()
-    field = _find_added_field(FieldOrModel(model, backfill.name), parts)
+    field = _find_added_field(FieldOrModel(model, backfill.name), infos)
     if field is None:
         return None
     if is_automatic_timestamp(field):
@@ -133,15 +133,15 @@ def _find_default(
     return None
 
 
-def _find_added_field(target: FieldOrModel, parts: list[Description]) -> Field | None:
+def _find_added_field(target: FieldOrModel, infos: list[OperationInfo]) -> Field | None:
     """Return a field as one of these operations adds it, under whichever name."""
-    for part in reversed(parts):
+    for info in reversed(infos):
         # A foreign key can also be named by its column.
         names = {target, target._replace(name=target.name.removesuffix("_id"))}
-        if part.renamed and part.renamed.new in names:
-            target = part.renamed.old
-        elif isinstance(part.operation, AddField) and part.added in names:
-            return part.operation.field
+        if info.renamed and info.renamed.new in names:
+            target = info.renamed.old
+        elif isinstance(info.operation, AddField) and info.added in names:
+            return info.operation.field
     return None
 
 

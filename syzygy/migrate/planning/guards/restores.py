@@ -19,8 +19,8 @@ from django.db.migrations import CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import describe
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
@@ -54,11 +54,11 @@ def _find_added(
 ) -> Names:
     """Return the columns of ``state`` that operations add: one for each new table."""
     names = set()
-    for description in describe(operations, app_label):
+    for info in analyze(operations, app_label):
         # A subclass may skip its work, for example on some databases.
-        if description.added is None or description.is_custom:
+        if info.added is None or info.is_custom:
             continue
-        model, field_name = description.added
+        model, field_name = info.added
         if not field_name and model in state.models:
             field_name = next(iter(state.models[model].fields), "")
         name = get_name(state, model, field_name)

@@ -230,7 +230,7 @@ def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:
             status = _UNKNOWN
         place = f"{current + 1}.{index + 1}"
         statements.append(_Row(place, status, _format_statement(sql)))
-    if progress.place.part and not statements:
+    if progress.place.piece and not statements:
         statements.append(_Row(f"{current + 1}.1", _TO_DO, "The rest of the operation"))
     if not outline.has_current_operation(progress):
         # The statements aren't those of the file, so the migration can't run them.
@@ -247,7 +247,7 @@ def _get_status(outline: Outline, progress: Progress, position: int) -> str:
         return _DONE
     if position > current:
         return _UNKNOWN if _leaves_transaction_open(outline, progress) else _TO_DO
-    if progress.done or progress.place.part:
+    if progress.done or progress.place.piece:
         return _PARTLY_DONE
     if progress.has_begun_code or progress.is_under_way:
         return _UNKNOWN

@@ -36,7 +36,7 @@ def locate(
     if outline.is_edited(progress):
         raise advice.refuse(point, outline, progress, Doubt.FILE)
     if progress.statements and not progress.remaining:
-        progress = progress.after_part()
+        progress = progress.after_piece()
     if _may_be_stale(progress, outline):
         raise advice.refuse(point, outline, progress, Doubt.CODE)
     if progress.backfill:
@@ -50,14 +50,14 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
         return None
     progress = point.progress
     actual = point.read_digests()
-    if actual == progress.tables and progress.has_begun_part:
+    if actual == progress.tables and progress.has_begun_piece:
         return replace(progress, lines=None)
-    if actual == progress.tables | progress.before_part:
-        return progress.at_start_of_part()
+    if actual == progress.tables | progress.before_piece:
+        return progress.at_start_of_piece()
     if explained := _explain_by_statement(point, actual):
         return None if _restores_line(point) else explained
     has_run_code = progress.has_run_code or progress.has_begun_code
-    if actual == progress.before_part | progress.before_migration and not has_run_code:
+    if actual == progress.before_piece | progress.before_migration and not has_run_code:
         # The whole migration was reverted by hand.
         return Progress()
     return None
@@ -157,14 +157,14 @@ def _take_users_word(
     if resume_at.statement is not None:
         moved = outline.move(progress, progress.place)
         done = resume_at.statement - 1
-        return replace(moved, done=done, part_count=progress.part_count)
+        return replace(moved, done=done, piece_count=progress.piece_count)
     progress = replace(
         progress,
-        before_part={},
-        before_migration=progress.before_part | progress.before_migration,
+        before_piece={},
+        before_migration=progress.before_piece | progress.before_migration,
         has_dropped=progress.has_begun_to_drop,
     )
-    return outline.move(progress.at_start_of_part(), Place(position))
+    return outline.move(progress.at_start_of_piece(), Place(position))
 
 
 def _is_half_done(point: ResumePoint) -> bool:
@@ -177,5 +177,5 @@ def _is_half_done(point: ResumePoint) -> bool:
             for sql in point.progress.remaining
         )
     if progress.statements and not progress.remaining:
-        progress = progress.after_part()
-    return bool(progress.remaining or progress.place.part)
+        progress = progress.after_piece()
+    return bool(progress.remaining or progress.place.piece)

@@ -1,8 +1,8 @@
 """Numbers the operations of a migration in the order in which they run.
 
 The database operations of a ``SeparateDatabaseAndState`` count one by one. A strategy
-may replace an operation with several *parts*, or with none, and may decide otherwise
-in the next command. So positions are those of the file, and parts are counted apart.
+may replace an operation with several *pieces*, or with none, and may decide otherwise
+in the next command. So positions are those of the file, and pieces are counted apart.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -68,36 +68,36 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
 class Outline:
     """The operations of a migration's file, in the order in which they run.
 
-    ``part_counts`` has the number of parts of each operation, in the order of the file.
-    If it is ``None``, each operation runs as it is written.
+    ``piece_counts`` has the number of pieces of each operation, in the order of the
+    file. If it is ``None``, each operation runs as it is written.
     """
 
     def __init__(
         self,
         operations: Sequence[Operation],
-        part_counts: Sequence[int] | None = None,
+        piece_counts: Sequence[int] | None = None,
         *,
         is_backward: bool,
     ) -> None:
         self.is_backward = is_backward
         self._written = operations
         listed = list(_list_operations(operations))
-        if part_counts is None:
-            part_counts = [1 for _ in listed]
-        counted = list(zip(listed, part_counts, strict=True))
+        if piece_counts is None:
+            piece_counts = [1 for _ in listed]
+        counted = list(zip(listed, piece_counts, strict=True))
         if is_backward:
             counted.reverse()
         self.operations: list[Operation] = []
-        self._part_counts: list[int] = []
+        self._piece_counts: list[int] = []
         self._places: list[Place] = []
         for operation, count in counted:
             position = len(self.operations)
-            self._places += [Place(position, part) for part in range(count)]
+            self._places += [Place(position, piece) for piece in range(count)]
             # Django adds this one only in a command that runs the migration. So it has
             # no position of its own, and runs whenever the next operation does.
             if not isinstance(operation, RenameContentType):
                 self.operations.append(operation)
-                self._part_counts.append(count)
+                self._piece_counts.append(count)
 
     @cached_property
     def _fingerprints(self) -> list[str]:
@@ -137,23 +137,23 @@ class Outline:
 
     def move(self, progress: Progress, place: Place) -> Progress:
         """Return the progress at another place of the file as it is now."""
-        part_counts = [*self._part_counts, 1]
+        piece_counts = [*self._piece_counts, 1]
         begun = self.operations[: place.position + 1]
         groups = groupby(str(operation.describe()) for operation in begun)
         return replace(
             progress,
             place=place,
             operation_count=len(self.operations),
-            part_count=part_counts[place.position],
+            piece_count=piece_counts[place.position],
             digest=self._digests[place.position],
             fingerprint=self._fingerprints[place.position],
             descriptions=[(text, len(list(group))) for text, group in groups],
         )
 
-    def replace_parts(
+    def replace_pieces(
         self, adapted: Migration, substitute: Callable[[Place, Operation], Operation]
     ) -> Migration:
-        """Return a copy of the adapted migration, with a substitute for each part."""
+        """Return a copy of the adapted migration, with a substitute for each piece."""
         places = reversed(self._places) if self.is_backward else iter(self._places)
 
         def replace_nested(operation: Operation) -> Operation:

@@ -31,6 +31,8 @@ _DIGEST_LENGTH = 32
 # This only looks like the name of a module. Databases have records that are signed with
 # it, so another value would keep an interrupted migration from being resumed.
 _SALT = "syzygy.steps.resume.progress"
+# The keys under which an entry stores two of the attributes of Progress.
+_STORED_KEYS = {"before_piece": "before_part", "piece_count": "part_count"}
 _TEMPORARY = "alter a temporary change"
 
 
@@ -81,21 +83,21 @@ class ResumeTarget:
 
 
 class Place(NamedTuple):
-    """An operation of the file, and one of its parts, from 0. See ``outline.py``."""
+    """An operation of the file, and one of its pieces, from 0. See ``outline.py``."""
 
     position: int
-    part: int = 0
+    piece: int = 0
 
 
 @dataclass(frozen=True)
 class Progress:
     """How far a migration has run, and how it has left its tables."""
 
-    # The part that is running, or is the next to run.
+    # The piece that is running, or is the next to run.
     place: Place = Place(0)  # noqa: RUF009 - it is immutable
-    # The number of operations in the file, and of parts in the current one.
+    # The number of operations in the file, and of pieces in the current one.
     operation_count: int = 0
-    part_count: int = 1
+    piece_count: int = 1
     # The digests of the finished operations, and of the current one.
     digest: str = ""
     fingerprint: str = ""
@@ -103,36 +105,36 @@ class Progress:
     # its repetitions, so that many RunSQL don't enlarge the entry.
     descriptions: list[tuple[str, int]] = field(default_factory=list)
 
-    # Django's statements for the part, and how many of them have run.
+    # Django's statements for the piece, and how many of them have run.
     statements: list[str] = field(default_factory=list)
     done: int = 0
     # While the next statement is under way: the definition of its table before it.
     lines: list[str] | None = None
-    # Whether the part is code of the project that has sent a statement, or has ended.
+    # Whether the piece is code of the project that has sent a statement, or has ended.
     has_begun_code: bool = False
 
     # The digest of each table that Django's statements have altered: as they have left
-    # it, before the current part altered it, and before a finished part did.
+    # it, before the current piece altered it, and before a finished piece did.
     tables: dict[str, str] = field(default_factory=dict)
-    before_part: dict[str, str] = field(default_factory=dict)
+    before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
     # A digest of each line that they have removed from the definition of a table.
     removed: list[str] = field(default_factory=list)
 
-    # Whether a finished part had an effect, was code of the project, or has dropped a
+    # Whether a finished piece had an effect, was code of the project, or has dropped a
     # column, a table or sync triggers.
     has_effect: bool = False
     has_run_code: bool = False
     has_dropped: bool = False
-    # The first backfill or conversion that has finished, if no part after it has had an
-    # effect. Clients may have written since, but it can run again.
+    # The first backfill or conversion that has finished, if no piece after it has had
+    # an effect. Clients may have written since, but it can run again.
     backfill: Place | None = None
     # For a temporary change: the result of read_history() when it began.
     history: str = ""
 
     @property
     def remaining(self) -> list[str]:
-        """The statements of the part that haven't run, or are under way."""
+        """The statements of the piece that haven't run, or are under way."""
         return self.statements[self.done :]
 
     @property
@@ -141,27 +143,27 @@ class Progress:
         return self.lines is not None
 
     @property
-    def has_begun_part(self) -> bool:
-        """Whether Django's statements for the part have had an effect."""
+    def has_begun_piece(self) -> bool:
+        """Whether Django's statements for the piece have had an effect."""
         if _drops_triggers(self.statements):
             # No definition shows that.
             return True
-        earlier = self.tables | self.before_part
+        earlier = self.tables | self.before_piece
         return earlier != self.tables
 
     @property
     def has_begun_operation(self) -> bool:
         """Whether anything of the current operation has had an effect."""
-        return bool(self.place.part) or self.has_begun_part or self.has_begun_code
+        return bool(self.place.piece) or self.has_begun_piece or self.has_begun_code
 
     @property
     def is_empty(self) -> bool:
         """Whether the migration can run from its beginning, as in Django."""
-        return not (self.has_effect or self.has_begun_part or self.has_begun_code)
+        return not (self.has_effect or self.has_begun_piece or self.has_begun_code)
 
     @property
     def has_begun_to_drop(self) -> bool:
-        """Whether a part that drops a column, a table or sync triggers has begun."""
+        """Whether a piece that drops a column, a table or sync triggers has begun."""
         statements = self.statements
         return self.has_dropped or drops_data(statements) or _drops_triggers(statements)
 
@@ -181,16 +183,16 @@ class Progress:
         done = self.done + 1
         return replace(self, done=done, lines=None, tables=tables, removed=removed)
 
-    def at_start_of_part(self) -> "Progress":
-        """Return the progress as if none of the part's statements had run."""
-        earlier = self.tables | self.before_part
+    def at_start_of_piece(self) -> "Progress":
+        """Return the progress as if none of the piece's statements had run."""
+        earlier = self.tables | self.before_piece
         tables = {table: earlier[table] for table in self.before_migration}
         return replace(
-            self, statements=[], done=0, lines=None, tables=tables, before_part={}
+            self, statements=[], done=0, lines=None, tables=tables, before_piece={}
         )
 
-    def after_part(self) -> "Progress":
-        """Return the progress before the next part, or before the next operation."""
+    def after_piece(self) -> "Progress":
+        """Return the progress before the next piece, or before the next operation."""
         progress = self
         if self.statements or self.has_begun_code:
             is_code = self.has_begun_code or self.backfill is not None
@@ -199,16 +201,16 @@ class Progress:
                 statements=[],
                 done=0,
                 has_begun_code=False,
-                before_part={},
-                before_migration=self.before_part | self.before_migration,
+                before_piece={},
+                before_migration=self.before_piece | self.before_migration,
                 has_effect=True,
                 has_run_code=self.has_run_code or is_code,
                 has_dropped=self.has_begun_to_drop,
                 backfill=None,
             )
-        position, part = self.place
-        if part + 1 < self.part_count:
-            return replace(progress, place=Place(position, part + 1))
+        position, piece = self.place
+        if piece + 1 < self.piece_count:
+            return replace(progress, place=Place(position, piece + 1))
         digest = make_digest(self.digest, self.fingerprint)
         return replace(progress, place=Place(position + 1), digest=digest)
 
@@ -248,6 +250,8 @@ class ResumePoint:
             stored["place"] = Place(*stored["place"])
             if stored["backfill"]:
                 stored["backfill"] = Place(*stored["backfill"])
+            for name, key in _STORED_KEYS.items():
+                stored[name] = stored.pop(key)
             self.progress = Progress(**stored)
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
@@ -266,6 +270,8 @@ class ResumePoint:
     def save(self, progress: Progress) -> None:
         """Record progress, and sign it."""
         stored = asdict(progress)
+        for name, key in _STORED_KEYS.items():
+            stored[key] = stored.pop(name)
         signature = _sign(self._get_signed_value(stored))
         self.entry = replace(self.entry, definition={**stored, "signature": signature})
         if self.entry.id is None:

@@ -37,7 +37,7 @@ class Resumption:
         subject = ResumeTarget.of(alteration.migration_run)
         self.outline = Outline(
             alteration.written_migration.operations,
-            alteration.part_counts,
+            alteration.piece_counts,
             is_backward=subject.is_backward,
         )
         self.point = ResumePoint.new(database.journal, subject, alteration.owner)
@@ -82,13 +82,13 @@ class Resumption:
             say(interrupted.describe_continuation(point.subject, point.progress))
         if point.progress.remaining:
             yield from interrupted.complete(database, point)
-            yield JournalUpdate(partial(point.save, point.progress.after_part()))
+            yield JournalUpdate(partial(point.save, point.progress.after_piece()))
 
     def get_remaining(self) -> Migration:
         """Return the adapted migration without the SQL that has run, for the plan."""
         if not self.is_resumed:
             return self.adapted
-        return self.outline.replace_parts(self.adapted, self._without_finished)
+        return self.outline.replace_pieces(self.adapted, self._without_finished)
 
     def _without_finished(self, place: Place, operation: Operation) -> Operation:
         if place < self.point.progress.place:
@@ -106,7 +106,7 @@ class Resumption:
             return
         tracker = Tracker(self.point, self.outline)
         try:
-            yield self.outline.replace_parts(bound, tracker.track)
+            yield self.outline.replace_pieces(bound, tracker.track)
         except Exception:
             tracker.clean_up()
             raise

@@ -99,7 +99,7 @@ class Tracker:
         else:
             self._run_code(operation, run)
         has_effect = point.progress.statements or point.progress.has_begun_code
-        point.progress = point.progress.after_part()
+        point.progress = point.progress.after_piece()
         if has_effect and self._may_save:
             point.save(point.progress)
 
@@ -242,7 +242,7 @@ def _run_next_statement(point: ResumePoint, progress: Progress) -> Progress:
         progress,
         lines=lines,
         tables=progress.tables | digests,
-        before_part=digests | progress.before_part,
+        before_piece=digests | progress.before_piece,
     )
     with _attempting(point, attempt), point.connection.schema_editor() as editor:
         editor.execute(sql, None)

@@ -30,7 +30,12 @@ from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import Description, describe, flatten, get_parts
+from syzygy.analysis.operation_info import (
+    OperationInfo,
+    analyze,
+    flatten,
+    flatten_infos,
+)
 from syzygy.analysis.states import ModelKey, get_models_by_key, model_key
 from syzygy.migrate.transitional.elements import Elements
 from syzygy.migrate.transitional.strategies.add_field import AddFieldStrategy
@@ -87,12 +92,12 @@ def get_strategy(
 
 
 def destroys_data(
-    description: Description, context: StrategyContext, *, is_backward: bool
+    info: OperationInfo, context: StrategyContext, *, is_backward: bool
 ) -> bool:
     """Return whether applying or reverting an operation loses stored values."""
-    if description.destroys_data(is_backward=is_backward):
+    if info.destroys_data(is_backward=is_backward):
         return True
-    strategy = get_strategy(description.operation, description.app_label)
+    strategy = get_strategy(info.operation, info.app_label)
     return strategy.loses_values(context, is_backward=is_backward)
 
 
@@ -123,15 +128,15 @@ def relax(
     Models that a router excludes from the connection's database are skipped. So is the
     removal of a model that one of the ``known`` migrations moves to another app.
     """
-    descriptions: list[Description] = []
+    infos: list[OperationInfo] = []
     for migration in migrations:
-        descriptions += describe(migration.operations, migration.app_label)
-    nested = [part for each in descriptions for part in each.state_operations]
-    drops = [part.dropped for part in nested if part.dropped and not part.dropped.name]
+        infos += analyze(migration.operations, migration.app_label)
+    nested = [info for each in infos for info in each.state_operations]
+    drops = [info.dropped for info in nested if info.dropped and not info.dropped.name]
     moved = {drop.model for drop in drops if is_moved(drop.model, models, known)}
-    moving = {part for part in nested if part.model in moved}
-    parts = [part for part in get_parts(descriptions) if part not in moving]
-    operations = [(part.app_label, part.operation) for part in parts]
+    moving = {info for info in nested if info.model in moved}
+    flattened = [info for info in flatten_infos(infos) if info not in moving]
+    operations = [(info.app_label, info.operation) for info in flattened]
     located_operations = follow_renamed_models(operations, models)
     follow_renamed_fields(located_operations, models)
     # Conversions come last, so that no other operation overrides their fields.

@@ -7,7 +7,7 @@ from dataclasses import replace
 from django.db.migrations import Migration, SeparateDatabaseAndState
 from django.db.migrations.operations.base import Operation
 
-from syzygy.analysis.description import Description
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.analysis.states import copy_models, model_key
 from syzygy.constants import Stage
 from syzygy.migrate.transitional.strategies import destroys_data, get_strategy
@@ -24,7 +24,7 @@ class Adapter:
 
     ``context`` has the states before the migration. The adapter advances its own copies
     of them. After :meth:`adapt`, ``destructive_operations`` describes the operations
-    that lose data, and ``part_counts`` has the number of operations that run in place
+    that lose data, and ``piece_counts`` has the number of operations that run in place
     of each one. The database operations of a ``SeparateDatabaseAndState`` count one by
     one.
     """
@@ -36,7 +36,7 @@ class Adapter:
             actual=copy_models(context.actual),
         )
         self.is_backward = is_backward
-        self.part_counts: list[int] = []
+        self.piece_counts: list[int] = []
         self.destructive_operations: list[str] = []
         # The temporary changes from the database operations of a
         # SeparateDatabaseAndState. The states don't show them.
@@ -67,14 +67,14 @@ class Adapter:
             if isinstance(operation, SeparateDatabaseAndState):
                 replacements = [self._adapt_separate(operation, app_label)]
             else:
-                description = Description(operation, app_label)
-                if destroys_data(description, context, is_backward=self.is_backward):
+                info = OperationInfo(operation, app_label)
+                if destroys_data(info, context, is_backward=self.is_backward):
                     self.destructive_operations.append(operation.describe())
                 strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
                 # A strategy uses SeparateDatabaseAndState only to change the state.
-                parts = [each for each in replacements if not only_runs_nested(each)]
-                self.part_counts.append(len(parts))
+                pieces = [each for each in replacements if not only_runs_nested(each)]
+                self.piece_counts.append(len(pieces))
 
             operation.state_forwards(app_label, context.declared)
             for replacement in replacements:
@@ -100,7 +100,7 @@ class Adapter:
     ) -> Operation:
         """Adapt the database operations, and note their temporary changes."""
         if not only_runs_nested(operation):
-            self.part_counts.append(1)
+            self.piece_counts.append(1)
         if not operation.database_operations:
             return operation
         # As in Django, the database operations have a state of their own.
@@ -114,6 +114,6 @@ class Adapter:
             if key not in changes_before:
                 self._database_only[key] = change
         if only_runs_nested(operation):
-            self.part_counts += inner.part_counts
+            self.piece_counts += inner.piece_counts
         self.destructive_operations += inner.destructive_operations
         return adapted

@@ -6,9 +6,9 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import StateApps
 from django.db.models import NOT_PROVIDED
 
-from syzygy.analysis.description import describe, get_parts
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import get_column
+from syzygy.analysis.operation_info import analyze, flatten_infos
 from syzygy.database.rows import backfills
 from syzygy.database.rows.defaults import NULL
 from syzygy.migrate.transitional.defaults import (
@@ -167,8 +167,8 @@ class AddFieldStrategy(Strategy):
 
     def _precedes_custom_code(self, context: StrategyContext) -> bool:
         """Return whether a later operation of the migration may read the rows."""
-        following = describe(context.following, self.app_label)
-        return any(part.may_write_rows for part in get_parts(following))
+        following = analyze(context.following, self.app_label)
+        return any(info.may_write_rows for info in flatten_infos(following))
 
     def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""

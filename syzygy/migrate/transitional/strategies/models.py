@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from django.db.migrations import CreateModel, Migration
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.description import describe
 from syzygy.analysis.fields import get_table
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.states import ModelKey
 from syzygy.migrate.transitional.elements import Elements, field_key
 from syzygy.migrate.transitional.strategies.base import RelaxContext, Strategy
@@ -35,10 +35,10 @@ def is_moved(model: ModelKey, state: ProjectState, known: Iterable[Migration]) -
     app_label, name = model
     table = get_table(model, state.models)
     for migration in known:
-        for description in describe(migration.operations, migration.app_label):
-            for part in description.state_operations:
-                new = part.operation
-                if not isinstance(new, CreateModel) or part.app_label == app_label:
+        for info in analyze(migration.operations, migration.app_label):
+            for nested in info.state_operations:
+                new = nested.operation
+                if not isinstance(new, CreateModel) or nested.app_label == app_label:
                     continue
                 if new.name_lower == name or new.options.get("db_table") == table:
                     return True

@@ -1,7 +1,7 @@
 """What an operation does, as far as its class and its SQL show.
 
-The rules, the ordering, the linter, the wait, the plan and resuming all
-read a :class:`Description`, so that they agree. It needs neither a project state nor a
+The rules, the ordering, the linter, the wait, the plan and resuming all read an
+:class:`OperationInfo`, so that they agree. It needs neither a project state nor a
 database. ``stages/drops.py`` looks up its drops in a state.
 """
 
@@ -86,10 +86,10 @@ class BaseStop(ops.RunSQL):
 
 
 @dataclass(frozen=True, eq=False)
-class Description:
+class OperationInfo:
     """What an operation of an app does. Each fact is found when it is first read.
 
-    Descriptions are compared by identity. So the description of a position in a
+    Instances are compared by identity. So the info for a position in a
     migration can be a key, although a custom operation may be unhashable, or equal to
     another one.
     """
@@ -127,25 +127,25 @@ class Description:
     # Nested operations.
 
     @cached_property
-    def database_operations(self) -> "list[Description]":
+    def database_operations(self) -> "list[OperationInfo]":
         """The nested operations that run in the database."""
-        return self._describe_nested("database_operations")
+        return self._analyze_nested("database_operations")
 
     @cached_property
-    def state_operations(self) -> "list[Description]":
+    def state_operations(self) -> "list[OperationInfo]":
         """The nested operations that change the models, and never run.
 
         A custom operation may list them as ``RunSQL`` does.
         """
-        return self._describe_nested("state_operations")
+        return self._analyze_nested("state_operations")
 
-    def _describe_nested(self, attribute: str) -> "list[Description]":
+    def _analyze_nested(self, attribute: str) -> "list[OperationInfo]":
         # A custom operation may have another use for the attribute.
         value = getattr(self.operation, attribute, ())
         if not isinstance(value, Iterable):
             return []
         operations = [item for item in value if isinstance(item, Operation)]
-        return describe(operations, self.app_label)
+        return analyze(operations, self.app_label)
 
     @property
     def is_separate(self) -> bool:
@@ -153,24 +153,24 @@ class Description:
         return isinstance(self.operation, ops.SeparateDatabaseAndState)
 
     @property
-    def parts(self) -> "list[Description]":
+    def flattened(self) -> "list[OperationInfo]":
         """The operation, followed by its state operations.
 
         A ``SeparateDatabaseAndState`` is replaced by the operations inside of it, and a
         ``RunPython`` that does nothing is omitted.
         """
         if self.is_separate:
-            return get_parts([*self.database_operations, *self.state_operations])
+            return flatten_infos([*self.database_operations, *self.state_operations])
         if self.is_noop:
             return []
-        return [self, *get_parts(self.state_operations)]
+        return [self, *flatten_infos(self.state_operations)]
 
     @property
-    def running_parts(self) -> "list[Description]":
+    def running_operations(self) -> "list[OperationInfo]":
         """The operation, followed by its database operations, at any depth."""
         running = [self]
         for nested in self.database_operations:
-            running += nested.running_parts
+            running += nested.running_operations
         return running
 
     # Whose code runs. See syzygy.utils.provenance for how the questions differ.
@@ -184,8 +184,8 @@ class Description:
     def runs_project_code(self) -> bool:
         """Whether applying or reverting the operation calls the project's code."""
         return any(
-            provenance.runs_project_code(part.operation, is_backward=is_backward)
-            for part in self.running_parts
+            provenance.runs_project_code(info.operation, is_backward=is_backward)
+            for info in self.running_operations
             for is_backward in (False, True)
         )
 
@@ -337,10 +337,10 @@ class Description:
         return ""
 
     @cached_property
-    def sql_reversal(self) -> "Description":
+    def sql_reversal(self) -> "OperationInfo":
         """A ``RunSQL`` that applies ``reverse_sql``."""
         sql: Any = self.reverse_sql
-        return Description(ops.RunSQL(sql), self.app_label)
+        return OperationInfo(ops.RunSQL(sql), self.app_label)
 
     @cached_property
     def ddl_actions(self) -> list[DDLAction]:
@@ -368,25 +368,25 @@ class Description:
         return any(action.is_drop for action in find_ddl_actions(sql))
 
 
-def describe(operations: Iterable[Operation], app_label: str) -> list[Description]:
-    """Return the description of each of an app's operations."""
-    return [Description(operation, app_label) for operation in operations]
+def analyze(operations: Iterable[Operation], app_label: str) -> list[OperationInfo]:
+    """Return the info for each of an app's operations."""
+    return [OperationInfo(operation, app_label) for operation in operations]
 
 
-def get_parts(descriptions: Iterable[Description]) -> list[Description]:
-    """Return the :attr:`~Description.parts` of all these operations, in order."""
-    return [part for description in descriptions for part in description.parts]
+def flatten_infos(infos: Iterable[OperationInfo]) -> list[OperationInfo]:
+    """Return the :attr:`~OperationInfo.flattened` infos of all these, in order."""
+    return [nested for info in infos for nested in info.flattened]
 
 
-def describe_parts(migration: Migration) -> list[Description]:
-    """Return the :attr:`~Description.parts` of all operations of a migration."""
-    return get_parts(describe(migration.operations, migration.app_label))
+def analyze_migration(migration: Migration) -> list[OperationInfo]:
+    """Return the :attr:`~OperationInfo.flattened` infos of a whole migration."""
+    return flatten_infos(analyze(migration.operations, migration.app_label))
 
 
 def flatten(operations: Iterable[Operation]) -> Iterator[Operation]:
-    """Yield the operation of each of the :attr:`~Description.parts` of operations."""
-    for part in get_parts(describe(operations, app_label="")):
-        yield part.operation
+    """Yield operations as :attr:`OperationInfo.flattened` lists them."""
+    for info in flatten_infos(analyze(operations, app_label="")):
+        yield info.operation
 
 
 def is_schema_only(migration: Migration) -> bool:
@@ -396,9 +396,9 @@ def is_schema_only(migration: Migration) -> bool:
     """
     if not migration.atomic:
         return False
-    for part in describe_parts(migration):
-        if part.conversion and part.conversion.is_schema_only:
+    for info in analyze_migration(migration):
+        if info.conversion and info.conversion.is_schema_only:
             continue
-        if part.may_write_rows:
+        if info.may_write_rows:
             return False
     return True

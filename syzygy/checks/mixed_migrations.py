@@ -1,7 +1,7 @@
 """The advice on a mixed migration: one with operations of both stages."""
 
-from syzygy.analysis.description import is_schema_only
 from syzygy.analysis.naming import name_operation
+from syzygy.analysis.operation_info import is_schema_only
 from syzygy.constants import Stage
 from syzygy.stages.classifier import (
     JudgedMigration,
@@ -12,7 +12,7 @@ from syzygy.stages.classifier import (
 from syzygy.stages.ordering import can_swap
 from syzygy.stages.recipes import CHOOSE_RECIPE, IMPORT_STAGE
 from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN, Trait
-from syzygy.stages.split_advice import describe_files, separate
+from syzygy.stages.separate_files import describe_files, separate
 
 _GENERATE_AGAIN = (
     "If it is the latest file, generated and never applied, delete it instead: "
@@ -99,14 +99,13 @@ def _describe_conflict(operations: list[JudgedOperation]) -> str:
     blocker = next(
         position
         for position, item in enumerate(operations[:end])
-        if position not in first_part
-        and not can_swap([blocked.description], [item.description])
+        if position not in first_part and not can_swap([blocked.info], [item.info])
     )
     advice = (
         f"If operation {end + 1} doesn't depend on operation {blocker + 1}, move it "
         "up. Otherwise leave it, and its change to the models, to a later release."
     )
-    if blocked.description.renamed:
+    if blocked.info.renamed:
         advice += (
             " The old release then uses what is renamed, so keep its name in the "
             "database with db_column or db_table."

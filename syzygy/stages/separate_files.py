@@ -9,14 +9,14 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import ForeignKey
 
 from syzygy.analysis.column_types import has_check
-from syzygy.analysis.description import (
-    Description,
-    FieldOrModel,
-    describe,
-    is_schema_only,
-)
 from syzygy.analysis.fields import get_related_model, has_constraint, has_db_index
 from syzygy.analysis.naming import name_operation
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    OperationInfo,
+    analyze,
+    is_schema_only,
+)
 from syzygy.constants import Stage
 
 _CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
@@ -84,14 +84,14 @@ def _needs_new_file(
     """Return whether the last operation of a file conflicts with an earlier one."""
     if runs_as_written(migration, file):
         return True
-    descriptions = describe(migration.operations, migration.app_label)
-    *earlier, last = [descriptions[position] for position in file]
-    added = {each.added for each in descriptions}
+    infos = analyze(migration.operations, migration.app_label)
+    *earlier, last = [infos[position] for position in file]
+    added = {each.added for each in infos}
 
-    def is_slow(description: Description) -> bool:
-        model = description.model
+    def is_slow(info: OperationInfo) -> bool:
+        model = info.model
         is_in_use = model is None or FieldOrModel(model) not in added
-        return is_in_use and _may_be_slow(description.operation)
+        return is_in_use and _may_be_slow(info.operation)
 
     for other in earlier:
         if is_slow(other) and last.is_instance(*apart):
@@ -110,7 +110,7 @@ def _may_be_slow(operation: Operation) -> bool:
     return isinstance(operation, _SLOW_OPERATIONS)
 
 
-def creates_target(earlier: Description, later: Description) -> bool:
+def creates_target(earlier: OperationInfo, later: OperationInfo) -> bool:
     """Return whether a later operation's foreign key refers to an earlier new model."""
     operation = later.operation
     if not later.model or not isinstance(operation, ops.AddField | ops.AlterField):
@@ -124,7 +124,7 @@ def creates_target(earlier: Description, later: Description) -> bool:
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:
     """Return whether later operations may replace a constraint that a file removes."""
     removing, adding = set(), set()
-    for position, each in enumerate(describe(migration.operations, "")):
+    for position, each in enumerate(analyze(migration.operations, "")):
         if position in file and isinstance(each.operation, _CONSTRAINT_REMOVALS):
             removing.add(each.model)
         elif position in later and isinstance(each.operation, _CONSTRAINT_ADDITIONS):
