@@ -19,20 +19,20 @@ ROOT = Path(__file__).parent.parent
 def main() -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
-        run("build", "--installer", "uv", "--outdir", folder, ROOT)
+        run_module("build", "--installer", "uv", "--outdir", folder, ROOT)
         [wheel], [source] = folder.glob("*.whl"), folder.glob("*.tar.gz")
-        run("twine", "check", "--strict", wheel, source)
+        run_module("twine", "check", "--strict", wheel, source)
         venv.create(folder / "venv")
         python = folder / "venv" / "bin" / "python"
-        run("uv", "pip", "install", "--quiet", "--python", python, wheel)
+        run_module("uv", "pip", "install", "--quiet", "--python", python, wheel)
         with tarfile.open(source) as archive:
             archive.extractall(folder, filter="data")
         os.chdir(folder / source.name.removesuffix(".tar.gz"))
         os.environ["SYZYGY_TEST_PYTHON"] = str(python)
-        run("pytest", "-k", "first-deployment")
+        run_module("pytest", "-k", "first-deployment")
 
 
-def run(*command: str | Path) -> None:
+def run_module(*command: str | Path) -> None:
     subprocess.run([sys.executable, "-m", *command], check=True)
 
 

@@ -71,27 +71,32 @@ def return_expression(product: Any) -> F:
 
 def lose_connection(product: Any) -> None:
     own = "pg_terminate_backend(pg_backend_pid())"
-    run(f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()")
+    run_atomically(
+        f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
+    )
 
 
 def pause_once(connection: Any, pauses: Any = iter([0.01])) -> float:  # noqa: B008
     return next(pauses, 0)
 
 
-def migrate(target: str = "", **options: Any) -> None:
+def migrate_shop(target: str = "", **options: Any) -> None:
     call_command(
         "migrate", "shop", *([target] if target else []), verbosity=0, **options
     )
 
 
-def run(sql: str) -> list[Any]:
+def run_atomically(sql: str) -> list[Any]:
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute(sql)
         return list(cursor.fetchall()) if cursor.description else []
 
 
 def slugs() -> list[Any]:
-    return [value for (value,) in run("SELECT slug FROM shop_product ORDER BY id")]
+    return [
+        value
+        for (value,) in run_atomically("SELECT slug FROM shop_product ORDER BY id")
+    ]
 
 
 @pytest.fixture
@@ -103,8 +108,8 @@ def products(project: Project, database: None) -> Project:
         ("slug", models.CharField(max_length=20, null=True)),
     ]
     project.add("shop", "0001_initial", [CreateModel("Product", columns)])
-    migrate()
-    run(
+    migrate_shop()
+    run_atomically(
         "INSERT INTO shop_product (name, slug) VALUES "
         "('a', 'old'), ('b', NULL), ('c', NULL), ('d', NULL), ('e', NULL)"
     )
@@ -134,7 +139,7 @@ def test_backfill_fills_rows_in_batches(
     products.add(
         "shop", "0002_fill", [Backfill("Product", "slug", **options)], atomic=False
     )
-    migrate()
+    migrate_shop()
     assert slugs() == expected
 
 
@@ -147,10 +152,10 @@ def test_interrupted_backfill_resumes_where_it_stopped(
     )
     monkeypatch.setattr("tests.test_operations.BROKEN", {"d"})
     with pytest.raises(RuntimeError, match="d"):
-        migrate()
+        migrate_shop()
     assert slugs() == ["old", "b!", "c!", None, None]
     monkeypatch.setattr("tests.test_operations.BROKEN", {"b", "c"})
-    migrate()
+    migrate_shop()
     assert slugs() == ["old", "b!", "c!", "d!", "e!"]
 
 
@@ -170,7 +175,7 @@ def test_only_a_row_that_the_database_refuses_is_named(
         atomic=False,
     )
     with pytest.raises(CommandError) as error:
-        migrate(short_errors=True)
+        migrate_shop(short_errors=True)
     assert re.findall(r"Row \d+ of ", str(error.value)) == [row] * bool(row)
 
 
@@ -178,14 +183,14 @@ def test_function_may_not_return_an_expression(products: Project) -> None:
     fill = Backfill("Product", "slug", from_row=return_expression)
     products.add("shop", "0002_fill", [fill], atomic=False)
     with pytest.raises(CommandError, match='pass the expression itself as the "value"'):
-        migrate()
+        migrate_shop()
     assert slugs()[1:] == [None] * 4
 
     products.path("shop", "0002_fill").unlink()
     products.forget("shop", "0002_fill")
     fill = Backfill("Product", "slug", value=F("name"))
     products.add("shop", "0002_fill", [fill], atomic=False)
-    migrate()
+    migrate_shop()
     assert slugs()[1:] == ["b", "c", "d", "e"]
 
 
@@ -196,7 +201,7 @@ def test_batches_grow_slowly(
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     with CaptureQueriesContext(connection) as queries:
-        migrate()
+        migrate_shop()
     assert (
         sum(
             query["sql"].startswith("UPDATE") and "shop_" in query["sql"]
@@ -224,9 +229,9 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
     products.add(
         "shop", "0002_brand", [*steps, django.AddField("Product", "brand", brand)]
     )
-    migrate()
-    run("INSERT INTO shop_brand (name) SELECT name FROM shop_product")
-    run("UPDATE shop_product SET brand_id = id")
+    migrate_shop()
+    run_atomically("INSERT INTO shop_brand (name) SELECT name FROM shop_product")
+    run_atomically("UPDATE shop_product SET brand_id = id")
     products.add(
         "shop",
         "0003_fill",
@@ -234,7 +239,7 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
         atomic=False,
     )
     with CaptureQueriesContext(connection) as queries:
-        migrate()
+        migrate_shop()
     assert sorted(slugs()) == ["b", "c", "d", "e", "old"]
     reads = f"FROM {connection.ops.quote_name('shop_brand')}"
     assert sum(reads in query["sql"] for query in queries) == 2
@@ -243,18 +248,18 @@ def test_related_rows_are_fetched_together(products: Project, settings: Any) -> 
 def test_backfill_runs_after_the_rollout(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     products.add("shop", "0003_size", [django.AddField("Product", "size", SIZE)])
-    migrate(stage=PRE)
+    migrate_shop(stage=PRE)
     assert slugs()[1:] == [None] * 4
-    assert run("SELECT DISTINCT size FROM shop_product") == [(42,)]
-    migrate()
+    assert run_atomically("SELECT DISTINCT size FROM shop_product") == [(42,)]
+    migrate_shop()
     assert slugs()[1:] == ["x"] * 4
     assert get_operation_stage(Backfill("Product", "slug", "x", stage=PRE)) is PRE
 
 
 def test_reverting_a_backfill_keeps_its_values(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
-    migrate()
-    migrate("0001")
+    migrate_shop()
+    migrate_shop("0001")
     assert slugs()[1:] == ["x"] * 4
 
 
@@ -268,7 +273,7 @@ def test_backfill_reports_its_progress(
     settings.MIGRATION_BACKFILL_PAUSE = "tests.test_operations.pause_once"
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 3)
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
-    migrate()
+    migrate_shop()
     said = re.sub(r"0:00:\d\d left", "...", capsys.readouterr().out)
     assert said.splitlines() == [
         "shop_product: 0 of 4 rows; pausing for 0.01 seconds",
@@ -296,7 +301,7 @@ class Migration(migrations.Migration):
     call_command("squashmigrations", "shop", "0003", interactive=False, verbosity=0)
     invalidate_caches()
     call_command("check")
-    migrate(database="other")
+    migrate_shop(database="other")
     with connections["other"].cursor() as cursor:
         cursor.execute("SELECT slug FROM shop_product")
         assert [*cursor.fetchall()] == [("first!",)]
@@ -306,21 +311,21 @@ class Migration(migrations.Migration):
 def test_nobody_changes_a_row_between_reading_and_writing(products: Project) -> None:
     fill = Backfill("Product", "slug", from_row=try_to_lock)
     products.add("shop", "0002_fill", [fill], atomic=False)
-    migrate()
+    migrate_shop()
     assert slugs() == ["old", *["locked"] * 4]
 
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite locks no rows.")
 def test_backfill_names_the_client_that_has_locked_a_row(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
-    ((last,),) = run("SELECT id FROM shop_product WHERE name = 'e'")
+    ((last,),) = run_atomically("SELECT id FROM shop_product WHERE name = 'e'")
     output = StringIO()
     is_ready = Event()
 
     def lock_last() -> None:
         """Lock the last row until the backfill has named this client."""
         with closing(connection), transaction.atomic():
-            run(f"SELECT 1 FROM shop_product WHERE id = {last} FOR UPDATE")
+            run_atomically(f"SELECT 1 FROM shop_product WHERE id = {last} FOR UPDATE")
             is_ready.set()
             wait_until(lambda: "Waiting for a lock." in output.getvalue())
             assert slugs()[1:] == ["x", "x", "x", None]
@@ -328,7 +333,7 @@ def test_backfill_names_the_client_that_has_locked_a_row(products: Project) -> N
     with ThreadPoolExecutor() as pool:
         other = pool.submit(lock_last)
         assert is_ready.wait(5)
-        migrate(stdout=output)
+        migrate_shop(stdout=output)
         other.result()
     assert slugs()[1:] == ["x"] * 4
 
@@ -339,25 +344,25 @@ def test_table_without_a_model_is_filled_in_batches(
 ) -> None:
     monkeypatch.setattr(batches, "STRETCH", 7)
     monkeypatch.setattr(batches, "SMALLEST_BATCH", 2)
-    run(f"CREATE TABLE pair (a int, b int, c int, PRIMARY KEY ({key}))")
+    run_atomically(f"CREATE TABLE pair (a int, b int, c int, PRIMARY KEY ({key}))")
     rows = [(n, n % 3) if key == "a" else (n % 3, n) for n in range(40)]
-    run(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
+    run_atomically(f"INSERT INTO pair (a, b) VALUES {str(rows)[1:-1]}")
     table = connection.ops.quote_name("pair")
     backfills.backfill_table(
         connection, table[1:-1], "c = a + b % 2", "c IS NULL AND a % 2 = 0"
     )
     expected = [(a, b, a + b % 2 if a % 2 == 0 else None) for a, b in sorted(rows)]
-    assert run("SELECT * FROM pair ORDER BY a, b") == expected
+    assert run_atomically("SELECT * FROM pair ORDER BY a, b") == expected
 
 
 def test_backfill_refuses_to_run_in_one_transaction(products: Project) -> None:
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")])
     with pytest.raises(CommandError, match="atomic = False"):
-        migrate()
+        migrate_shop()
     assert slugs()[1:] == [None] * 4
 
 
-class OnlyDefault:
+class ProductOnlyInDefault:
     """A router that has the tables in the default database alone."""
 
     def allow_migrate(
@@ -369,10 +374,10 @@ class OnlyDefault:
 def test_backfill_skips_a_database_that_a_router_excludes(
     products: Project, settings: Any
 ) -> None:
-    settings.DATABASE_ROUTERS = [OnlyDefault()]
+    settings.DATABASE_ROUTERS = [ProductOnlyInDefault()]
     products.add("shop", "0002_fill", [Backfill("Product", "slug", "x")], atomic=False)
     call_command("backfill", database="other")
-    migrate(database="other")
+    migrate_shop(database="other")
     assert "shop_product" not in connections["other"].introspection.table_names()
 
 
@@ -405,7 +410,7 @@ def can_insert(columns: str) -> bool:
     """Whether a release can insert that knows only these columns."""
     values = ", ".join("'1'" for _ in columns.split(","))
     try:
-        run(f"INSERT INTO shop_product ({columns}) VALUES ({values})")
+        run_atomically(f"INSERT INTO shop_product ({columns}) VALUES ({values})")
     except DatabaseError:
         return False
     return True
@@ -422,12 +427,15 @@ def test_defaults_stay_for_as_long_as_two_releases_need_them(products: Project) 
     expected = [True, False, True]
     for number, step in enumerate(steps, start=2):
         products.add("shop", f"000{number}_step", [step])
-        migrate()
+        migrate_shop()
         assert can_insert("name") is expected[number - 2], step
         assert can_insert("name, size")
-    assert run("SELECT DISTINCT size FROM shop_product ORDER BY size") == [(1,), (42,)]
+    assert run_atomically("SELECT DISTINCT size FROM shop_product ORDER BY size") == [
+        (1,),
+        (42,),
+    ]
     for number, is_possible in ((3, False), (2, True)):
-        migrate(f"000{number}")
+        migrate_shop(f"000{number}")
         assert can_insert("name") is is_possible, number
 
 

@@ -33,17 +33,32 @@ _SQL_IN_PYTHON = re.compile(r"\s*(CALL|CREATE|DO|INSERT|SELECT|WITH)\s", re.IGNO
 
 # The functions that run code which they find by its name.
 _RUN_OTHER_CODE = {
-    *("__import__", "import_module", "import_string"),
-    *("call_command", "callproc", "eval", "exec"),
+    "__import__",
+    "import_module",
+    "import_string",
+    "call_command",
+    "callproc",
+    "eval",
+    "exec",
 }
 # Django's functions that reach all models, or all fields, without naming them.
 _REACH_ALL = {"get_models", "serialize"}
 # The functions and attributes that provide strings which aren't in the code.
 _PROVIDE_STRINGS = {
-    *("format", "join", "removeprefix", "removesuffix", "replace"),
-    *("open", "read_text"),
-    *("__dict__", "model_to_dict", "vars"),
-    *("concrete_fields", "fields", "get_fields", "local_concrete_fields"),
+    "format",
+    "join",
+    "removeprefix",
+    "removesuffix",
+    "replace",
+    "open",
+    "read_text",
+    "__dict__",
+    "model_to_dict",
+    "vars",
+    "concrete_fields",
+    "fields",
+    "get_fields",
+    "local_concrete_fields",
     "local_fields",
 }
 _TAKE_SQL = {"RawSQL", "execute", "executemany", "extra", "raw"}
@@ -51,8 +66,15 @@ _TAKE_SQL = {"RawSQL", "execute", "executemany", "extra", "raw"}
 _PROVIDE_MODELS = {"all_models", "get_app_config", "model_class", "related_model"}
 # The functions that take the name of a field, or SQL.
 _TAKE_NAMES = {
-    *("attrgetter", "getattr", "get_field", "setattr"),
-    *("F", "OuterRef", "only", "values", "values_list"),
+    "attrgetter",
+    "getattr",
+    "get_field",
+    "setattr",
+    "F",
+    "OuterRef",
+    "only",
+    "values",
+    "values_list",
     *_TAKE_SQL,
 }
 # The instructions of a call whose arguments are all literals, before the CALL.

@@ -33,18 +33,40 @@ from syzygy.stages.rules.verdicts import NO_EFFECT
 FINDING_CODE = "missing-migration"
 # The arguments of fields that only Python uses, in addition to Field.non_db_attrs.
 _PYTHON_ARGUMENTS = {
-    *("auto_created", "default", "on_delete", "serialize"),
-    *("auto_now", "auto_now_add"),
-    *("unique_for_date", "unique_for_month", "unique_for_year"),
-    *("height_field", "storage", "upload_to", "width_field"),
-    *("allow_files", "allow_folders", "match", "path", "recursive"),
-    *("allow_unicode", "decoder", "encoder", "protocol", "unpack_ipv4"),
+    "auto_created",
+    "default",
+    "on_delete",
+    "serialize",
+    "auto_now",
+    "auto_now_add",
+    "unique_for_date",
+    "unique_for_month",
+    "unique_for_year",
+    "height_field",
+    "storage",
+    "upload_to",
+    "width_field",
+    "allow_files",
+    "allow_folders",
+    "match",
+    "path",
+    "recursive",
+    "allow_unicode",
+    "decoder",
+    "encoder",
+    "protocol",
+    "unpack_ipv4",
 }
 # The same for models. Permissions don't count: Django creates them from migrations.
 _PYTHON_OPTIONS = {
-    *("base_manager_name", "default_manager_name", "default_related_name"),
-    *("get_latest_by", "ordering", "select_on_save"),
-    *("verbose_name", "verbose_name_plural"),
+    "base_manager_name",
+    "default_manager_name",
+    "default_related_name",
+    "get_latest_by",
+    "ordering",
+    "select_on_save",
+    "verbose_name",
+    "verbose_name_plural",
 }
 
 

@@ -10,10 +10,27 @@ from syzygy.stages.references import read_mentions
 
 # The methods by which a manager returns rows that exist.
 _LOADS = {
-    *("all", "annotate", "defer", "distinct", "exclude", "filter", "only", "order_by"),
-    *("in_bulk", "iterator", "prefetch_related", "raw", "select_related", "using"),
-    *("earliest", "first", "get", "last", "latest"),
-    *("get_or_create", "update_or_create"),
+    "all",
+    "annotate",
+    "defer",
+    "distinct",
+    "exclude",
+    "filter",
+    "only",
+    "order_by",
+    "in_bulk",
+    "iterator",
+    "prefetch_related",
+    "raw",
+    "select_related",
+    "using",
+    "earliest",
+    "first",
+    "get",
+    "last",
+    "latest",
+    "get_or_create",
+    "update_or_create",
 }
 
 

@@ -45,9 +45,22 @@ from syzygy.analysis.states import ModelKey
 
 # The lookups whose result is NULL if the column is NULL. A check accepts that result.
 _COMPARISONS = {
-    *("exact", "gt", "gte", "lt", "lte", "in", "range"),
-    *("contains", "startswith", "endswith", "regex"),
-    *("iexact", "icontains", "istartswith", "iendswith", "iregex"),
+    "exact",
+    "gt",
+    "gte",
+    "lt",
+    "lte",
+    "in",
+    "range",
+    "contains",
+    "startswith",
+    "endswith",
+    "regex",
+    "iexact",
+    "icontains",
+    "istartswith",
+    "iendswith",
+    "iregex",
 }
 _CONSTANTS = (str, bytes, int, float, Decimal, date, time, timedelta, UUID)
 # SQL that may put a value into a column which an INSERT omits.

@@ -21,10 +21,17 @@ from syzygy.utils.provenance import runs_project_code
 _WRITING_SQL = r"^(DELETE|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE|WITH)\b"
 # Python code that calls none of these only reads or deletes rows.
 _WRITING_METHODS = {
-    *("bulk_create", "create", "get_or_create"),
-    *("bulk_update", "save", "update", "update_or_create"),
-    *("add", "set"),
-    *("execute", "executemany"),
+    "bulk_create",
+    "create",
+    "get_or_create",
+    "bulk_update",
+    "save",
+    "update",
+    "update_or_create",
+    "add",
+    "set",
+    "execute",
+    "executemany",
 }
 
 

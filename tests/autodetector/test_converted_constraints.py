@@ -30,7 +30,7 @@ each_kind = pytest.mark.parametrize(
 )
 
 
-def change_type() -> None:
+def change_day_to_moment() -> None:
     state = MigrationLoader(None).project_state()
     book = state.models["shop", "book"]
     book.fields["day"] = models.DateTimeField(db_column="moment")
@@ -45,7 +45,7 @@ def test_conversion_is_written_and_deployed(
 ) -> None:
     settings.TIME_ZONE = "Asia/Tokyo"
     books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
-    change_type()
+    change_day_to_moment()
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, day) VALUES ('a', '2020-05-06')")
     execute("INSERT INTO shop_book (title, moment) VALUES ('a', '2020-05-05 23:00:00')")
@@ -61,7 +61,7 @@ def test_conversion_is_written_and_deployed(
 @each_kind
 def test_conversion_is_undone(books: Books, options: dict[str, Any]) -> None:
     books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
-    change_type()
+    change_day_to_moment()
     migrate()
     migrate("--pre-deploy", "--undo")
     migrate("--undo")

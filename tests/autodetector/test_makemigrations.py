@@ -38,7 +38,7 @@ Models = dict[str, Any]  # As in tests/support/changes.py.
 pytestmark = pytest.mark.usefixtures("database")
 
 
-def char(**options: Any) -> CharField:
+def blank_char(**options: Any) -> CharField:
     return CharField(**{"max_length": 20, "default": "", **options})
 
 
@@ -85,7 +85,7 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
     [
         pytest.param(
             SIZE,
-            {"Product.name": char()},
+            {"Product.name": blank_char()},
             {"shop.0002_product_name": ["Add field name to product"]},
             id="addition",
         ),
@@ -99,7 +99,7 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
             SIZE,
             {
                 "Product.size": None,
-                "Product.name": char(),
+                "Product.name": blank_char(),
                 "Offer.price": IntegerField(),
             },
             {
@@ -112,10 +112,10 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
             id="both",
         ),
         pytest.param(
-            {**SIZE, "Product.name": char()},
+            {**SIZE, "Product.name": blank_char()},
             {
                 "Product.size": IntegerField(default=1),
-                "Product.name": char(max_length=30),
+                "Product.name": blank_char(max_length=30),
             },
             {
                 "shop.0002_alter_product_name": ["Alter field name on product"],
@@ -124,7 +124,7 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
             id="widened-and-tightened",
         ),
         pytest.param(
-            {**SIZE, "Product.name": char(), **TOGETHER},
+            {**SIZE, "Product.name": blank_char(), **TOGETHER},
             {"Product.name": None, "Product": {"unique_together": {("size",)}}},
             {
                 "shop.0002_alter_product_unique_together_remove_product_name": [
@@ -135,7 +135,7 @@ TOGETHER = {"Product": {"unique_together": {("size", "name")}}}
             id="other-unique-set",
         ),
         pytest.param(
-            {**SIZE, "Product.name": char(), **INDEX},
+            {**SIZE, "Product.name": blank_char(), **INDEX},
             {**OTHER_INDEX, "Product.name": None},
             {
                 "shop.0002_remove_product_by_size_product_by_size": [
@@ -183,7 +183,7 @@ def test_no_app_waits_for_removals_of_another(
         "press.Article.product": ForeignKey("shop.Product", models.CASCADE, null=True),
         "Product.articles": ManyToManyField("press.Article", related_name="products"),
     }
-    develop({**SIZE, "press.Article.title": char()}, after)
+    develop({**SIZE, "press.Article.title": blank_char()}, after)
     graph = MigrationLoader(None).graph
     assert {*graph.forwards_plan(("shop", "0002_product_articles"))} == {
         ("press", "0001_initial"),
@@ -200,7 +200,7 @@ def test_no_app_waits_for_removals_of_another(
 def test_a_model_and_its_constraints_go_together(
     project: Project, develop: Callable[..., str]
 ) -> None:
-    develop({**SIZE, "Brand.name": char(), "Product": UNIQUE}, {"Product": None})
+    develop({**SIZE, "Brand.name": blank_char(), "Product": UNIQUE}, {"Product": None})
     _, operations = written(project).values()
     assert operations[-1] == "Delete model Product"
 
@@ -208,7 +208,7 @@ def test_a_model_and_its_constraints_go_together(
 def test_the_files_are_plain_and_in_order(
     project: Project, develop: Callable[..., str]
 ) -> None:
-    said = develop(SIZE, {"Product.size": None, "Product.name": char()})
+    said = develop(SIZE, {"Product.size": None, "Product.name": blank_char()})
     assert "shop.0002_product_name  pre-deploy: before the rollout" in said
     assert "shop.0003_remove_product_size  post-deploy: after the rollout" in said
     later = project.path("shop", "0003_remove_product_size").read_text()
@@ -216,9 +216,9 @@ def test_the_files_are_plain_and_in_order(
     assert "syzygy" not in later + project.path("shop", "0002_product_name").read_text()
 
 
-TITLE = {"Product.title": char(), "Product.name": None}
+TITLE = {"Product.title": blank_char(), "Product.name": None}
 NUMBER = {"Product.name": IntegerField(default=1)}
-ITEM = {"Item.name": char(), "Product": None}
+ITEM = {"Item.name": blank_char(), "Product": None}
 
 
 @pytest.mark.parametrize(
@@ -236,7 +236,7 @@ ITEM = {"Item.name": char(), "Product": None}
             id="same-name",
         ),
         pytest.param(
-            {"Product.sku": char(unique=True), "Product.title": char()},
+            {"Product.sku": blank_char(unique=True), "Product.title": blank_char()},
             "null=True",
             id="unique",
         ),
@@ -256,7 +256,7 @@ def test_what_is_never_safe_is_refused_with_the_lines_to_write(
     project: Project, develop: Callable[..., str], after: Models, line: str
 ) -> None:
     with pytest.raises(CommandError) as refused:
-        develop({"Product.name": char(), "Brand.name": char()}, after)
+        develop({"Product.name": blank_char(), "Brand.name": blank_char()}, after)
     assert line in str(refused.value)
     assert refused.value.returncode == 3
     assert list(written(project)) == ["shop.0001_initial"]
@@ -276,25 +276,30 @@ def test_a_constraint_keeps_a_field_from_getting_another_column(
     develop: Callable[..., str], reference: Models
 ) -> None:
     """Django would leave it on the column that goes."""
-    fields = {"Product.size": IntegerField(unique=True), "Product.name": char()}
+    fields = {"Product.size": IntegerField(unique=True), "Product.name": blank_char()}
     with pytest.raises(
         CommandError, match="An index, a constraint or a foreign key refers to"
     ):
         develop(
             {**fields, **reference},
-            {"Product.size": char(unique=True, db_column="x"), **reference},
+            {"Product.size": blank_char(unique=True, db_column="x"), **reference},
         )
 
 
 def test_conversion_to_text_does_not_truncate() -> None:
     """On PostgreSQL, a cast to varchar(n) would."""
-    (migration,) = detect(SIZE, {"Product.size": char(max_length=2, db_column="x")})
+    (migration,) = detect(
+        SIZE, {"Product.size": blank_char(max_length=2, db_column="x")}
+    )
     ((_, conversion),) = find_conversions([migration])
     assert isinstance(conversion.forwards["size"].output_field, models.TextField)
 
 
 def test_join_table_does_not_pass_to_another_model(develop: Callable[..., str]) -> None:
-    before = {"Brand.name": char(), "Product.brands": ManyToManyField("shop.Brand")}
+    before = {
+        "Brand.name": blank_char(),
+        "Product.brands": ManyToManyField("shop.Brand"),
+    }
     products: Any = ManyToManyField("shop.Product", db_table="shop_product_brands")
     with pytest.raises(CommandError, match="shop_product_brands already exists"):
         develop(before, {"Product.brands": None, "Brand.products": products})
@@ -304,7 +309,8 @@ def test_another_app_may_be_left_for_later(
     project: Project, develop: Callable[..., str]
 ) -> None:
     old = changed(
-        ProjectState(), {"Product.name": char(), "press.Article.name": char()}
+        ProjectState(),
+        {"Product.name": blank_char(), "press.Article.name": blank_char()},
     )
     make(project, old)
     with patch.object(
@@ -325,7 +331,8 @@ def test_another_app_may_be_left_for_later(
     "after",
     [
         pytest.param(
-            {"Product.name": None, "Product.title": char(db_column="name")}, id="field"
+            {"Product.name": None, "Product.title": blank_char(db_column="name")},
+            id="field",
         ),
         pytest.param({**ITEM, "Item": {"db_table": "shop_product"}}, id="model"),
     ],
@@ -333,7 +340,7 @@ def test_another_app_may_be_left_for_later(
 def test_suggested_lines_leave_the_database_as_it_is(
     project: Project, develop: Callable[..., str], after: Models
 ) -> None:
-    develop({"Product.name": char()}, after)
+    develop({"Product.name": blank_char()}, after)
     (name,) = written(project).keys() - {"shop.0001_initial"}
     sql = StringIO()
     call_command("sqlmigrate", *name.split("."), stdout=sql)
@@ -356,11 +363,11 @@ def test_at_a_terminal_the_developer_can_insist(
     answers = iter([*is_renamed, "1", *is_renamed, "2"])
     monkeypatch.setattr("builtins.input", lambda *args: next(answers))
     with pytest.raises(CommandError) as refused:
-        develop({"Product.name": char()}, after, interactive=True)
+        develop({"Product.name": blank_char()}, after, interactive=True)
     assert refused.value.returncode == 3
     make(
         project,
-        changed(changed(ProjectState(), {"Product.name": char()}), after),
+        changed(changed(ProjectState(), {"Product.name": blank_char()}), after),
         interactive=True,
     )
     graph = MigrationLoader(None).graph
@@ -382,7 +389,7 @@ def test_question_about_a_rename_says_which_release_fails(
     monkeypatch.setattr(f"{questioner}._choice_input", choose)
     monkeypatch.setattr("builtins.input", lambda *args: "y")
     with pytest.raises(CommandError):
-        develop({"Product.name": char()}, TITLE, interactive=True)
+        develop({"Product.name": blank_char()}, TITLE, interactive=True)
     assert len(asked) == 3
     assert "The old release fails on shop_product until it is replaced" in asked[1]
     assert 'The new release fails on shop_product until "migrate"' in asked[2]
@@ -392,7 +399,7 @@ def test_a_unique_field_with_a_function_needs_no_answer(
     develop: Callable[..., str],
 ) -> None:
     sku = UUIDField(unique=True, default=uuid4)
-    develop({"Product.name": char()}, {"Product.sku": sku}, interactive=True)
+    develop({"Product.name": blank_char()}, {"Product.sku": sku}, interactive=True)
 
 
 def test_without_a_terminal_nobody_is_asked(project: Project, tmp_path: Any) -> None:
@@ -422,9 +429,9 @@ def test_without_a_terminal_nobody_is_asked(project: Project, tmp_path: Any) -> 
 def test_disable_syzygy_uses_the_autodetector_of_django(
     project: Project, develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    develop(SIZE, {"Product.name": char()})
+    develop(SIZE, {"Product.name": blank_char()})
     monkeypatch.setattr(makemigrations, "MigrationAutodetector", None)
-    state = changed(ProjectState(), {"Product.title": char()})
+    state = changed(ProjectState(), {"Product.title": blank_char()})
     make(project, state, "--disable-syzygy")
     assert len(written(project)) == 3
 
@@ -432,9 +439,10 @@ def test_disable_syzygy_uses_the_autodetector_of_django(
 def test_update_option_extends_the_last_migration(
     project: Project, develop: Callable[..., str]
 ) -> None:
-    develop(SIZE, {"Product.name": char()})
+    develop(SIZE, {"Product.name": blank_char()})
     more = changed(
-        ProjectState(), {**SIZE, "Product.name": char(), "Product.note": char()}
+        ProjectState(),
+        {**SIZE, "Product.name": blank_char(), "Product.note": blank_char()},
     )
     make(project, more, "--update")
     assert list(written(project)) == [
@@ -446,8 +454,8 @@ def test_update_option_extends_the_last_migration(
 def test_branches_are_merged_as_django_does(
     project: Project, develop: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    develop(SIZE, {"Product.name": char()})
-    project.add("shop", "0002_other", [AddField("product", "other", char())])
+    develop(SIZE, {"Product.name": blank_char()})
+    project.add("shop", "0002_other", [AddField("product", "other", blank_char())])
     path = project.path("shop", "0002_other")
     path.write_text(path.read_text().replace("0002_product_name", "0001_initial"))
     state = ProjectState()
@@ -469,7 +477,7 @@ def detect(before: Models, after: Models, **answers: Any) -> list[Migration]:
 
 
 def test_detected_changes_have_one_stage_each() -> None:
-    first, second = detect(SIZE, {"Product.size": None, "Product.name": char()})
+    first, second = detect(SIZE, {"Product.size": None, "Product.name": blank_char()})
     assert [get_migration_stage(each) for each in (first, second)] == [PRE, POST]
     assert second.dependencies == [("shop", first.name)]
 
@@ -486,31 +494,35 @@ def test_the_questioner_answers_for_renames(
 ) -> None:
     for answers in ({}, {stage_question: 1}):
         with pytest.raises(SystemExit) as refused:
-            detect({"Product.name": char()}, after, **{question: True, **answers})
+            detect({"Product.name": blank_char()}, after, **{question: True, **answers})
         assert refused.value.code == 3
     for choice, stage in ((2, PRE), (3, POST)):
         answers = {question: True, stage_question: choice}
-        (migration,) = detect({"Product.name": char()}, after, **answers)
+        (migration,) = detect({"Product.name": blank_char()}, after, **answers)
         assert get_migration_stage(migration) is stage
 
 
 def test_the_questioner_answers_for_what_is_ambiguous() -> None:
     relation: Models = {"Product.name": ManyToManyField("shop.Product")}
-    (mixed,) = detect({"Product.name": char()}, relation, ask_ambiguous_abort=False)
+    (mixed,) = detect(
+        {"Product.name": blank_char()}, relation, ask_ambiguous_abort=False
+    )
     assert [type(each).__name__ for each in mixed.operations] == [
         "RemoveField",
         "AddField",
     ]
     with pytest.raises(SystemExit):
-        detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=True)
-    (migration,) = detect({"Product.name": char()}, NUMBER, ask_ambiguous_abort=False)
+        detect({"Product.name": blank_char()}, NUMBER, ask_ambiguous_abort=True)
+    (migration,) = detect(
+        {"Product.name": blank_char()}, NUMBER, ask_ambiguous_abort=False
+    )
     assert get_migration_stage(migration) is POST
 
 
 def test_deletion_depends_on_the_relation_that_gets_another_target() -> None:
     before = {
-        "Brand.name": char(),
-        "Product.name": char(),
+        "Brand.name": blank_char(),
+        "Product.name": blank_char(),
         "press.Article.item": ForeignKey("shop.Brand", models.CASCADE),
     }
     after = {

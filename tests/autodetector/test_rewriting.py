@@ -53,7 +53,7 @@ def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> None:
     books.deploy("'a', 1", n=IntegerField(null=True))
 
 
-def run(*arguments: str) -> None:
+def run_and_reload(*arguments: str) -> None:
     """Run a command, and forget the files that it may have changed."""
     try:
         call_command(*arguments, stdout=StringIO())
@@ -64,8 +64,8 @@ def run(*arguments: str) -> None:
         importlib.invalidate_caches()
 
 
-def check() -> None:
-    run("check", "--tag=syzygy")
+def check_files() -> None:
+    run_and_reload("check", "--tag=syzygy")
 
 
 def get_models(changes: dict[str, Any]) -> ProjectState:
@@ -78,18 +78,18 @@ def get_models(changes: dict[str, Any]) -> ProjectState:
     return after
 
 
-def make(state: ProjectState, *options: str) -> None:
+def make_for_both_apps(state: ProjectState, *options: str) -> None:
     with patch.object(ProjectState, "from_apps", return_value=state.clone()):
-        run("makemigrations", "shop", "press", "--noinput", *options)
+        run_and_reload("makemigrations", "shop", "press", "--noinput", *options)
 
 
-def read_files(books: Books) -> dict[Path, str]:
+def read_sources(books: Books) -> dict[Path, str]:
     return {path: path.read_text() for path in books.project.folder.glob("*/0*.py")}
 
 
 def assert_is_postponed() -> None:
     """The file sets ``n`` to 2 after the rollout."""
-    check()
+    check_files()
     migrate("--pre-deploy")
     assert column("n") == [1]
     migrate()
@@ -102,13 +102,13 @@ def assert_is_postponed() -> None:
 @pytest.mark.parametrize("options", [[], ["--disable-syzygy"]], ids=str)
 def test_update_keeps_the_stage(books: Books, options: list[str]) -> None:
     write(books, 2, UPDATE, POST)
-    make(get_models(ORDERING), "--update", *options)
+    make_for_both_apps(get_models(ORDERING), "--update", *options)
     assert_is_postponed()
 
 
 def test_update_keeps_a_migration_non_atomic(books: Books) -> None:
     write(books, 2, "Backfill('book', 'n', 2, where=models.Q(n=1))", "atomic = False")
-    make(get_models(ORDERING), "--update")
+    make_for_both_apps(get_models(ORDERING), "--update")
     assert_is_postponed()
 
 
@@ -131,10 +131,10 @@ def test_update_merges_changes_of_one_stage(
 ) -> None:
     write(books, 2, operations, attributes)
     models = get_models(changes)
-    make(models, "--update")
-    assert len(read_files(books)) == 2
-    check()
-    make(models, "--check")
+    make_for_both_apps(models, "--update")
+    assert len(read_sources(books)) == 2
+    check_files()
+    make_for_both_apps(models, "--check")
 
 
 @pytest.mark.parametrize(
@@ -166,21 +166,21 @@ def test_update_is_refused_and_a_new_file_is_not(
 ) -> None:
     write(books, 2, operations, attributes, FUNCTION)
     models = get_models(changes)
-    before = read_files(books)
+    before = read_sources(books)
     with pytest.raises(
         CommandError, match=f"(?s){complaint}.*without --update"
     ) as error:
-        make(models, "--update")
+        make_for_both_apps(models, "--update")
     assert error.value.returncode == 3
-    assert read_files(books) == before
-    make(models)
-    make(models, "--check")
+    assert read_sources(books) == before
+    make_for_both_apps(models)
+    make_for_both_apps(models, "--check")
 
 
 def test_disable_syzygy_does_not_extend_a_declared_stage(books: Books) -> None:
     write(books, 2, UPDATE, "stage = Stage.PRE_DEPLOY")
     with pytest.raises(CommandError, match="is post-deploy"):
-        make(get_models({"Book.n": None}), "--update", "--disable-syzygy")
+        make_for_both_apps(get_models({"Book.n": None}), "--update", "--disable-syzygy")
 
 
 def test_fallback_does_not_let_an_update_mix_the_stages(
@@ -189,14 +189,16 @@ def test_fallback_does_not_let_an_update_mix_the_stages(
     settings.MIGRATION_STAGES_FALLBACK = {"shop": Stage.PRE_DEPLOY}
     write(books, 2, ADD)
     with pytest.raises(CommandError, match="after the rollout"):
-        make(get_models({"Book.n": None}), "--update")
+        make_for_both_apps(get_models({"Book.n": None}), "--update")
 
 
 @pytest.mark.parametrize("attributes", ["", "stage = Stage.PRE_DEPLOY"])
 def test_update_refuses_an_unsafe_change(books: Books, attributes: str) -> None:
     write(books, 2, ADD, attributes)
     with pytest.raises(CommandError, match="no stage is safe"):
-        make(get_models({"Book.n": None, "Book.renamed": NUMBER}), "--update")
+        make_for_both_apps(
+            get_models({"Book.n": None, "Book.renamed": NUMBER}), "--update"
+        )
 
 
 @pytest.mark.parametrize(
@@ -213,24 +215,24 @@ def test_update_does_not_rename_a_file_that_a_setting_names(
     write(books, 2, UPDATE)
     setattr(settings, name, value)
     with pytest.raises(CommandError, match=name):
-        make(get_models(ORDERING), "--update")
+        make_for_both_apps(get_models(ORDERING), "--update")
 
 
 def test_update_refuses_a_migration_that_is_applied_in_part(books: Books) -> None:
     write(books, 2, f"{ADD}, {CONVERT}, {REMOVE}")
     migrate("--pre-deploy")
     with pytest.raises(CommandError, match="first part"):
-        make(get_models(ORDERING), "--update")
+        make_for_both_apps(get_models(ORDERING), "--update")
 
 
 def test_update_of_two_apps_leaves_no_dangling_dependency(books: Books) -> None:
-    make(get_models({"press.Writer.name": TEXT, "Book.new": NUMBER}))
+    make_for_both_apps(get_models({"press.Writer.name": TEXT, "Book.new": NUMBER}))
     agent = ForeignKey("press.Agent", CASCADE, null=True)
     models = get_models({"press.Agent.name": TEXT, "Book.agent": agent})
     with pytest.raises(CommandError, match="would depend on press"):
-        make(models, "--update")
-    make(models)
-    check()
+        make_for_both_apps(models, "--update")
+    make_for_both_apps(models)
+    check_files()
 
 
 # optimizemigration
@@ -238,7 +240,7 @@ def test_update_of_two_apps_leaves_no_dangling_dependency(books: Books) -> None:
 
 def test_optimizing_keeps_the_stage(books: Books) -> None:
     write(books, 2, f"{UPDATE}, {REDUNDANT}", POST)
-    run("optimizemigration", "shop", "0002")
+    run_and_reload("optimizemigration", "shop", "0002")
     assert "ordering" not in books.project.path("shop", "0002_step").read_text()
     assert_is_postponed()
 
@@ -247,7 +249,7 @@ def test_optimized_copy_has_the_stage(books: Books) -> None:
     """Django writes a second file if a function has to be ported by hand."""
     attributes = f"{POST}; atomic = False"
     write(books, 2, f"m.RunPython(compute), {REDUNDANT}", attributes, FUNCTION)
-    run("optimizemigration", "shop", "0002")
+    run_and_reload("optimizemigration", "shop", "0002")
     text = books.project.path("shop", "0002_step_optimized").read_text()
     assert POST in text
     assert "atomic = False" in text
@@ -272,17 +274,19 @@ def test_optimizing_is_refused_if_something_would_be_lost(
 ) -> None:
     head = f"from syzygy.operations import AlterField\n{FUNCTION}"
     write(books, 2, f"{operations}, {REDUNDANT}", attributes, head)
-    before = read_files(books)
+    before = read_sources(books)
     with pytest.raises(CommandError, match="Can't optimize"):
-        run("optimizemigration", "shop", "0002")
-    assert read_files(books) == before
+        run_and_reload("optimizemigration", "shop", "0002")
+    assert read_sources(books) == before
 
 
 # squashmigrations
 
 
 def squash(*names: str) -> None:
-    run("squashmigrations", "shop", *names, "--noinput", "--squashed-name=squashed")
+    run_and_reload(
+        "squashmigrations", "shop", *names, "--noinput", "--squashed-name=squashed"
+    )
 
 
 @pytest.mark.parametrize("declared_by", ["file", "settings", "fallback"])
@@ -308,7 +312,7 @@ def test_squash_of_pending_migrations_runs_nothing_earlier(
     assert "0003" not in applied()
     migrate()
     squash("0002", "0003")
-    check()
+    check_files()
     migrate("--pre-deploy")
 
 
@@ -394,7 +398,7 @@ def test_atomic_backfill_is_reported_before_the_rollout(books: Books) -> None:
     backfill = "Backfill('book', 'n', 2, where=models.Q(n=1))"
     write(books, 2, backfill)
     with pytest.raises(SystemCheckError, match=r'(?s)syzygy\.E004.*"atomic = False"'):
-        check()
+        check_files()
     for message in (check_migrations(), refusal()):
         assert find_diagnostics(message, "error", "atomic-backfill")
         assert "To accept" not in message
@@ -413,18 +417,18 @@ def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
     write(books, 3, CREATE)
     migrate()
     with pytest.raises(SystemCheckError) as error:
-        check()
+        check_files()
     hint = str(error.value)
     [db_column] = re.findall(r'add db_column="(\w+)" to pages', hint)
     models = get_models({"Book.pages": IntegerField(null=True, db_column=db_column)})
 
     [command] = re.findall(r'"(migrate .*?)"', hint)
-    run(*command.split())
+    run_and_reload(*command.split())
     assert "Delete its file, and those that depend on it" in hint
     books.project.path("shop", "0002_step").unlink()
     books.project.path("shop", "0003_step").unlink()
-    make(models)
+    make_for_both_apps(models)
 
-    check()
+    check_files()
     migrate("--pre-deploy")
     assert column("n") == [1]

@@ -67,7 +67,7 @@ def loop(state: ProjectState, function: Function) -> None:
             book.save()
 
 
-def backfill(state: ProjectState, function: Function) -> None:
+def run_backfill(state: ProjectState, function: Function) -> None:
     from syzygy.operations import Backfill
 
     operation = Backfill(
@@ -80,17 +80,17 @@ def measure_ratio(state: ProjectState, function: Function) -> float:
     """Return the time of the loop as a multiple of the time of the backfill."""
     books = state.apps.get_model("shop.Book").objects
     seconds, values = {}, {}
-    for fill in (loop, backfill):
+    for fill in (loop, run_backfill):
         books.update(n=None, name=" Emma ")
         started = time.perf_counter()
         fill(state, function)
         seconds[fill] = time.perf_counter() - started
         values[fill] = dict(books.values_list("pk", function.field))
-    assert values[loop] == values[backfill]
-    return seconds[loop] / seconds[backfill]
+    assert values[loop] == values[run_backfill]
+    return seconds[loop] / seconds[run_backfill]
 
 
-def measure() -> None:
+def measure_functions() -> None:
     state = create_books()
     medians = {}
     for name, function in FUNCTIONS.items():
@@ -115,7 +115,7 @@ def main() -> None:
     with database_server():
         create_database("default")
         try:
-            measure()
+            measure_functions()
         finally:
             drop_database("default")
 

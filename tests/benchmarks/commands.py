@@ -86,7 +86,7 @@ def write_project(folder: Path) -> None:
     )
 
 
-def measure(folder: Path, settings: str, command: str) -> float:
+def measure_command(folder: Path, settings: str, command: str) -> float:
     """Return the seconds of CPU that a command takes."""
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
     environment = {
@@ -110,11 +110,13 @@ def main() -> None:
     with TemporaryDirectory() as name:
         folder = Path(name)
         write_project(folder)
-        measure(folder, "plain", "migrate --fake")
-        measure(folder, "staged", "check")  # From now on, all modules are compiled.
+        measure_command(folder, "plain", "migrate --fake")
+        measure_command(
+            folder, "staged", "check"
+        )  # From now on, all modules are compiled.
         for command, settings in COMMANDS:
             plain, own = [
-                min(measure(folder, each, command) for _ in range(RUNS))
+                min(measure_command(folder, each, command) for _ in range(RUNS))
                 for each in ("plain", settings)
             ]
             ratio = f"{own / plain:.2f} times as long"

@@ -78,7 +78,7 @@ class Migration(migrations.Migration):
 
 
 @dataclass
-class Project:
+class LargeProject:
     """An app, and a database of its own."""
 
     folder: Path
@@ -226,16 +226,16 @@ def reading(database: str) -> Iterator[list[float]]:
 @contextmanager
 def creating_project(
     folder: Path, apps: list[str], model_count: int
-) -> Iterator[Project]:
+) -> Iterator[LargeProject]:
     """Provide a project that has its first migration, and an empty database."""
     database = f"benchmark_{uuid4().hex}"
     with temporary_database(database):
-        project = Project(folder / database, database)
+        project = LargeProject(folder / database, database)
         project.write_first_release(apps, model_count)
         yield project
 
 
-def compare(
+def measure_in_turns(
     measure_own: Callable[[], float], measure_plain: Callable[[], float], runs: int
 ) -> tuple[float, float]:
     """Return the least seconds of each side.
@@ -260,13 +260,15 @@ def report(title: str, seconds: float, plain_seconds: float, *, limit: float) ->
     return ratio <= limit
 
 
-def compare_history(own: Project, plain: Project, model_count: int) -> Iterator[bool]:
+def compare_history(
+    own: LargeProject, plain: LargeProject, model_count: int
+) -> Iterator[bool]:
     """Create a database and deploy to it. Yield whether each limit is kept."""
     for project in (own, plain):
         project.write_history(model_count)
-    own_new, plain_new = compare(own.migrate, plain.migrate, runs=1)
+    own_new, plain_new = measure_in_turns(own.migrate, plain.migrate, runs=1)
     yield report("A new database", own_new, plain_new, limit=0.33)
-    seconds = compare(own.migrate, plain.migrate, runs=15)
+    seconds = measure_in_turns(own.migrate, plain.migrate, runs=15)
     yield report("Nothing to do", *seconds, limit=1.4)
 
     for project in (own, plain):
@@ -275,7 +277,7 @@ def compare_history(own: Project, plain: Project, model_count: int) -> Iterator[
     for command in ("check_migrations", "rehearse"):
         title = f"{command} / new database"
         yield report(title, own.measure(command), plain_new, limit=1.0)
-    seconds = compare(
+    seconds = measure_in_turns(
         lambda: own.deploy("migrate --pre-deploy", "migrate"),
         lambda: plain.deploy("migrate"),
         runs=3,
@@ -289,11 +291,11 @@ def compare_history(own: Project, plain: Project, model_count: int) -> Iterator[
     yield own.longest_wait <= LONGEST_WAIT
 
 
-def compare_custom_operations(own: Project, plain: Project) -> bool:
+def compare_custom_operations(own: LargeProject, plain: LargeProject) -> bool:
     """Create a database, with a custom operation in each migration."""
     for project in (own, plain):
         project.write_custom_operations()
-    seconds = compare(own.migrate_copy, plain.migrate_copy, runs=3)
+    seconds = measure_in_turns(own.migrate_copy, plain.migrate_copy, runs=3)
     return report("Custom operations", *seconds, limit=1.0)
 
 

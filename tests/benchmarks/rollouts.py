@@ -37,7 +37,7 @@ STAGED_DATABASE = DATABASES["default"]["NAME"]
 PLAIN_DATABASE = f"{STAGED_DATABASE}_plain"
 
 
-def run(command: BaseCommand | str, *arguments: str) -> None:
+def run_silently(command: BaseCommand | str, *arguments: str) -> None:
     output = StringIO()
     with redirect_stdout(output), redirect_stderr(output):
         call_command(command, *arguments, interactive=False, stdout=output)
@@ -45,7 +45,7 @@ def run(command: BaseCommand | str, *arguments: str) -> None:
 
 def migrate_plainly() -> None:
     connection.settings_dict["NAME"] = PLAIN_DATABASE
-    run(django_migrate.Command())
+    run_silently(django_migrate.Command())
 
 
 def migrate_before_rollout() -> None:
@@ -56,10 +56,10 @@ def migrate_before_rollout() -> None:
 
 def migrate_large_tables(*arguments: str) -> None:
     with mock.patch("syzygy.database.backends.base.LARGE_TABLE_BYTES", -1):
-        run("migrate", *arguments)
+        run_silently("migrate", *arguments)
 
 
-def measure(command: Callable[[], None]) -> float:
+def measure_in_process(command: Callable[[], None]) -> float:
     """Run a command in a process of its own, and return its seconds of CPU."""
     before = os.times()
     process = get_context("fork").Process(target=command)
@@ -77,15 +77,15 @@ def compare() -> float:
     rollouts = find_rollouts(SINCE)
     hidden = {key for keys in rollouts.values() for key in keys}
     with hiding(hidden):
-        measure(lambda: run("migrate"))
+        measure_in_process(lambda: run_silently("migrate"))
     plain_seconds = own_seconds = 0.0
     with temporary_database(PLAIN_DATABASE, template=STAGED_DATABASE):
         for keys in rollouts.values():
             hidden -= keys
             with hiding(hidden):
-                plain_seconds += measure(migrate_plainly)
-                own_seconds += measure(migrate_before_rollout)
-                own_seconds += measure(migrate_large_tables)
+                plain_seconds += measure_in_process(migrate_plainly)
+                own_seconds += measure_in_process(migrate_before_rollout)
+                own_seconds += measure_in_process(migrate_large_tables)
     ratio = own_seconds / plain_seconds
     sys.stdout.write(
         f"{len(rollouts)} rollouts: {own_seconds:.1f} s / {plain_seconds:.1f} s = "

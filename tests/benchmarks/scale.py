@@ -98,7 +98,7 @@ KINDS = {
 }
 
 
-class Result(NamedTuple):
+class Throughput(NamedTuple):
     rows_per_second: float
     megabytes: float
 
@@ -125,7 +125,7 @@ def read_cpu_seconds(server_pid: int) -> float:
     return time.process_time() + (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
-def run(rows: int, files: list[str], assignment: str) -> Result:
+def deploy_and_time(rows: int, files: list[str], assignment: str) -> Throughput:
     """Deploy some files on a new table, and then run the loop, if any."""
     with tempfile.TemporaryDirectory() as folder, connection.cursor() as cursor:
         write_migrations(Path(folder), files)
@@ -145,17 +145,17 @@ def run(rows: int, files: list[str], assignment: str) -> Result:
                 cursor.execute(update, [key, key + LOOP_BATCH])
         seconds = read_cpu_seconds(pid) - started
     kilobytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-    return Result(rows / seconds, kilobytes / 1000)
+    return Throughput(rows / seconds, kilobytes / 1000)
 
 
-def measure(rows: int, files: list[str], assignment: str = "") -> Result:
-    """Call ``run()`` in a new database and a new process, which has its own memory."""
+def measure_throughput(rows: int, files: list[str], assignment: str = "") -> Throughput:
+    """Deploy in a new database and a new process, which has its own memory."""
     from tests.support.databases import create_database, drop_database
 
     create_database("default")
     try:
         with multiprocessing.get_context("spawn").Pool(1, django.setup) as pool:
-            return pool.apply(run, (rows, files, assignment))
+            return pool.apply(deploy_and_time, (rows, files, assignment))
     finally:
         drop_database("default")
 
@@ -163,15 +163,15 @@ def measure(rows: int, files: list[str], assignment: str = "") -> Result:
 def is_within_limits(name: str, rows: int) -> bool:
     """Measure a kind of work, and print its figures."""
     work = KINDS[name]
-    small = measure(rows, work.files)
-    large = measure(rows * 10, work.files)
+    small = measure_throughput(rows, work.files)
+    large = measure_throughput(rows * 10, work.files)
     line = (
         f"{name}: {small.rows_per_second:,.0f} and {large.rows_per_second:,.0f} rows "
         f"for each CPU second, in {large.megabytes:.0f} MB"
     )
     multiple = 0.0
     if work.assignment:
-        loop = measure(rows * 10, [work.loop_file], work.assignment)
+        loop = measure_throughput(rows * 10, [work.loop_file], work.assignment)
         multiple = loop.rows_per_second / large.rows_per_second
         line += f"; {multiple:.1f} times as long as the loop"
     sys.stdout.write(f"{line}.\n")

@@ -87,7 +87,7 @@ REST = [
 ]
 
 
-def write(release: str, *, adds_orders: bool) -> None:
+def write_as_release(release: str, *, adds_orders: bool) -> None:
     """Write as a release does, until the input ends.
 
     Print the longest wait and the errors.
@@ -150,7 +150,7 @@ def traffic(project: Project, release: str, *options: str) -> Iterator[dict[str,
     found["errors"] = dict(sum((Counter(errors) for *_, errors in said), Counter()))
 
 
-def migrate(
+def time_migrate(
     project: Project, options: list[str], *, is_long: bool
 ) -> tuple[float, str]:
     """Run ``migrate``, and return how long that took, and what it says.
@@ -188,7 +188,7 @@ def partition_orders() -> None:
             cursor.execute(statement)
 
 
-def fill() -> None:
+def fill_tables() -> None:
     numbers = f"generate_series(1, {ROWS}) AS n"
     if connection.vendor == "mysql":
         numbers = f"(SELECT seq AS n FROM seq_1_to_{ROWS}) AS numbers"
@@ -202,7 +202,7 @@ def fill() -> None:
         )
 
 
-def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
+def measure_rollout(project: Project, *, is_plain: bool, is_long: bool) -> None:
     """Go through a rollout, or have Django apply all of it at once."""
     create_database("default")
     apps = [
@@ -213,11 +213,11 @@ def measure(project: Project, *, is_plain: bool, is_long: bool) -> None:
     project.run("migrate", "shop", "0001_old").check_returncode()
     if IS_PARTITIONED:
         partition_orders()
-    fill()
+    fill_tables()
     steps = [("0001_old", ["--pre-deploy"]), ("0003_rest", [])]
     for release, options in [("0001_old", [])] if is_plain else steps:
         with traffic(project, release, *["plain"] * is_plain) as found:
-            seconds, said = migrate(project, options, is_long=is_long)
+            seconds, said = time_migrate(project, options, is_long=is_long)
         name = "plain Django" if is_plain else " ".join(["migrate", *options])
         long = f", a transaction of {LONG} s open" if is_long else ""
         sys.stdout.write(
@@ -244,13 +244,15 @@ def main() -> None:
                 {*pair}.intersection(sys.argv) or {*pair} for pair in ARGUMENTS
             )
             for state, way in itertools.product(sorted(states), sorted(ways)):
-                measure(project, is_plain=way == "plain", is_long=state == "long")
+                measure_rollout(
+                    project, is_plain=way == "plain", is_long=state == "long"
+                )
         finally:
             drop_database("default")
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["write"]:
-        write(sys.argv[2], adds_orders="plain" not in sys.argv)
+        write_as_release(sys.argv[2], adds_orders="plain" not in sys.argv)
     else:
         main()

@@ -56,7 +56,7 @@ def start(folder: Path, command: str) -> subprocess.Popen[bytes]:
     return subprocess.Popen(arguments, env=environment, stdout=subprocess.DEVNULL)
 
 
-def fill(folder: Path, command: str) -> float:
+def time_backfill(folder: Path, command: str) -> float:
     """Empty the field, run a command, and return the seconds of the backfill."""
     from tests.support.books import execute, query
 
@@ -71,7 +71,7 @@ def fill(folder: Path, command: str) -> float:
     return time.monotonic() - beginning
 
 
-def measure(folder: Path) -> None:
+def measure_workers(folder: Path) -> None:
     from tests.support.books import execute
 
     history = folder / "history"
@@ -84,8 +84,8 @@ def measure(folder: Path) -> None:
     assert start(folder, "migrate --pre-deploy").wait() == 0
     workers = [start(folder, "db_worker") for _ in range(WORKERS)]
     try:
-        alone = fill(folder, "backfill")
-        together = fill(folder, "backfill --enqueue")
+        alone = time_backfill(folder, "backfill")
+        together = time_backfill(folder, "backfill --enqueue")
     finally:
         for worker in workers:
             worker.terminate()
@@ -109,7 +109,7 @@ def main() -> None:
     create_database("default")
     try:
         with TemporaryDirectory() as name:
-            measure(Path(name))
+            measure_workers(Path(name))
     finally:
         drop_database("default")
 

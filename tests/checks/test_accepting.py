@@ -6,13 +6,12 @@ import re
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
 from tests.support.books import Books, migrate
 from tests.support.diagnostics import find_warnings, read_offer
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
@@ -32,10 +31,6 @@ ALLOW_NULL = 'm.AlterField("book", "pages", models.IntegerField(null=True))'
 def shop(books: Books) -> Books:
     books.deploy("'a', 1", pages=IntegerField(null=True))
     return books
-
-
-def check() -> None:
-    call_command("check", tags=["syzygy"])
 
 
 @pytest.mark.parametrize(

@@ -29,11 +29,11 @@ def write_each(shop: Books, operations: str, attributes: str = "") -> None:
         write(shop, number, operations.replace("X", name), attributes)
 
 
-def add(name: str) -> str:
+def add_integer(name: str) -> str:
     return f'm.AddField("book", "{name}", models.IntegerField(null=True))'
 
 
-COPY = f'{add("new_X")}, m.RunSQL("UPDATE shop_book SET new_X = X", "")'
+COPY = f'{add_integer("new_X")}, m.RunSQL("UPDATE shop_book SET new_X = X", "")'
 DROP = 'm.RemoveField("book", "X")'
 
 
@@ -41,7 +41,7 @@ DROP = 'm.RemoveField("book", "X")'
     ("operations", "attributes", "code", "advice"),
     [
         ('m.RenameField("book", "X", "X2")', "", "rename-field", "To rename the"),
-        (f"{add('X2')}, {DROP}", "", "ambiguous-stage", "splits it for you"),
+        (f"{add_integer('X2')}, {DROP}", "", "ambiguous-stage", "splits it for you"),
         (
             f"{COPY}, {DROP}",
             "stage = Stage.PRE_DEPLOY",

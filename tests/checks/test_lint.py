@@ -100,7 +100,7 @@ def commit() -> None:
     git("commit", "--message", "A release")
 
 
-def write(project: Project, *bodies: str) -> None:
+def write_bodies(project: Project, *bodies: str) -> None:
     """Write migrations of which only the body is given."""
     previous = "0001_initial"
     for number, body in enumerate(bodies, start=2):
@@ -117,7 +117,7 @@ def write(project: Project, *bodies: str) -> None:
         previous = name
 
 
-def run(*arguments: str, status: int = 0) -> str:
+def run_review(*arguments: str, status: int = 0) -> str:
     """Return what the command reports, if it exits with that status."""
     out = StringIO()
     actual_status: object = 0
@@ -130,7 +130,7 @@ def run(*arguments: str, status: int = 0) -> str:
 
 
 def codes(*arguments: str, status: int = 0) -> set[str]:
-    return set(find_codes(run(*arguments, status=status), "error", "warning"))
+    return set(find_codes(run_review(*arguments, status=status), "error", "warning"))
 
 
 def examples() -> list[Any]:
@@ -172,9 +172,9 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
         source = f"{ARRAY}{initial}    operations += [{addition}]\n"
         shop.write("shop", "0001_initial", source)
         commit()
-    write(shop, *blocks)
+    write_bodies(shop, *blocks)
     is_error = code in ERROR_CODES
-    report = run("--since", "HEAD", status=int(kind == "bad" and is_error))
+    report = run_review("--since", "HEAD", status=int(kind == "bad" and is_error))
     found = find_diagnostics(report, code="rename-table" if code == "unsafe" else code)
     assert bool(found) == (kind == "bad"), report
     for finding in find_diagnostics(report, "error") + find_warnings(report):
@@ -196,22 +196,22 @@ def test_each_unsafe_code_of_the_rules_is_explained() -> None:
 def test_pending_migrations_are_checked_by_default(
     shop: Project, database: None
 ) -> None:
-    write(shop, "operations = []", RENAME)
+    write_bodies(shop, "operations = []", RENAME)
     assert codes("--all", status=1) == {"rename-field"}
     # Nobody uses an empty database.
     assert codes() == set()
     call_command("migrate", "shop", "0002", verbosity=0)
-    assert "1 migration checked." in run(status=1)
+    assert "1 migration checked." in run_review(status=1)
     call_command("migrate", "shop", verbosity=0)
-    assert "0 migrations checked." in run()
+    assert "0 migrations checked." in run_review()
 
 
 def test_since_checks_uncommitted_files_unless_git_ignores_them(shop: Project) -> None:
     """Files that aren't committed are new, unless git ignores them."""
-    write(shop, "operations = []", "operations = []")
-    assert "2 migrations checked." in run("--since", "HEAD")
+    write_bodies(shop, "operations = []", "operations = []")
+    assert "2 migrations checked." in run_review("--since", "HEAD")
     Path(".gitignore").write_text("0003*")
-    assert "1 migration checked." in run("--since", "HEAD")
+    assert "1 migration checked." in run_review("--since", "HEAD")
 
 
 DEPLOYED = """\
@@ -247,7 +247,7 @@ def check_edit(project: Project, old: str, new: str) -> str:
     project.write("shop", "0002_deployed", DEPLOYED)
     commit()
     project.write("shop", "0002_deployed", DEPLOYED.replace(old, new))
-    return run("--since", "HEAD")
+    return run_review("--since", "HEAD")
 
 
 @pytest.mark.parametrize(
@@ -293,7 +293,7 @@ def test_edited_operation_is_quoted(
 def test_git_gets_its_configuration_from_the_environment(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write(shop, RENAME)
+    write_bodies(shop, RENAME)
     assert codes("--since=HEAD", status=1) >= {"rename-field"}
     (shop.folder / "ignored").write_text("0002_*")
     monkeypatch.setenv("GIT_CONFIG_COUNT", "1")
@@ -306,7 +306,7 @@ def test_deleted_migration_is_reported_unless_it_was_squashed(shop: Project) -> 
     path = shop.path("shop", "0001_initial")
     text = path.read_text()
     renamed = path.rename(shop.path("shop", "0001_new"))
-    assert "The file was renamed or deleted." in run("--since", "HEAD")
+    assert "The file was renamed or deleted." in run_review("--since", "HEAD")
     renamed.unlink()
     shop.write("shop", "0001_squashed", as_squashed(text))
     assert codes("--since", "HEAD") == set()
@@ -331,9 +331,13 @@ def test_squash_does_not_hide_edits_in_another_app(shop: Project) -> None:
     shop.write(
         "press", "0001_initial", text.replace("max_length=100", "max_length=2000")
     )
-    assert "0001_initial" in read_warnings(run("--since", "HEAD"), "edited-migration")
+    assert "0001_initial" in read_warnings(
+        run_review("--since", "HEAD"), "edited-migration"
+    )
     shop.path("press", "0001_initial").rename(shop.path("press", "0001_new"))
-    assert "0001_initial" in read_warnings(run("--since", "HEAD"), "edited-migration")
+    assert "0001_initial" in read_warnings(
+        run_review("--since", "HEAD"), "edited-migration"
+    )
 
 
 def as_squashed(text: str) -> str:
@@ -355,7 +359,9 @@ def test_one_default_for_all_nulls_of_a_unique_field_is_reported(
     shop: Project, options: str, is_reported: bool
 ) -> None:
     field = f"models.IntegerField({options})"
-    write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
+    write_bodies(
+        shop, f'operations = [migrations.AlterField("product", "sku", {field})]'
+    )
     assert ("duplicate-default" in codes("--since", "HEAD")) is is_reported
 
 
@@ -371,7 +377,9 @@ def test_migration_with_a_duplicate_default_really_fails(
         "models.IntegerField(unique=True, "
         "default=__import__('itertools').count().__next__)"
     )
-    write(shop, f'operations = [migrations.AlterField("product", "sku", {field})]')
+    write_bodies(
+        shop, f'operations = [migrations.AlterField("product", "sku", {field})]'
+    )
     assert "duplicate-default" in codes()
     with pytest.raises(IntegrityError):
         call_command("migrate", "shop", verbosity=0)
@@ -380,9 +388,9 @@ def test_migration_with_a_duplicate_default_really_fails(
 def test_migrations_up_to_the_baseline_are_not_checked(
     shop: Project, settings: Settings
 ) -> None:
-    write(shop, RENAME, "operations = []")
+    write_bodies(shop, RENAME, "operations = []")
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_change"}
-    assert "1 migration checked." in run("--all")
+    assert "1 migration checked." in run_review("--all")
 
 
 UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
@@ -421,7 +429,7 @@ UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
 def test_operations_get_the_expected_findings(
     shop: Project, operations: str, expected: list[str]
 ) -> None:
-    write(shop, f"atomic = False\noperations = [{operations}]")
+    write_bodies(shop, f"atomic = False\noperations = [{operations}]")
     out = StringIO()
     with suppress(SystemExit):
         call_command("check_migrations", "--all", format="gitlab", stdout=out)
@@ -459,23 +467,23 @@ DROP_NAME = "ALTER TABLE shop_product DROP COLUMN name"
 def test_stage_that_always_breaks_a_release_is_an_error(
     shop: Project, stage: str, operations: str
 ) -> None:
-    write(shop, f"stage = Stage.{stage}\noperations = [{operations}]")
-    assert find_diagnostics(run("--all", status=1), "error", "wrong-stage")
+    write_bodies(shop, f"stage = Stage.{stage}\noperations = [{operations}]")
+    assert find_diagnostics(run_review("--all", status=1), "error", "wrong-stage")
 
 
 def test_sql_that_adds_and_drops_is_an_error_without_a_stage(shop: Project) -> None:
     sql = f"ALTER TABLE shop_product ADD size int; {DROP_NAME}"
-    write(shop, f"operations = [migrations.RunSQL({sql!r})]")
-    assert find_diagnostics(run("--all", status=1), "error", "adds-and-drops")
+    write_bodies(shop, f"operations = [migrations.RunSQL({sql!r})]")
+    assert find_diagnostics(run_review("--all", status=1), "error", "adds-and-drops")
 
 
 def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
     shop: Project,
 ) -> None:
     unique = ALTER_STOCK.format("unique=True")
-    write(shop, f"operations = [{UPDATE}]", f"operations = [{unique}]")
+    write_bodies(shop, f"operations = [{UPDATE}]", f"operations = [{unique}]")
     assert find_diagnostics(
-        run("--since", "HEAD", status=1), "error", "undeclared-stage"
+        run_review("--since", "HEAD", status=1), "error", "undeclared-stage"
     )
 
 
@@ -490,9 +498,11 @@ def test_data_migration_before_a_restriction_of_its_model_needs_a_stage(
 def test_only_a_post_deploy_data_migration_counts_as_a_backfill(
     shop: Project, between: str
 ) -> None:
-    write(shop, f"operations = [{ADD_SIZE}]", between, f"operations = [{REQUIRE_SIZE}]")
+    write_bodies(
+        shop, f"operations = [{ADD_SIZE}]", between, f"operations = [{REQUIRE_SIZE}]"
+    )
     assert find_diagnostics(
-        run("--since", "HEAD", status=1), "error", "nulls-not-filled"
+        run_review("--since", "HEAD", status=1), "error", "nulls-not-filled"
     )
 
 
@@ -501,8 +511,8 @@ def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
 ) -> None:
     """Reviewers see what a pull request does to production."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
-    write(shop, RENAME, remove, f"operations = [{UPDATE}]", "operations = []")
-    table, text = run("--since", "HEAD", "--format", "markdown", status=1).split(
+    write_bodies(shop, RENAME, remove, f"operations = [{UPDATE}]", "operations = []")
+    table, text = run_review("--since", "HEAD", "--format", "markdown", status=1).split(
         "\n\n```text\n"
     )
     assert table.splitlines()[2:] == [
@@ -526,12 +536,12 @@ def test_conversion_is_reported_as_split_and_batched(
         'ConvertFields("product", {"size": models.F("stock")}, '
         '{"stock": models.F("size")})'
     )
-    write(
+    write_bodies(
         shop,
         f'operations = [{add}, {convert}, migrations.RemoveField("product", "stock")]',
     )
     assert codes("--all") == set()
-    report = run("--since", "HEAD", "--format", "markdown")
+    report = run_review("--since", "HEAD", "--format", "markdown")
     assert "| split: pre-deploy and post-deploy |" in report
     assert "the rows of shop_product, in batches" in report
     # It looks at the whole file.
@@ -541,7 +551,7 @@ def test_conversion_is_reported_as_split_and_batched(
 def test_required_field_is_accepted_after_a_backfill(shop: Project) -> None:
     change = 'operations = [migrations.{}("product", "size", models.IntegerField({}))]'
     fill = 'atomic = False\noperations = [Backfill("product", "size", value=0)]'
-    write(
+    write_bodies(
         shop,
         change.format("AddField", "null=True"),
         fill,
@@ -557,7 +567,7 @@ class Archive(migrations.RunSQL): pass
 rule(Archive)(lambda *args, post=post: post("archive", "The old release reads them."))
 stage = Stage.PRE_DEPLOY
 operations = [Archive("SELECT 1", "")]"""
-    write(shop, body)
+    write_bodies(shop, body)
     done = shop.run("check_migrations", "--all")
     assert find_diagnostics(done.stdout, "error", "wrong-stage")
 
@@ -565,7 +575,7 @@ operations = [Archive("SELECT 1", "")]"""
 def test_migrations_in_an_unsafe_order_are_reported(shop: Project) -> None:
     """Each is safe by itself, but not in this order."""
     remove = 'operations = [migrations.RemoveField("product", "stock")]'
-    write(
+    write_bodies(
         shop, remove, 'operations = [migrations.RunSQL("CREATE VIEW a", "DROP VIEW a")]'
     )
     assert codes("--all") == {"undeclared-stage"}
@@ -580,7 +590,7 @@ def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
 ) -> None:
     settings.MIGRATION_ONLINE_DDL = False
     call_command("migrate", "shop", verbosity=0)
-    write(shop, ADD_INDEX)
+    write_bodies(shop, ADD_INDEX)
     assert codes() == set()
     with connection.cursor() as cursor:
         cursor.execute(
@@ -590,20 +600,22 @@ def test_long_lock_is_reported_only_for_a_large_table_without_online_ddl(
     assert codes() == {"long-lock"}
     settings.MIGRATION_ONLINE_DDL = True
     assert codes() == set()
-    write(shop, ADD_INDEX, "atomic = False\n" + ADD_INDEX.replace('"i"', '"j"'))
+    write_bodies(shop, ADD_INDEX, "atomic = False\n" + ADD_INDEX.replace('"i"', '"j"'))
     assert codes() == {"long-lock"}
     # Nobody knows how large a table is that isn't found.
     create = 'operations = [migrations.RunSQL("CREATE INDEX i ON other.stock (n)", "")]'
-    write(shop, ADD_INDEX, ADD_INDEX, create)
-    assert "This can lock stock for a long time" in run()
+    write_bodies(shop, ADD_INDEX, ADD_INDEX, create)
+    assert "This can lock stock for a long time" in run_review()
     # The table is locked until the code has run.
     add = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
-    write(shop, ADD_INDEX, f"operations = [{add}, migrations.RunPython(fill, fill)]")
+    write_bodies(
+        shop, ADD_INDEX, f"operations = [{add}, migrations.RunPython(fill, fill)]"
+    )
     assert "long-lock" in codes()
     # PostgreSQL has no way to build this one without a long lock.
     exclude = "ExclusionConstraint(name='i', expressions=[('name', '=')])"
     add = f'operations = [migrations.AddConstraint("product", {exclude})]'
-    write(shop, ADD_INDEX, ADD_INDEX, create, add)
+    write_bodies(shop, ADD_INDEX, ADD_INDEX, create, add)
     assert "long-lock" in codes()
 
 
@@ -616,24 +628,24 @@ def test_ignore_comment_applies_to_its_operation_or_to_the_whole_migration(
         rename.format("name", "title", comment),
         rename.format("stock", "rest", ""),
     )
-    write(shop, f"operations = [\n    {one}\n    {two}\n]")
-    report = run("--all", status=1)
+    write_bodies(shop, f"operations = [\n    {one}\n    {two}\n]")
+    report = run_review("--all", status=1)
     assert (
         "0002_change.py:10: Rename field stock"
         in find_places(report, "error", "rename-field")[0]
     )
     assert "Rename field name" not in report
-    write(
+    write_bodies(
         shop, f"# syzygy: ignore[rename-field]\noperations = [\n    {one}\n    {two}\n]"
     )
     # "migrate --pre-deploy" still needs a stage.
-    assert not find_diagnostics(run("--all", status=1), "error", "rename-field")
+    assert not find_diagnostics(run_review("--all", status=1), "error", "rename-field")
 
 
 def test_github_and_gitlab_reports_give_the_file_and_the_line(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write(shop, RENAME)
+    write_bodies(shop, RENAME)
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
     reason = (
@@ -641,7 +653,7 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     )
 
     def report(name: str) -> Any:
-        return run("--all", "--format", name, status=1)
+        return run_review("--all", "--format", name, status=1)
 
     start = (
         f"::error file={path},line=8,title="
@@ -692,7 +704,7 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
     connection.close()
     monkeypatch.setitem(connection.settings_dict, "NAME", "no/where")
     with pytest.raises(CommandError, match='read the database "default": ') as error:
-        run()
+        run_review()
     assert error.value.returncode == 2
     assert str(error.value).endswith("without a database, use --since or --all.")
 
@@ -703,25 +715,25 @@ def test_settings_know_each_code() -> None:
 
 
 def test_system_checks_are_explained() -> None:
-    assert "a migration is mixed" in run("--explain", "syzygy.E001")
+    assert "a migration is mixed" in run_review("--explain", "syzygy.E001")
     for check_id in read_system_checks():
-        assert run("--explain", check_id).startswith(f"syzygy.{check_id}: ")
+        assert run_review("--explain", check_id).startswith(f"syzygy.{check_id}: ")
 
 
 def test_each_code_has_an_explanation_in_plain_text() -> None:
-    assert run("--explain", "irreversible").startswith(
+    assert run_review("--explain", "irreversible").startswith(
         "The migration can't be reverted"
     )
     examples: list[str] = []
     for code in [*EXPLANATIONS, "rehearsal"]:
-        report = run("--explain", code)
+        report = run_review("--explain", code)
         _, _, example = report.partition(":\n\n    ")
         assert example not in ["", *examples], code
         examples.append(example)
         assert not re.search("::|``", report)
         assert report.count("\n") < 40
-    assert "makemigrations" in run("--explain", "missing-migration")
-    assert "squashed" in run("--explain", "edited-migration")
+    assert "makemigrations" in run_review("--explain", "missing-migration")
+    assert "squashed" in run_review("--explain", "edited-migration")
 
 
 @pytest.mark.parametrize(
@@ -750,7 +762,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
 def test_staged_rename_gets_a_warning_if_it_breaks_a_release(
     shop: Project, operation: str, warning: str | None
 ) -> None:
-    write(shop, f"operations = [{operation}]")
-    report = run("--since", "HEAD")
+    write_bodies(shop, f"operations = [{operation}]")
+    report = run_review("--since", "HEAD")
     assert ("warning[staged-rename]" in report) == bool(warning)
     assert warning is None or warning in report

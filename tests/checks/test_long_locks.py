@@ -26,13 +26,14 @@ from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
 from tests.support.books import Books, execute, is_mysql_9, migrate, only_servers
+from tests.support.fields import char
 from tests.support.planned import Step, read_plan
 from tests.support.sources import check_migrations
 
 pytestmark = only_servers
 
 
-class Kind(NamedTuple):
+class FieldExample(NamedTuple):
     """A field class, the options that it requires, and a value for it."""
 
     field_class: Any
@@ -46,33 +47,35 @@ class Kind(NamedTuple):
 
 RELATION = {"to": "shop.Book", "on_delete": CASCADE}
 KINDS = [
-    Kind(models.BigIntegerField, 1),
-    Kind(models.BinaryField, b"x"),
-    Kind(models.BooleanField, value=True),
-    Kind(models.CharField, "x", {"max_length": 50}),
-    Kind(models.DateField, dt.date(2020, 1, 1)),
-    Kind(models.DateTimeField, dt.datetime(2020, 1, 1, tzinfo=dt.UTC)),
-    Kind(models.DecimalField, Decimal(1), {"max_digits": 5, "decimal_places": 2}),
-    Kind(models.DurationField, dt.timedelta(1)),
-    Kind(models.EmailField, "x"),
-    Kind(models.FileField, "x"),
-    Kind(models.FilePathField, "x"),
-    Kind(models.FloatField, 1.0),
-    Kind(models.ForeignKey, 1, RELATION),
-    Kind(models.GenericIPAddressField, "::1"),
-    Kind(models.ImageField, "x"),
-    Kind(models.IntegerField, 1),
-    Kind(models.JSONField, {"a": 1}),
-    Kind(models.OneToOneField, 1, RELATION),
-    Kind(models.PositiveBigIntegerField, 1),
-    Kind(models.PositiveIntegerField, 1),
-    Kind(models.PositiveSmallIntegerField, 1),
-    Kind(models.SlugField, "x"),
-    Kind(models.SmallIntegerField, 1),
-    Kind(models.TextField, "x"),
-    Kind(models.TimeField, dt.time(1)),
-    Kind(models.URLField, "x"),
-    Kind(models.UUIDField, uuid.UUID(int=1)),
+    FieldExample(models.BigIntegerField, 1),
+    FieldExample(models.BinaryField, b"x"),
+    FieldExample(models.BooleanField, value=True),
+    FieldExample(models.CharField, "x", {"max_length": 50}),
+    FieldExample(models.DateField, dt.date(2020, 1, 1)),
+    FieldExample(models.DateTimeField, dt.datetime(2020, 1, 1, tzinfo=dt.UTC)),
+    FieldExample(
+        models.DecimalField, Decimal(1), {"max_digits": 5, "decimal_places": 2}
+    ),
+    FieldExample(models.DurationField, dt.timedelta(1)),
+    FieldExample(models.EmailField, "x"),
+    FieldExample(models.FileField, "x"),
+    FieldExample(models.FilePathField, "x"),
+    FieldExample(models.FloatField, 1.0),
+    FieldExample(models.ForeignKey, 1, RELATION),
+    FieldExample(models.GenericIPAddressField, "::1"),
+    FieldExample(models.ImageField, "x"),
+    FieldExample(models.IntegerField, 1),
+    FieldExample(models.JSONField, {"a": 1}),
+    FieldExample(models.OneToOneField, 1, RELATION),
+    FieldExample(models.PositiveBigIntegerField, 1),
+    FieldExample(models.PositiveIntegerField, 1),
+    FieldExample(models.PositiveSmallIntegerField, 1),
+    FieldExample(models.SlugField, "x"),
+    FieldExample(models.SmallIntegerField, 1),
+    FieldExample(models.TextField, "x"),
+    FieldExample(models.TimeField, dt.time(1)),
+    FieldExample(models.URLField, "x"),
+    FieldExample(models.UUIDField, uuid.UUID(int=1)),
 ]
 # MySQL can't index these.
 LARGE_OBJECTS = {models.BinaryField, models.JSONField, models.TextField}
@@ -89,9 +92,9 @@ class Case(NamedTuple):
     def make_operation(self, model: str) -> Operation:
         new = self.new
         if isinstance(new, models.Index):
-            return m.AddIndex(model, renamed(new, f"{model}_new"))
+            return m.AddIndex(model, with_name(new, f"{model}_new"))
         if isinstance(new, models.BaseConstraint):
-            return m.AddConstraint(model, renamed(new, f"{model}_new"))
+            return m.AddConstraint(model, with_name(new, f"{model}_new"))
         if new is None:
             return m.RemoveField(model, "x")
         if self.old is None:
@@ -106,7 +109,7 @@ class Case(NamedTuple):
             fields["x"] = self.old
         options = {}
         if self.existing_index:
-            options["indexes"] = [renamed(self.existing_index, f"{model}_old")]
+            options["indexes"] = [with_name(self.existing_index, f"{model}_old")]
         return m.CreateModel(model, list(fields.items()), options)
 
     def is_supported(self) -> bool:
@@ -116,23 +119,19 @@ class Case(NamedTuple):
         )
 
     def __str__(self) -> str:
-        return f"{describe(self.old)} to {describe(self.new)}"
+        return f"{describe_definition(self.old)} to {describe_definition(self.new)}"
 
 
-def renamed(definition: Any, name: str) -> Any:
+def with_name(definition: Any, name: str) -> Any:
     copy = definition.clone()
     copy.name = name
     return copy
 
 
-def describe(definition: Any) -> str:
+def describe_definition(definition: Any) -> str:
     if isinstance(definition, Field):
         return str(definition.deconstruct()[1:])
     return repr(definition)
-
-
-def char(length: int, **options: Any) -> Field:
-    return models.CharField(max_length=length, **options)
 
 
 def generated(*, db_persist: bool) -> Field:
@@ -141,38 +140,38 @@ def generated(*, db_persist: bool) -> Field:
     )
 
 
-def can_index(kind: Kind) -> bool:
+def can_index(kind: FieldExample) -> bool:
     return connection.vendor != "mysql" or kind.field_class not in LARGE_OBJECTS
 
 
-def additions(kind: Kind) -> Iterator[Case]:
+def additions(kind: FieldExample) -> Iterator[Case]:
     yield Case(None, kind.make(null=True))
     yield Case(None, kind.make(default=kind.value))
     yield Case(None, kind.make(null=True, default=kind.value))
 
 
-def additions_with_options(kind: Kind) -> Iterator[Case]:
+def additions_with_options(kind: FieldExample) -> Iterator[Case]:
     yield Case(None, kind.make(db_default=kind.value))
     if can_index(kind):
         yield Case(None, kind.make(null=True, unique=True))
 
 
-def removals(kind: Kind) -> Iterator[Case]:
+def removals(kind: FieldExample) -> Iterator[Case]:
     yield Case(kind.make(), None)
 
 
-def nulls(kind: Kind) -> Iterator[Case]:
+def nulls(kind: FieldExample) -> Iterator[Case]:
     yield Case(kind.make(), kind.make(null=True))
     yield Case(kind.make(null=True), kind.make(default=kind.value))
 
 
-def indexes(kind: Kind) -> Iterator[Case]:
+def index_cases(kind: FieldExample) -> Iterator[Case]:
     if can_index(kind):
         yield Case(kind.make(db_index=False), kind.make(db_index=True))
         yield Case(kind.make(), kind.make(unique=True))
 
 
-def retypings(kind: Kind) -> Iterator[Case]:
+def retypings(kind: FieldExample) -> Iterator[Case]:
     field = kind.make()
     if isinstance(field, models.IntegerField):
         yield Case(field, models.BigIntegerField())
@@ -186,7 +185,7 @@ def retypings(kind: Kind) -> Iterator[Case]:
 
 def other_changes() -> Iterator[Case]:
     integer = models.IntegerField()
-    key = Kind(models.ForeignKey, 1, RELATION)
+    key = FieldExample(models.ForeignKey, 1, RELATION)
     for old_length, new_length in [(20, 60), (50, 100), (100, 200), (300, 50)]:
         yield Case(char(old_length), char(new_length))
     yield Case(char(300, unique=True), char(400, unique=True))
@@ -255,7 +254,7 @@ def other_changes() -> Iterator[Case]:
     yield Case(char(9), None, on_expression)
 
 
-def for_each_kind(find_cases: Callable[[Kind], Iterator[Case]]) -> Any:
+def for_each_kind(find_cases: Callable[[FieldExample], Iterator[Case]]) -> Any:
     cases = [case for kind in KINDS for case in find_cases(kind)]
     return pytest.param(cases, id=find_cases.__name__)
 
@@ -278,11 +277,19 @@ def test_each_field_class_of_django_has_cases() -> None:
     untested = field_classes - {kind.field_class for kind in KINDS}
     assert {field_class.__name__ for field_class in untested} == {
         # other_changes() has these.
-        *("AutoField", "BigAutoField", "SmallAutoField"),
-        *("GeneratedField", "ManyToManyField"),
+        "AutoField",
+        "BigAutoField",
+        "SmallAutoField",
+        "GeneratedField",
+        "ManyToManyField",
         # These have no column of their own, or exist only for old migrations.
-        *("CompositePrimaryKey", "Field", "ForeignObject", "OrderWrt"),
-        *("CommaSeparatedIntegerField", "IPAddressField", "NullBooleanField"),
+        "CompositePrimaryKey",
+        "Field",
+        "ForeignObject",
+        "OrderWrt",
+        "CommaSeparatedIntegerField",
+        "IPAddressField",
+        "NullBooleanField",
     }
 
 
@@ -293,7 +300,7 @@ def test_each_field_class_of_django_has_cases() -> None:
         for_each_kind(additions_with_options),
         for_each_kind(removals),
         for_each_kind(nulls),
-        for_each_kind(indexes),
+        for_each_kind(index_cases),
         for_each_kind(retypings),
         pytest.param(list(other_changes()), id="others"),
     ],
@@ -352,13 +359,13 @@ def assert_agreement(
     disagreements = []
     for number, case in enumerate(cases, start=3):
         name = f"shop.{number:04}_step"
-        problem = compare(announced.get(name, ""), locking_steps.get(name))
+        problem = compare_with_step(announced.get(name, ""), locking_steps.get(name))
         if problem:
             disagreements.append(f"{case}: {problem}")
     assert not disagreements, "\n".join(disagreements)
 
 
-def compare(finding: str, step: Step | None) -> str:
+def compare_with_step(finding: str, step: Step | None) -> str:
     """Return how a finding and the step with a long lock disagree, or ""."""
     if step is None:
         if not finding or may_run_online(finding):

@@ -86,7 +86,7 @@ OFFERS = [
 ]
 
 
-class Release:
+class PageWriter:
     """Writes the pages of books, and notes each successful write in a ledger."""
 
     def __init__(self, ledger: dict[str, int], model: str, field: str) -> None:
@@ -133,7 +133,7 @@ def shop(books: Books) -> Books:
     return books
 
 
-def write_files(
+def write_with_offer(
     shop: Books, files: list[str], pasted: dict[int, str] | None = None
 ) -> None:
     """Write the migrations, with the lines that an offer has for them."""
@@ -150,14 +150,14 @@ def test_each_offered_code_is_tested() -> None:
 @pytest.mark.parametrize("offer", OFFERS, ids=lambda offer: offer.code)
 def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
     ledger = dict.fromkeys("abcde", 1)
-    old = Release(ledger, "Book", "pages")
-    write_files(shop, offer.files)
+    old = PageWriter(ledger, "Book", "pages")
+    write_with_offer(shop, offer.files)
     errors = check_migrations()
     printed_price, edits = read_offer(errors)
     assert find_diagnostics(errors, "error", offer.code)
-    write_files(shop, offer.files, edits)
+    write_with_offer(shop, offer.files, edits)
     assert "0 errors" in check_migrations()
-    new = Release(ledger, offer.model, offer.field)
+    new = PageWriter(ledger, offer.model, offer.field)
 
     migrate("--pre-deploy")
     old.write(inserted="f", updated="a", deleted="b")
@@ -194,7 +194,7 @@ WITHOUT_OFFER = {
 
 @pytest.mark.parametrize("code", WITHOUT_OFFER)
 def test_other_error_has_only_its_fix(shop: Books, code: str) -> None:
-    write_files(shop, WITHOUT_OFFER[code])
+    write_with_offer(shop, WITHOUT_OFFER[code])
     report = check_migrations()
     assert find_diagnostics(report, "error", code)
     assert "To accept" not in report + refusal()
@@ -204,7 +204,7 @@ def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
     options = {"unique_together": {("title", "notes")}}
     field = IntegerField(null=True)
     books.deploy(options=options, pages=field, notes=field.clone())
-    write_files(books, [RENAME, 'm.AlterUniqueTogether("book", set())', UNIQUE])
+    write_with_offer(books, [RENAME, 'm.AlterUniqueTogether("book", set())', UNIQUE])
     message = refusal()
     assert find_diagnostics(message, "error", "constraint-gap")
     assert "To accept" not in message
@@ -215,5 +215,5 @@ def test_third_party_app_gets_no_offer_for_another_error(
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-    write_files(shop, WITHOUT_OFFER["add-unique-field"])
+    write_with_offer(shop, WITHOUT_OFFER["add-unique-field"])
     assert "To accept" not in refusal()

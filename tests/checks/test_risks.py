@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import re
-from io import StringIO
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db.models import DateField, Field, IntegerField
 
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.fields import money
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
@@ -74,12 +72,6 @@ COPY_BY_SQL = (
 def shop(books: Books) -> Books:
     books.deploy("'a', 7", pages=IntegerField(null=True))
     return books
-
-
-def check() -> str:
-    output = StringIO()
-    call_command("check", tags=["syzygy"], stdout=output, stderr=output)
-    return output.getvalue()
 
 
 @pytest.mark.parametrize(

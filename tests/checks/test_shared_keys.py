@@ -23,74 +23,81 @@ POST_DEPLOY = "stage = Stage.POST_DEPLOY"
 FILL = 'm.RunSQL("UPDATE shop_book SET code = id", "")'
 
 
-def add(field: str, name: str = "code") -> str:
+def add_field(field: str, name: str = "code") -> str:
     return f'm.AddField("book", "{name}", {field})'
 
 
-def alter(field: str) -> str:
+def alter_code(field: str) -> str:
     return f'm.AlterField("book", "code", {field})'
 
 
-def unique(arguments: str = 'fields=["code"]') -> str:
+def add_one_code(arguments: str = 'fields=["code"]') -> str:
     return f'm.AddConstraint("book", UniqueConstraint({arguments}, name="one_code"))'
 
 
 def unique_if(condition: str) -> str:
-    return unique(f'fields=["code"], condition={condition}')
+    return add_one_code(f'fields=["code"], condition={condition}')
 
 
 def together(*names: str) -> str:
     return f'm.AlterUniqueTogether("book", {{{names}}})'
 
 
-RANDOM = add("UUIDField(default=uuid.uuid4)")
-ZERO = add("IntegerField(default=0)")
-NULL = add("IntegerField(null=True)")
-BLANK = add("CharField(max_length=9, blank=True)")
-FLAG = add("BooleanField(default=False)", "is_hidden")
-KEY = add('ForeignKey("shop.Book", CASCADE, default=1)')
+RANDOM = add_field("UUIDField(default=uuid.uuid4)")
+ZERO = add_field("IntegerField(default=0)")
+NULL = add_field("IntegerField(null=True)")
+BLANK = add_field("CharField(max_length=9, blank=True)")
+FLAG = add_field("BooleanField(default=False)", "is_hidden")
+KEY = add_field('ForeignKey("shop.Book", CASCADE, default=1)')
 
 # Each migration is its operations, followed by its attributes if it has any.
 REFUSED = {
-    "random": [RANDOM, unique()],
-    "one file": [f"{RANDOM}, {unique()}"],
-    "blank": [BLANK, unique('Lower("code")')],
-    "db_default": [add("IntegerField(db_default=0)"), unique()],
-    "timestamp": [add("DateTimeField(auto_now_add=True)"), unique()],
-    "foreign key": [KEY, unique()],
+    "random": [RANDOM, add_one_code()],
+    "one file": [f"{RANDOM}, {add_one_code()}"],
+    "blank": [BLANK, add_one_code('Lower("code")')],
+    "db_default": [add_field("IntegerField(db_default=0)"), add_one_code()],
+    "timestamp": [add_field("DateTimeField(auto_now_add=True)"), add_one_code()],
+    "foreign key": [KEY, add_one_code()],
     "together": [ZERO, FLAG, together("code", "is_hidden")],
-    "required later": [NULL, alter("IntegerField(default=0)"), unique()],
+    "required later": [NULL, alter_code("IntegerField(default=0)"), add_one_code()],
     "renamed": [ZERO, 'm.RenameField("book", "code", "key")', together("key")],
-    "filled too early": [ZERO, f"{FILL}; stage = Stage.PRE_DEPLOY", unique()],
-    "other backfill": [ZERO, 'Backfill("book", "pages", 1); atomic = False', unique()],
-    "earlier data migration": [f"{FILL}; {POST_DEPLOY}", ZERO, unique()],
+    "filled too early": [ZERO, f"{FILL}; stage = Stage.PRE_DEPLOY", add_one_code()],
+    "other backfill": [
+        ZERO,
+        'Backfill("book", "pages", 1); atomic = False',
+        add_one_code(),
+    ],
+    "earlier data migration": [f"{FILL}; {POST_DEPLOY}", ZERO, add_one_code()],
     "condition on an old field": [RANDOM, unique_if("Q(pages=1)")],
     "condition has the default": [RANDOM, FLAG, unique_if("Q(is_hidden=False)")],
     "condition is not null": [RANDOM, unique_if("Q(code__isnull=False)")],
     "condition excludes another value": [ZERO, unique_if("~Q(code=1)")],
-    "equal nulls": [NULL, unique('fields=["code"], nulls_distinct=False')],
+    "equal nulls": [NULL, add_one_code('fields=["code"], nulls_distinct=False')],
 }
 ACCEPTED = {
     "new model": [
         'm.CreateModel("Tag", [("id", AutoField(primary_key=True))])',
         ZERO.replace("book", "tag"),
-        unique().replace("book", "tag"),
+        add_one_code().replace("book", "tag"),
     ],
-    "null": [NULL, unique()],
-    "default is none": [add("IntegerField(null=True, default=None)"), unique()],
+    "null": [NULL, add_one_code()],
+    "default is none": [
+        add_field("IntegerField(null=True, default=None)"),
+        add_one_code(),
+    ],
     "one field is null": [NULL, FLAG, together("code", "is_hidden")],
     "one field is old": [ZERO, together("code", "title")],
     "foreign key and an old field": [KEY, together("code", "id")],
     "condition excludes blank": [BLANK, unique_if('~Q(code="")')],
     "condition excludes zero": [ZERO, unique_if("Q(code__gt=0)")],
     "condition excludes the flag": [ZERO, FLAG, unique_if("Q(is_hidden=True)")],
-    "expression excludes zero": [ZERO, unique('NullIf("code", Value(0))')],
+    "expression excludes zero": [ZERO, add_one_code('NullIf("code", Value(0))')],
     "backfill": [
         ZERO,
         'Backfill("book", "code", F("id"), where=Q(code=0)); atomic = False',
-        unique(),
+        add_one_code(),
     ],
-    "post-deploy sql": [ZERO, f"{FILL}; {POST_DEPLOY}", unique()],
+    "post-deploy sql": [ZERO, f"{FILL}; {POST_DEPLOY}", add_one_code()],
 }
 
 
@@ -106,7 +113,7 @@ def write_files(shop: Books, files: list[str]) -> None:
         write(shop, number, operations, attributes, HEAD)
 
 
-def get_books() -> Any:
+def get_current_books() -> Any:
     """Return the manager of the release whose migrations are written."""
     return MigrationLoader(None).project_state().apps.get_model("shop.Book").objects
 
@@ -128,7 +135,7 @@ def test_constraint_that_the_rows_obey_is_deployed(shop: Books, name: str) -> No
 
 
 def test_constraint_that_the_rollout_removes_again_is_skipped(shop: Books) -> None:
-    write_files(shop, [ZERO, unique(), 'm.RemoveConstraint("book", "one_code")'])
+    write_files(shop, [ZERO, add_one_code(), 'm.RemoveConstraint("book", "one_code")'])
     migrate("--pre-deploy")
     migrate()
     assert column("code") == [0, 0]
@@ -144,23 +151,23 @@ def test_plain_migrate_applies_a_shared_key_to_an_empty_table(books: Books) -> N
 @pytest.mark.parametrize("declares", [False, True], ids=["inferred", "declared"])
 @pytest.mark.parametrize("separator", [", ", "\n"], ids=["one file", "two files"])
 @pytest.mark.parametrize(
-    "constraint", [unique(), together("code")], ids=["meta", "set"]
+    "constraint", [add_one_code(), together("code")], ids=["meta", "set"]
 )
 def test_advised_files_deploy(
     shop: Books, constraint: str, separator: str, declares: bool
 ) -> None:
-    old = get_books()
+    old = get_current_books()
     write_files(shop, [RANDOM, constraint])
     [backfill] = re.findall(r"Backfill\(.*", refusal())
     backfill = backfill.replace("...", "lambda book: uuid.uuid4()")
-    required = alter("UUIDField(default=uuid.uuid4)")
+    required = alter_code("UUIDField(default=uuid.uuid4)")
     # makemigrations writes both operations into one file, and calls it post-deploy.
     last_files = f"{required}{separator}{constraint}".splitlines()
     if declares:
         last_files = [f"{file}; {POST_DEPLOY}" for file in last_files]
-    addition = add("UUIDField(null=True)")
+    addition = add_field("UUIDField(null=True)")
     write_files(shop, [addition, f"{backfill}; atomic = False", *last_files])
-    new = get_books()
+    new = get_current_books()
     assert "0 errors, 0 warnings" in check_migrations()
 
     assert not find_warnings(migrate("--pre-deploy"))
@@ -182,7 +189,7 @@ def test_data_migration_of_another_branch_postpones_no_required_field(
     shop: Books, name: str
 ) -> None:
     """The names of the files decide which branch comes first in Django's order."""
-    required = alter("IntegerField(default=0)")
+    required = alter_code("IntegerField(default=0)")
     rename = 'm.RenameField("book", "code", "key")'
     write_files(shop, [NULL, required, rename])
     source = SOURCE.format(
@@ -196,6 +203,6 @@ def test_data_migration_of_another_branch_postpones_no_required_field(
     shop.project.add("shop", "0005_merge", [], dependencies=branches)
 
     migrate("--pre-deploy")
-    assert list(get_books().values_list("key", "pages")) == [(0, 1), (0, 1)]
+    assert list(get_current_books().values_list("key", "pages")) == [(0, 1), (0, 1)]
     migrate()
     shop.assert_same_as_django()

@@ -34,7 +34,7 @@ MIXED = [ADD, REMOVE]
 RENAME = migrations.RenameField("Book", "title", "name")
 
 
-def check(*app_labels: str, **options: Any) -> str:
+def check_project(*app_labels: str, **options: Any) -> str:
     """What "manage.py check" says; empty if it finds nothing."""
     stderr = StringIO()
     try:
@@ -92,7 +92,7 @@ def test_new_migration_without_a_clear_stage_is_an_error(
     shop: Project,
 ) -> None:
     shop.add("shop", "0003_new", operations, **attributes)
-    found = check()
+    found = check_project()
     assert found.count("syzygy.E001") == bool(complaint), found
     assert complaint in found
     assert ("shop.0003_new: (syzygy.E001)" in found) == bool(complaint)
@@ -106,20 +106,20 @@ def test_stage_from_the_settings_resolves_the_error(
     setting: str, shop: Project, settings: Any
 ) -> None:
     shop.add("shop", "0003_new", MIXED)
-    assert "E001" in check()
+    assert "E001" in check_project()
     setattr(settings, setting, {"shop.0003_new": Stage.POST_DEPLOY})
-    assert not check()
+    assert not check_project()
 
 
 def test_check_is_selected_by_tag_and_by_app(shop: Project) -> None:
     shop.add("shop", "0003_new", MIXED)
-    assert "E001" in check(tags=["migrations"])
-    assert "E001" in check(tags=["syzygy"])
-    assert "E001" in check("shop")
-    assert not check("press")
+    assert "E001" in check_project(tags=["migrations"])
+    assert "E001" in check_project(tags=["syzygy"])
+    assert "E001" in check_project("shop")
+    assert not check_project("press")
     with without_stages():
-        assert not check()
-    assert "E001" in check()
+        assert not check_project()
+    assert "E001" in check_project()
 
 
 def test_migration_may_depend_on_other_apps(shop: Project) -> None:
@@ -135,7 +135,7 @@ def test_migration_may_depend_on_other_apps(shop: Project) -> None:
     shop.add("press", "0001_initial", [migrations.CreateModel("Writer", [ID])])
     shop.add("shop", "0003_people", fields, dependencies=dependencies)
     shop.add("shop", "0004_people", [migrations.AlterField("Book", "owner", owner)])
-    assert not check()
+    assert not check_project()
 
 
 def test_baseline_is_offered_to_a_project_with_history(
@@ -144,7 +144,7 @@ def test_baseline_is_offered_to_a_project_with_history(
     shop.add("shop", "0003_old", MIXED)
     shop.add("shop", "0004_price", [migrations.RemoveField("Book", "price")])
     shop.add("press", "0001_initial", [migrations.CreateModel("Writer", [ID])])
-    found = check()
+    found = check_project()
     (line,) = [line.strip() for line in found.splitlines() if "BASELINE =" in line]
     name, value = line.split(" = ")
     setattr(settings, name, eval(value))
@@ -152,10 +152,10 @@ def test_baseline_is_offered_to_a_project_with_history(
         "press": "0001_initial",
         "shop": "0004_price",
     }
-    assert not check()
+    assert not check_project()
 
     settings.MIGRATION_STAGES_BASELINE = {}
-    found = check()
+    found = check_project()
     assert "shop.0003_old: (syzygy.E001)" in found
     assert "BASELINE" not in found
 
@@ -165,7 +165,7 @@ def test_first_check_has_the_baseline_and_a_line_for_each_migration(
 ) -> None:
     shop.add("shop", "0003_old", MIXED)
     shop.add("shop", "0004_old", [migrations.RenameField("Book", "price", "cost")])
-    _, _, errors = check(tags=["syzygy"]).partition("ERRORS:\n")
+    _, _, errors = check_project(tags=["syzygy"]).partition("ERRORS:\n")
     lines = errors.strip().splitlines()
     assert lines[1].startswith("If all migrations up to these are deployed")
     assert lines[2] == 'MIGRATION_STAGES_BASELINE = {"shop": "0004_old"}'
@@ -180,13 +180,13 @@ def test_first_check_has_the_baseline_and_a_line_for_each_migration(
     assert details.count("To accept these risks") == 1
 
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_old"}
-    assert 'add db_column="price"' in check()
+    assert 'add db_column="price"' in check_project()
 
 
 def test_way_to_accept_the_risks_is_left_to_the_review(shop: Project) -> None:
     rename = migrations.RenameField("Book", "price", "cost")
     shop.add("shop", "0003_new", [RENAME, rename])
-    found = check()
+    found = check_project()
     assert found.count("HINT") == 2
     assert "syzygy: ignore" not in found
     assert '"check_migrations --all"' in found
@@ -203,13 +203,13 @@ def test_baseline_exempts_its_ancestors_but_no_branch_merged_later(
         "press": "0001_broken",
     }
     shop.write("press", "0001_broken", "import missing")
-    assert not check()
+    assert not check_project()
     price = migrations.RemoveField("Book", "price")
     text = migrations.AddField("Book", "text", models.TextField(null=True))
     shop.add("shop", "0003_branch", [price, text], **after)
     merged = [("shop", "0003_branch"), ("shop", "0003_deployed")]
     shop.add("shop", "0004_merge", [], dependencies=merged)
-    found = check()
+    found = check_project()
     assert found.count("E001") == 1
     assert "shop.0003_branch: (syzygy.E001)" in found
 
@@ -225,7 +225,7 @@ def test_baseline_still_applies_after_it_was_squashed(
     shop.add("shop", "0004_deployed", [ADD])
     shop.add("shop", "0005_squashed", [ADD], **after)
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0004_deployed"}
-    assert not check()
+    assert not check_project()
 
 
 @pytest.mark.parametrize("name", ["0002_rename", "0041_rename"])
@@ -236,9 +236,9 @@ def test_baseline_is_found_through_replaces_whatever_the_names_are(
     create = migrations.CreateModel("Book", [ID, ("title", models.TextField())])
     project.add("shop", "0001_squashed", [create], replaces=[("shop", "0040_last")])
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0040_last"}
-    assert not check()
+    assert not check_project()
     project.add("shop", name, [RENAME])
-    assert f"shop.{name}: (syzygy.E001)" in check()
+    assert f"shop.{name}: (syzygy.E001)" in check_project()
 
 
 def test_baseline_inside_a_squash_does_not_exempt_later_dependencies(
@@ -257,7 +257,7 @@ def test_baseline_inside_a_squash_does_not_exempt_later_dependencies(
         replaces=[("shop", "0002_pages"), ("shop", "0003_late")],
     )
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_pages"}
-    assert "press.0002_rename: (syzygy.E001)" in check()
+    assert "press.0002_rename: (syzygy.E001)" in check_project()
 
 
 def test_squashed_baseline_exempts_the_migrations_that_it_replaces(
@@ -306,7 +306,7 @@ def test_migration_that_cannot_be_imported_is_an_error(
     source: str, complaint: str, shop: Project
 ) -> None:
     shop.write("shop", "0003_new", source)
-    found = check()
+    found = check_project()
     assert found.count("syzygy.E001") == 1
     assert complaint in found
     # Otherwise runserver wouldn't notice when the file is corrected.
@@ -321,7 +321,7 @@ def test_check_does_not_stop_makemigrations_or_migrate(
     shop.add("shop", "0003_other", MIXED, **branch)
     merged = shop.run("makemigrations", "--merge", "--noinput", "shop")
     assert merged.returncode == 0, merged.stderr
-    assert "syzygy.E001" in check()
+    assert "syzygy.E001" in check_project()
     assert "syzygy.E001" not in shop.run("migrate", "--plan").stderr
 
 
@@ -329,9 +329,9 @@ def test_files_that_are_no_migrations_are_ignored(shop: Project, settings: Any) 
     shop.write("shop", "_draft", "import missing")
     shop.path("shop", "helpers").with_suffix("").mkdir()
     shop.write("shop", "helpers/__init__", "import missing")
-    assert not check()
+    assert not check_project()
     settings.MIGRATION_MODULES = {"shop": "missing.migrations", "press": None}
-    assert not check()
+    assert not check_project()
 
 
 def run_with_package(
@@ -369,7 +369,7 @@ def test_conversion_beside_a_relation_to_another_app_passes(shop: Project) -> No
     cost = migrations.AddField("Book", "cost", models.FloatField(default=1))
     steps = [cost, convert, migrations.RemoveField("Book", "price")]
     shop.add("shop", "0004_convert", steps)
-    assert check("shop") == ""
+    assert check_project("shop") == ""
 
 
 def test_third_party_migrations_are_not_imported(project: Project) -> None:
@@ -432,7 +432,7 @@ def test_unknown_names_are_warnings(
     name: str, value: Any, complaint: str, shop: Project, settings: Any
 ) -> None:
     setattr(settings, name, value)
-    found = check()
+    found = check_project()
     assert found.count("syzygy.W002") == bool(complaint), found
     assert complaint in found
 
@@ -441,7 +441,7 @@ def test_malformed_settings_are_errors(shop: Project, settings: Any) -> None:
     settings.MIGRATION_STAGES_OVERRIDE = {"shop": "before"}
     settings.MIGRATION_LOCK = "no"
     settings.MIGRATION_QUORUM_BACKEND = "missing.Backend"
-    found = check()
+    found = check_project()
     assert found.count("syzygy.E002") == 2
     assert found.count("syzygy.E003") == 1
     assert found.count("E0") == 3
@@ -451,7 +451,7 @@ def test_quorum_in_a_local_memory_cache_gets_a_warning(
     shop: Project, settings: Any
 ) -> None:
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
-    assert "syzygy.W004" in check()
+    assert "syzygy.W004" in check_project()
 
 
 def test_untested_version_of_django_gets_a_warning(
@@ -463,9 +463,9 @@ def test_untested_version_of_django_gets_a_warning(
     newest = max((int(major), int(minor)) for major, minor in versions)
     monkeypatch.setattr("syzygy.conf.NEWEST_TESTED_DJANGO", DECLARED_NEWEST_DJANGO)
     monkeypatch.setattr("django.VERSION", (*newest, 9, "final", 0))
-    assert "syzygy.W003" not in check()
+    assert "syzygy.W003" not in check_project()
     monkeypatch.setattr("django.VERSION", (newest[0], newest[1] + 1, 0, "final", 0))
-    assert "syzygy.W003" in check()
+    assert "syzygy.W003" in check_project()
 
 
 def test_unsupported_database_vendor_gets_a_warning(
@@ -473,7 +473,7 @@ def test_unsupported_database_vendor_gets_a_warning(
 ) -> None:
     monkeypatch.setattr(connections["other"], "vendor", "oracle")
     monkeypatch.setattr(connections["other"], "display_name", "Oracle")
-    output = check(tags=["syzygy"], databases=["other"])
+    output = check_project(tags=["syzygy"], databases=["other"])
     assert 'DATABASES["other"]: (syzygy.W005) Syzygy doesn\'t support Oracle' in output
 
 
@@ -504,8 +504,8 @@ def test_server_that_poses_as_a_supported_one_gets_a_warning(
     connection.ensure_connection()
     connection.connection.create_function("version", 0, lambda: version)
     monkeypatch.setattr("syzygy.database.backends.get_backend", backend)
-    assert check() == ""  # It doesn't ask the server.
-    output = check(databases=["default"])
+    assert check_project() == ""  # It doesn't ask the server.
+    output = check_project(databases=["default"])
     assert (
         f"(syzygy.W006) Syzygy doesn't support {product}" in output
         if product
@@ -542,9 +542,9 @@ def test_check_imports_neither_the_planner_nor_the_journal(shop: Project) -> Non
 def test_other_distribution_of_the_same_folder_is_reported(
     shop: Project, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert "W015" not in check()
+    assert "W015" not in check_project()
     folder = tmp_path / "site" / "django_syzygy-1.2.3.dist-info"
     folder.mkdir(parents=True)
     (folder / "METADATA").write_text("Name: django-syzygy\nVersion: 1.2.3\n")
     monkeypatch.syspath_prepend(folder.parent)
-    assert "(syzygy.W015) django-syzygy 1.2.3 is installed too" in check()
+    assert "(syzygy.W015) django-syzygy 1.2.3 is installed too" in check_project()

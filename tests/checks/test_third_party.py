@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import re
-from io import StringIO
 from textwrap import dedent
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.core.management.base import SystemCheckError
 from django.db import DatabaseError, connection
 from django.db import migrations as m
@@ -18,7 +17,7 @@ from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import find_diagnostics, find_queries, find_warnings
 from tests.support.interference import before_statement, press_ctrl_c
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
@@ -92,12 +91,6 @@ def write_own(shop: Books, operations: str, attributes: str = "") -> None:
     )
     shop.project.write("press", "0001_save", source)
     shop.project.forget("press", "0001_save")
-
-
-def check() -> str:
-    output = StringIO()
-    call_command("check", tags=["syzygy"], stdout=output, stderr=output)
-    return output.getvalue()
 
 
 # A copy, and the three ways on.
@@ -338,7 +331,7 @@ def test_malformed_setting_is_reported(
 UNIQUE = 'models.UniqueConstraint(fields=["title", "pages"], name="once")'
 
 
-def alter(options: str) -> str:
+def alter_pages(options: str) -> str:
     return f'm.AlterField("book", "pages", models.IntegerField({options}))'
 
 
@@ -351,10 +344,10 @@ def find_constraints() -> set[tuple[object, ...]]:
 @pytest.mark.parametrize(
     ("field", "operations"),
     [
-        (IntegerField(), [alter("null=True"), alter("")]),
+        (IntegerField(), [alter_pages("null=True"), alter_pages("")]),
         (
             IntegerField(db_index=True),
-            [alter("null=True"), alter("null=True, unique=True")],
+            [alter_pages("null=True"), alter_pages("null=True, unique=True")],
         ),
         (
             IntegerField(null=True),
@@ -445,8 +438,8 @@ def test_required_fields_get_one_warning_with_their_queries(wide_shop: Books) ->
 @pytest.mark.parametrize(
     ("restriction", "values"),
     [
-        (alter(""), "NULL"),
-        (alter("null=True, unique=True"), "1"),
+        (alter_pages(""), "NULL"),
+        (alter_pages("null=True, unique=True"), "1"),
         ('m.AlterUniqueTogether("book", {("title", "pages")})', "1"),
         (f'm.AddConstraint("book", {UNIQUE})', "1"),
     ],

@@ -17,18 +17,18 @@ from tests.support.recipes import (
     EARLIER_REQUEST,
     LATER_REQUEST,
     PAGE,
-    Client,
-    Deployment,
     Recipe,
-    Release,
+    RecipeClient,
+    RecipeDeployment,
+    ReleaseCode,
     Write,
     read_release,
 )
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
 
-OLD = Release()
-UNAWARE = Release(read="", write="row.save()")
+OLD = ReleaseCode()
+UNAWARE = ReleaseCode(read="", write="row.save()")
 NOT_NULL = [Write.VALUE, Write.ZERO]
 CENTS = {
     "read": "row.cents and row.cents // 100",
@@ -36,52 +36,52 @@ CENTS = {
 }
 
 
-def at_once(release: Release) -> Release:
+def at_once(release: ReleaseCode) -> ReleaseCode:
     """Return a release that also runs its backfill before the rollout."""
     addition, backfill, *others = release.files
     early = backfill.replace(")]", ", stage=Stage.PRE_DEPLOY)]")
     return replace(release, files=[addition, early, backfill, *others])
 
 
-def for_large_tables(release: Release, heading: str) -> Release:
+def for_large_tables(release: ReleaseCode, heading: str) -> ReleaseCode:
     """Return a release whose second file is replaced with those below a heading."""
     return replace(release, files=[release.files[0], *read_release(heading).files])
 
 
-def mark(new: Release) -> Recipe:
+def mark(new: ReleaseCode) -> Recipe:
     return Recipe([UNAWARE, new], values=[Write.ZERO], initial=lambda key: True)
 
 
-def initialize(new: Release) -> Recipe:
+def initialize(new: ReleaseCode) -> Recipe:
     return Recipe([UNAWARE, new], values=NOT_NULL, initial=lambda key: key)
 
 
-def add_rows(new: Release) -> Recipe:
+def add_rows(new: ReleaseCode) -> Recipe:
     return Recipe(
         [UNAWARE, new], values=NOT_NULL, initial=lambda key: 0, has_new_foreign_key=True
     )
 
 
-def derive(new: Release) -> Recipe:
+def derive(new: ReleaseCode) -> Recipe:
     return Recipe([OLD, new], result=CENTS["read"])
 
 
-def rewrite(new: Release) -> Recipe:
+def rewrite(new: ReleaseCode) -> Recipe:
     """The value 0 stands for "draft" in the old release, and for "open" in the new."""
-    old = Release((), IS_OPEN, new.read, new.write.replace("open", "draft"))
+    old = ReleaseCode((), IS_OPEN, new.read, new.write.replace("open", "draft"))
     return Recipe([old, new], result=f"-1 if row.status == 'draft' else {new.read}")
 
 
-def clean_up(new: Release) -> Recipe:
+def clean_up(new: ReleaseCode) -> Recipe:
     """The old release writes -1 in place of 0."""
-    old = Release(
+    old = ReleaseCode(
         read="0 if row.price == -1 else row.price",
         write="row.price = -1 if value == 0 else value; row.save()",
     )
     return Recipe([old, new])
 
 
-def move_to_model(first: Release) -> Recipe:
+def move_to_model(first: ReleaseCode) -> Recipe:
     second = read_release(
         "Move to another model",
         block=1,
@@ -99,7 +99,7 @@ def move_to_links(method: str) -> Recipe:
     _, copy = DERIVE_OFFER.files
     copy = re.sub(r" +offers = .*\n", "", copy)
     call = r"\S+\.update_or_create.*"
-    old = Release(read="row.tag_id", write="assign(row, 'tag_id', value)")
+    old = ReleaseCode(read="row.tag_id", write="assign(row, 'tag_id', value)")
     first = replace(
         old,
         files=[
@@ -108,7 +108,7 @@ def move_to_links(method: str) -> Recipe:
         ],
         methods=re.sub(call, set_tags, DERIVE_OFFER.methods),
     )
-    third = Release(
+    third = ReleaseCode(
         files=REMOVE_PRICE.edited("price", "tag").files,
         read="sum(tag.pk for tag in row.tags.all()) if row.tags.all() else None",
         write="row.save(); row.tags.set({value} - {None})",
@@ -116,7 +116,7 @@ def move_to_links(method: str) -> Recipe:
     key = 'ForeignKey("shop.Tag", SET_NULL, null=True, related_name="+")'
     stop, reverse = read_release("Move to another model", block=1).files
     reverse = reverse.replace("price", "tag_id").replace("offer", "product_tags")
-    second = Release(
+    second = ReleaseCode(
         files=[stop, f'operations = [AlterField("product", "tag", {key})]', reverse],
         read=third.read,
         write=f"row.tag_id = value; {third.write}",
@@ -206,8 +206,8 @@ def turns(request: pytest.FixtureRequest) -> int:
 
 def deploy_with_rollback(
     books: Books, recipe: Recipe, turns: int, examples: Examples
-) -> Deployment:
-    deployment = Deployment(books, recipe, turns, examples)
+) -> RecipeDeployment:
+    deployment = RecipeDeployment(books, recipe, turns, examples)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
@@ -229,7 +229,7 @@ def test_recipe_keeps_every_write_if_commands_are_called_off(
     books: Books, name: str, turns: int, examples: Examples
 ) -> None:
     recipe = RECIPES[name]
-    deployment = Deployment(books, recipe, turns - 1, examples)
+    deployment = RecipeDeployment(books, recipe, turns - 1, examples)
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.begin_rollout()
@@ -244,7 +244,7 @@ def test_recipe_keeps_every_write_if_commands_are_called_off(
 @pytest.mark.parametrize("name", WRONG_FORMS)
 def test_wrong_form_has_a_wrong_row(books: Books, name: str) -> None:
     recipe = WRONG_FORMS[name]
-    deployment = Deployment(books, recipe, turns=2)
+    deployment = RecipeDeployment(books, recipe, turns=2)
     for release in recipe.releases[1:3]:
         deployment.develop(release)
         deployment.roll_out()
@@ -265,14 +265,14 @@ def test_seed_exists_once_unless_it_uses_create(
 
 def test_clean_up_before_the_rollout_misses_rows(books: Books) -> None:
     early = CLEAN_UP.edited("POST_DEPLOY", "PRE_DEPLOY")
-    deployment = Deployment(books, clean_up(early), turns=2)
+    deployment = RecipeDeployment(books, clean_up(early), turns=2)
     deployment.develop(early)
     with pytest.raises(CommandError, match="Rows violating positive"):
         deployment.roll_out()
 
 
 def test_rollback_without_undo_leaves_stale_values(books: Books) -> None:
-    deployment = Deployment(books, derive(DERIVE), turns=2)
+    deployment = RecipeDeployment(books, derive(DERIVE), turns=2)
     deployment.develop(OLD)
     migrate()
     deployment.develop(DERIVE)
@@ -287,7 +287,7 @@ def test_stale_key_deletes_a_product_only_with_cascade(
 ) -> None:
     recipe = RECIPES["move to many-to-many"]
     _, first, second, third = recipe.releases
-    deployment = Deployment(books, recipe, turns=0)
+    deployment = RecipeDeployment(books, recipe, turns=0)
     for release in (first, second.edited("SET_NULL", on_delete), third):
         migrate()
         deployment.develop(release)
@@ -304,8 +304,8 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
     books: Books, name: str, turns: int, examples: Examples
 ) -> None:
     recipe = RECIPES[name]
-    deployment = Deployment(books, recipe, turns, examples)
-    rollouts: list[tuple[str, Client, Client]] = []
+    deployment = RecipeDeployment(books, recipe, turns, examples)
+    rollouts: list[tuple[str, RecipeClient, RecipeClient]] = []
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
@@ -316,13 +316,13 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
     assert not deployment.wrong_rows
 
 
-def check_out(deployment: Deployment, number: int) -> Client:
+def check_out(deployment: RecipeDeployment, number: int) -> RecipeClient:
     """Return a release, and leave only its files, with other pull requests."""
     releases = deployment.recipe.releases[: number + 1]
     files = [file for release in releases for file in release.files]
     files.insert(len(releases[1].files), LATER_REQUEST)
     deployment.check_out([EARLIER_REQUEST, *files])
-    return Client(releases[-1])
+    return RecipeClient(releases[-1])
 
 
 @pytest.mark.parametrize("name", MOVES)
@@ -331,7 +331,7 @@ def check_out(deployment: Deployment, number: int) -> Client:
 def test_move_is_refused_until_its_releases_are_deployed_in_turn(
     books: Books, name: str, disturbed: int, fate: str, examples: Examples
 ) -> None:
-    deployment = Deployment(books, RECIPES[name], turns=2, examples=examples)
+    deployment = RecipeDeployment(books, RECIPES[name], turns=2, examples=examples)
     live = deployment.old
     for number in (1, 2, 3):
         new = check_out(deployment, number)
@@ -354,7 +354,7 @@ def test_move_is_refused_until_its_releases_are_deployed_in_turn(
 
 def test_move_without_stops_loses_values_if_a_release_is_skipped(books: Books) -> None:
     second = DERIVE_PRICE.edited("RequiredStop()", "")
-    deployment = Deployment(books, Recipe([OLD, DERIVE, second]), turns=2)
+    deployment = RecipeDeployment(books, Recipe([OLD, DERIVE, second]), turns=2)
     deployment.new = check_out(deployment, 2)
     deployment.roll_out()
     assert deployment.wrong_rows
@@ -363,7 +363,7 @@ def test_move_without_stops_loses_values_if_a_release_is_skipped(books: Books) -
 def test_rewrite_waits_for_the_release_that_reads_both_forms(
     books: Books, examples: Examples
 ) -> None:
-    deployment = Deployment(books, rewrite(REWRITE), turns=2, examples=examples)
+    deployment = RecipeDeployment(books, rewrite(REWRITE), turns=2, examples=examples)
     [empty], [stop] = (read_release("Required stops", block).files for block in (0, 1))
     deployment.check_out([empty, stop, *REWRITE.files])
     assert "is a required stop" in refusal()
@@ -378,11 +378,11 @@ def test_rewrite_waits_for_the_release_that_reads_both_forms(
 @pytest.mark.parametrize("option", ["auto_now", "auto_now_add"])
 def test_automatic_timestamp_is_initialized(books: Books, option: str) -> None:
     release = read_release("Initialize", block=1).edited("auto_now_add", option)
-    deployment = Deployment(books, Recipe([OLD, release]), turns=0)
+    deployment = RecipeDeployment(books, Recipe([OLD, release]), turns=0)
     source = 'operations = [AddField("product", "published_at", DateTimeField())]'
     deployment.write_files([source])
     migrate()
-    old = Client(OLD).model.objects
+    old = RecipeClient(OLD).model.objects
     deployment.write_files([EARLIER_REQUEST])
     deployment.develop(release)
     new = deployment.new.model.objects
@@ -405,7 +405,7 @@ def test_automatic_timestamp_is_initialized(books: Books, option: str) -> None:
 def test_recipe_is_deployed_on_a_second_database(books: Books, name: str) -> None:
     """The default database has the same tables, and no rows."""
     recipe = RECIPES[name]
-    deployment = Deployment(
+    deployment = RecipeDeployment(
         books, recipe, turns=2, examples=Examples(name), alias="other"
     )
     migrate()
@@ -417,7 +417,7 @@ def test_recipe_is_deployed_on_a_second_database(books: Books, name: str) -> Non
 
 
 def test_seed_is_created_in_each_database(books: Books) -> None:
-    deployment = Deployment(books, Recipe([OLD, SEED]), turns=0)
+    deployment = RecipeDeployment(books, Recipe([OLD, SEED]), turns=0)
     deployment.develop(SEED)
     for alias in ("default", "other"):
         migrate("--database", alias)
@@ -436,11 +436,11 @@ def test_save_is_atomic_on_a_second_database(
     books: Books, name: str, number: int, table: str
 ) -> None:
     recipe = RECIPES[name]
-    deployment = Deployment(books, recipe, turns=0, alias="other")
+    deployment = RecipeDeployment(books, recipe, turns=0, alias="other")
     for release in recipe.releases[1 : number + 1]:
         deployment.write_files(release.files)
     migrate("--database", "other")
-    client = Client(recipe.releases[number], alias="other")
+    client = RecipeClient(recipe.releases[number], alias="other")
     execute(f"DROP TABLE {table}", "other")
     with pytest.raises(DatabaseError, match=table):
         client.write(client.make(1), 7)
@@ -448,7 +448,7 @@ def test_save_is_atomic_on_a_second_database(
 
 
 def test_row_for_each_row_skips_the_rows_that_are_done(books: Books) -> None:
-    deployment = Deployment(books, add_rows(ADD_STOCK), turns=0)
+    deployment = RecipeDeployment(books, add_rows(ADD_STOCK), turns=0)
     deployment.develop(ADD_STOCK)
     migrate("--pre-deploy")
     deployment.old.model.objects.create()
@@ -471,9 +471,9 @@ def test_row_for_each_row_skips_the_rows_that_are_done(books: Books) -> None:
     ids=["small", "large", "move"],
 )
 def test_loop_reaches_the_rows_of_each_batch(
-    books: Books, release: Release, table: str
+    books: Books, release: ReleaseCode, table: str
 ) -> None:
-    deployment = Deployment(books, Recipe([OLD, release]), turns=0)
+    deployment = RecipeDeployment(books, Recipe([OLD, release]), turns=0)
     for _ in range(5):
         deployment.old.model.objects.create()
     deployment.develop(release.edited("1000", "2"))
@@ -483,7 +483,7 @@ def test_loop_reaches_the_rows_of_each_batch(
 
 @only_servers
 def test_many_rows_at_a_time_return_to_a_locked_row(books: Books) -> None:
-    deployment = Deployment(books, add_rows(ADD_MANY_STOCKS), turns=0)
+    deployment = RecipeDeployment(books, add_rows(ADD_MANY_STOCKS), turns=0)
     for _ in range(3):
         deployment.old.model.objects.create()
     deployment.write_files(ADD_MANY_STOCKS.files)

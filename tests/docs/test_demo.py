@@ -16,7 +16,7 @@ from tests.support import ROOT
 DEMO = ROOT / "docs" / "demo"
 
 
-def start(folder: Path) -> subprocess.Popen[str]:
+def start_demo(folder: Path) -> subprocess.Popen[str]:
     """Start the demo in a process group of its own, with its files in the folder."""
     return subprocess.Popen(
         [sys.executable, str(DEMO / "run.py")],
@@ -35,7 +35,7 @@ def check_nothing_left(folder: Path, group: int) -> None:
 
 
 def test_requests_fail_only_with_plain_django(tmp_path: Path) -> None:
-    with start(tmp_path) as demo:
+    with start_demo(tmp_path) as demo:
         output, _ = demo.communicate(timeout=120)
     assert demo.returncode == 0, output
     first, second = re.findall(r"^(\d+) requests failed", output, re.MULTILINE)
@@ -44,7 +44,7 @@ def test_requests_fail_only_with_plain_django(tmp_path: Path) -> None:
 
 
 def test_interrupted_demo_leaves_nothing_behind(tmp_path: Path) -> None:
-    with start(tmp_path) as demo:
+    with start_demo(tmp_path) as demo:
         assert any("Release 1 starts" in line for line in demo.stdout or ())
         os.killpg(demo.pid, signal.SIGINT)
         assert demo.wait(20) == 1

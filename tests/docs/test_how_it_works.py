@@ -16,7 +16,7 @@ from tests.support.example_shop import find_blocks
 PAGE = (ROOT / "docs" / "how-it-works.rst").read_text()
 
 
-def deploy(*options: str) -> list[str]:
+def run_stage(*options: str) -> list[str]:
     """Run a stage, and return the statements on the table that its plan has."""
     plan = migrate(*options, "--plan", "--verbosity=2")
     migrate(*options)
@@ -42,10 +42,10 @@ def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
     columns, *rows = (tuple(re.split("  +", line)) for line in lines)
     entries = f"SELECT {', '.join(columns)} FROM syzygy_temporary_change ORDER BY id"
 
-    assert deploy("--pre-deploy") == before
+    assert run_stage("--pre-deploy") == before
     assert query(entries) == rows
     assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
-    assert deploy() == after
+    assert run_stage() == after
     assert query(entries) == []
     assert query("SELECT status FROM syzygy_rollout") == [("complete",)]
 

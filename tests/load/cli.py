@@ -13,7 +13,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from tests.load.deployment import Deployment
+from tests.load.deployment import LoadedDeployment
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import (
     CHANGES,
@@ -22,9 +22,9 @@ from tests.load.scenarios import (
     generate_scenario,
 )
 from tests.settings import VENDOR
-from tests.simulator.cli import get_new_seeds, parse_seeds, say, set_up_django
+from tests.simulator.cli import get_new_seeds, parse_seeds, set_up_django
 from tests.simulator.databases import Database
-from tests.support.processes import fork_server
+from tests.support.processes import fork_server, say
 from tests.support.servers import database_server
 
 
@@ -102,7 +102,7 @@ def get_scenario(seed: int, options: argparse.Namespace) -> Scenario:
     return replace(generate_scenario(seed), **overrides)
 
 
-def play(deployment: Deployment) -> Fault | None:
+def play(deployment: LoadedDeployment) -> Fault | None:
     """Run a deployment, print its result, and return its fault."""
     scenario = deployment.scenario
     title = f"seed {scenario.seed} [{','.join(scenario.changes)}]"
@@ -143,7 +143,9 @@ def main() -> int:
         for seed in options.seeds or get_new_seeds(options.minutes):
             with TemporaryDirectory(dir=root) as folder:
                 scenario = get_scenario(seed, options)
-                deployment = Deployment(scenario, Path(folder), database, processes)
+                deployment = LoadedDeployment(
+                    scenario, Path(folder), database, processes
+                )
                 if play(deployment):
                     fault_count += 1
             run_count += 1

@@ -15,7 +15,7 @@ from django.db.models import F
 
 from syzygy.database.backends.errors import get_code
 from syzygy.database.backends.mysql.server import get_version, is_mariadb
-from tests.load.ledger import Ledger, Release, Writes
+from tests.load.ledger import Ledger, LedgerRelease, Writes
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario, Values
 from tests.load.schemas import connect_to_schema
@@ -40,7 +40,7 @@ SNAPSHOT_ERRORS = {
 class Site:
     """The clients of all schemas, and what the deployment tells them."""
 
-    def __init__(self, release: Release) -> None:
+    def __init__(self, release: LedgerRelease) -> None:
         self.clients: list[Client] = []
         # Each request goes to one of these.
         self.live_releases = [release]

@@ -7,7 +7,7 @@ from django.db import DatabaseError
 from syzygy.database.backends import get_backend
 from tests.load import schemas
 from tests.load.clients import Client, Site
-from tests.load.ledger import Ledger, Release, Writes, check_tables
+from tests.load.ledger import Ledger, LedgerRelease, Writes, check_tables
 from tests.load.project import LoadedProject
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario
@@ -19,7 +19,7 @@ REQUESTS_TO_BOTH_RELEASES = 30
 REQUESTS_TO_ONE_RELEASE = 10
 
 
-class Deployment:
+class LoadedDeployment:
     """Plays a scenario in a database, which it empties first."""
 
     def __init__(
@@ -36,8 +36,8 @@ class Deployment:
         if scenario.has_tenants:
             self.schemas += schemas.TENANTS
         self.reference = schemas.run_plain_django(database, scenario)
-        self.old = Release("old", self.reference.old_state)
-        self.new = Release("new", self.reference.new_state)
+        self.old = LedgerRelease("old", self.reference.old_state)
+        self.new = LedgerRelease("new", self.reference.new_state)
         self.site = Site(self.old)
         self.site.clients = [
             Client(self.site, database, schema, scenario, number)
@@ -101,7 +101,7 @@ class Deployment:
         finally:
             self.site.is_command_running = False
 
-    def replace_release(self, stopping: Release, starting: Release) -> None:
+    def replace_release(self, stopping: LedgerRelease, starting: LedgerRelease) -> None:
         """Let both releases serve for a while, and then only one."""
         with self.site.paused():
             self.site.live_releases = [stopping, starting]
@@ -123,7 +123,9 @@ class Deployment:
                     except (Fault, DatabaseError) as error:
                         raise Fault(f"{error} (all rows of {schema})") from error
 
-    def check_end(self, stopped: Release, live: Release, expected: Schema) -> None:
+    def check_end(
+        self, stopped: LedgerRelease, live: LedgerRelease, expected: Schema
+    ) -> None:
         """Check a rollout that has dropped the columns of the stopped release."""
         self.site.wait_for_requests(REQUESTS_TO_ONE_RELEASE)
         self.check_rows()

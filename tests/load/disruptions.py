@@ -39,7 +39,7 @@ END_OTHER_CONNECTIONS = """
 """
 
 
-class Kind(StrEnum):
+class DisruptionKind(StrEnum):
     """What happens to a command."""
 
     # Its process gets SIGKILL. The server may go on with the current statement.
@@ -53,23 +53,27 @@ class Kind(StrEnum):
 
 
 STATEMENTS = {
-    ("postgresql", Kind.CANCEL): "SELECT pg_cancel_backend({id})",
-    ("postgresql", Kind.CUT): "SELECT pg_terminate_backend({id})",
-    ("postgresql", Kind.CUT_LOCK): END_OTHER_CONNECTIONS,
-    ("mysql", Kind.CANCEL): "KILL QUERY {id}",
-    ("mysql", Kind.CUT): "KILL CONNECTION {id}",
+    ("postgresql", DisruptionKind.CANCEL): "SELECT pg_cancel_backend({id})",
+    ("postgresql", DisruptionKind.CUT): "SELECT pg_terminate_backend({id})",
+    ("postgresql", DisruptionKind.CUT_LOCK): END_OTHER_CONNECTIONS,
+    ("mysql", DisruptionKind.CANCEL): "KILL QUERY {id}",
+    ("mysql", DisruptionKind.CUT): "KILL CONNECTION {id}",
 }
 
 
-def get_kinds(vendor: str) -> list[Kind]:
+def get_kinds(vendor: str) -> list[DisruptionKind]:
     """Return the kinds of disruption that exist on a server."""
-    return [kind for kind in Kind if kind is Kind.KILL or (vendor, kind) in STATEMENTS]
+    return [
+        kind
+        for kind in DisruptionKind
+        if kind is DisruptionKind.KILL or (vendor, kind) in STATEMENTS
+    ]
 
 
 class Disruptor:
     """An execute wrapper that disrupts the command once."""
 
-    def __init__(self, kind: Kind, seed: str, rate: float, log: Path) -> None:
+    def __init__(self, kind: DisruptionKind, seed: str, rate: float, log: Path) -> None:
         self.kind = kind
         self.seed = seed
         self.rate = rate
@@ -117,7 +121,7 @@ class Disruptor:
         """Run a statement, and disrupt the command before, during or after it."""
         disrupt = self.prepare_disruption()
         with closing(self.administrator):
-            if self.kind is Kind.CANCEL:
+            if self.kind is DisruptionKind.CANCEL:
                 return self.run_cancelled(run_statement, disrupt)
             moment = rng.choice(["before", "during", "after"])
             if moment == "before":
@@ -158,7 +162,7 @@ class Disruptor:
 
     def prepare_disruption(self) -> Callable[[], None]:
         """Return a function that disrupts the command without delay."""
-        if self.kind is Kind.KILL:
+        if self.kind is DisruptionKind.KILL:
             return partial(os.kill, os.getpid(), signal.SIGKILL)
         vendor = self.connection.vendor
         driver = self.connection.connection
@@ -171,7 +175,7 @@ class Disruptor:
 
 def main(kind: str, seed: str, rate: str, log: str, *command: str) -> None:
     django.setup()
-    disruptor = Disruptor(Kind(kind), seed, float(rate), Path(log))
+    disruptor = Disruptor(DisruptionKind(kind), seed, float(rate), Path(log))
     with connections[DEFAULT_DB_ALIAS].execute_wrapper(disruptor):
         execute_from_command_line(["manage.py", *command])
 

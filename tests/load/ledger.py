@@ -14,7 +14,7 @@ from tests.load.results import Fault
 from tests.load.scenarios import APP_LABEL, CENTS, Values
 
 
-class Release:
+class LedgerRelease:
     """The models of a release. It translates between their fields and the ledger."""
 
     def __init__(self, name: str, state: ProjectState) -> None:
@@ -86,7 +86,7 @@ class Ledger:
                 if account != key
             }
 
-    def record_read(self, release: Release, key: int, account: Any) -> None:
+    def record_read(self, release: LedgerRelease, key: int, account: Any) -> None:
         """Raise ``Fault`` unless an account has its values. None is a missing row.
 
         The values that a migration has chosen enter the ledger, because they must not
@@ -121,7 +121,7 @@ class Ledger:
                 row.pop(name, None)
 
 
-def check_tables(release: Release, ledgers: list[Ledger]) -> None:
+def check_tables(release: LedgerRelease, ledgers: list[Ledger]) -> None:
     """Raise ``Fault`` unless a release finds exactly the rows of the ledgers."""
     accounts = {
         account.id: account for account in release.accounts.values_list(named=True)

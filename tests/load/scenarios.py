@@ -38,7 +38,7 @@ class AnyUUID:
 
 
 @dataclass(frozen=True)
-class Change:
+class AccountChange:
     """A change of the models, and the values that it gives to rows."""
 
     # The operations of each migration.
@@ -58,11 +58,11 @@ def create_model(name: str, **fields: "models.Field[Any, Any]") -> Operation:
     )
 
 
-def add(name: str, new_field: "models.Field[Any, Any]") -> Operation:
+def add_to_account(name: str, new_field: "models.Field[Any, Any]") -> Operation:
     return migrations.AddField("account", name, new_field)
 
 
-def alter(name: str, new_field: "models.Field[Any, Any]") -> Operation:
+def alter_account(name: str, new_field: "models.Field[Any, Any]") -> Operation:
     return migrations.AlterField("account", name, new_field)
 
 
@@ -70,14 +70,16 @@ def constrain(constraint: models.BaseConstraint) -> Operation:
     return migrations.AddConstraint("account", constraint)
 
 
-def convert_to_cents(name: str, new_field: "models.Field[Any, Any]") -> Change:
+def convert_to_cents(name: str, new_field: "models.Field[Any, Any]") -> AccountChange:
     conversion = ConvertFields(
         "account",
         forwards={name + CENTS: F(name) * 100},
         backwards={name: F(name + CENTS) / 100},
     )
     removal = migrations.RemoveField("account", name)
-    return Change([[add(name + CENTS, new_field)], [conversion, removal]])
+    return AccountChange(
+        [[add_to_account(name + CENTS, new_field)], [conversion, removal]]
+    )
 
 
 def compute_total(account: models.Model) -> int:
@@ -102,40 +104,50 @@ INITIAL_OPERATIONS = [
 # The migrations of a rollout are in this order. Clients write no negative numbers, so
 # -1 can only come from a migration.
 CHANGES = {
-    "add-field": Change(
-        [[add("rank", models.IntegerField(default=-1))]], defaults={"rank": -1}
+    "add-field": AccountChange(
+        [[add_to_account("rank", models.IntegerField(default=-1))]],
+        defaults={"rank": -1},
     ),
-    "add-unique-field": Change(
-        [[add("token", models.UUIDField(default=uuid.uuid4, unique=True))]],
+    "add-unique-field": AccountChange(
+        [[add_to_account("token", models.UUIDField(default=uuid.uuid4, unique=True))]],
         defaults={"token": AnyUUID()},
     ),
-    "add-foreign-key": Change(
-        [[add("team", models.ForeignKey("shop.Team", models.CASCADE, null=True))]]
+    "add-foreign-key": AccountChange(
+        [
+            [
+                add_to_account(
+                    "team", models.ForeignKey("shop.Team", models.CASCADE, null=True)
+                )
+            ]
+        ]
     ),
-    "add-index": Change(
+    "add-index": AccountChange(
         [[migrations.AddIndex("account", models.Index("code", "id", name="by_code"))]]
     ),
-    "widen": Change([[alter("visits", models.BigIntegerField())]]),
-    "widen-key": Change([[alter("id", models.BigAutoField(primary_key=True))]]),
+    "widen": AccountChange([[alter_account("visits", models.BigIntegerField())]]),
+    "widen-key": AccountChange(
+        [[alter_account("id", models.BigAutoField(primary_key=True))]]
+    ),
     "convert": convert_to_cents("price", models.BigIntegerField(default=0)),
     "convert-nullable": convert_to_cents("discount", models.BigIntegerField(null=True)),
-    "backfill": Change(
+    "backfill": AccountChange(
         [
-            [add("total", models.IntegerField(null=True))],
+            [add_to_account("total", models.IntegerField(null=True))],
             [Backfill("account", "total", from_row=compute_total)],
         ],
         backfills={"total": -1},
     ),
-    "not-null": Change(
-        [[alter("level", models.IntegerField(default=-1))]], backfills={"level": -1}
+    "not-null": AccountChange(
+        [[alter_account("level", models.IntegerField(default=-1))]],
+        backfills={"level": -1},
     ),
-    "unique": Change(
+    "unique": AccountChange(
         [[constrain(models.UniqueConstraint(fields=["code"], name="unique_code"))]]
     ),
-    "check": Change(
+    "check": AccountChange(
         [[constrain(models.CheckConstraint(condition=Q(code__gte=0), name="natural"))]]
     ),
-    "remove-field": Change(
+    "remove-field": AccountChange(
         [[migrations.RemoveField("account", "note")]], defaults={"note": "none"}
     ),
 }
@@ -161,7 +173,7 @@ class Scenario:
     clients: int = 3
     rows: int = SMALLEST_ROW_COUNT
 
-    def get_entries(self) -> list[Change]:
+    def get_entries(self) -> list[AccountChange]:
         return [change for name, change in CHANGES.items() if name in self.changes]
 
     def get_migrations(self) -> list[list[Operation]]:

@@ -55,7 +55,7 @@ def reset(database: Database) -> None:
     connections[DEFAULT_DB_ALIAS] = database.connection
 
 
-def describe(database: Database, schema: str) -> Schema:
+def describe_schema(database: Database, schema: str) -> Schema:
     """Return the tables with the names of all their parts, and leftover objects."""
     use_schema(database, schema)
     lines = [*database.read_schema().elements(), *describe_tables()]
@@ -68,7 +68,7 @@ def describe(database: Database, schema: str) -> Schema:
 
 def check_schema(database: Database, schema: str, expected: Schema) -> None:
     """Raise ``Fault`` unless a schema has the expected description."""
-    found = describe(database, schema)
+    found = describe_schema(database, schema)
     if found != expected:
         raise Fault(
             f"The schema {schema} differs from Django's. It lacks "
@@ -77,7 +77,7 @@ def check_schema(database: Database, schema: str, expected: Schema) -> None:
 
 
 @dataclass(frozen=True)
-class Reference:
+class ReferenceSchemas:
     """The models of both releases, and the schemas that plain Django gives them."""
 
     old_state: ProjectState
@@ -86,7 +86,7 @@ class Reference:
     reverted_schema: Schema
 
 
-def run_plain_django(database: Database, scenario: Scenario) -> Reference:
+def run_plain_django(database: Database, scenario: Scenario) -> ReferenceSchemas:
     """Apply and revert the scenario's migrations in the emptied database."""
     reset(database)
     migrations = [make_plain_migration(INITIAL_OPERATIONS)]
@@ -96,11 +96,13 @@ def run_plain_django(database: Database, scenario: Scenario) -> Reference:
     for migration in migrations:
         with database.connection.schema_editor() as editor:
             states.append(migration.apply(states[-1].clone(), editor))
-    deployed_schema = describe(database, PUBLIC)
+    deployed_schema = describe_schema(database, PUBLIC)
     for number in reversed(range(1, len(migrations))):
         with database.connection.schema_editor() as editor:
             migrations[number].unapply(states[number].clone(), editor)
-    return Reference(states[1], states[-1], deployed_schema, describe(database, PUBLIC))
+    return ReferenceSchemas(
+        states[1], states[-1], deployed_schema, describe_schema(database, PUBLIC)
+    )
 
 
 def make_plain_migration(operations: list[Operation]) -> Migration:

@@ -22,6 +22,7 @@ from tests.support.books import (
     Books,
     applied,
     column,
+    create_without_title,
     execute,
     migrate,
     only_mysql,
@@ -47,10 +48,6 @@ def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
     notes = get_notes(caught.value)
     assert notes.count("shop.0002_step: Alter field title on Book") == 1
     assert notes.count("This query finds them") == 1
-
-
-def create_without_title(apps: Any, editor: Any) -> None:
-    apps.get_model("shop", "Book").objects.create(title=None)
 
 
 def go_on_after_an_error(apps: Any, editor: Any) -> None:

@@ -200,7 +200,9 @@ def test_no_timeout_stays_in_a_pool(shop: Books, tmp_path: Path, atomic: bool) -
     scripts: list[Any] = [
         add("a"),
         f"BEGIN; {add('b')}; COMMIT; BEGIN; {add('c')}; COMMIT",
-        *("BEGIN", add("d"), "COMMIT"),
+        "BEGIN",
+        add("d"),
+        "COMMIT",
         add("e"),
     ]
     shop.add(m.RunSQL(scripts), atomic=atomic)

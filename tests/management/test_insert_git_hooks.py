@@ -31,7 +31,7 @@ def repository(project: Project, monkeypatch: pytest.MonkeyPatch) -> Project:
     return project
 
 
-def commit(
+def try_commit(
     project: Project, message: str, *paths: str
 ) -> subprocess.CompletedProcess[str]:
     subprocess.run(["git", "add", "."], check=True)
@@ -48,39 +48,39 @@ def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
     repository: Project,
 ) -> None:
     call_command("insert_git_hooks")
-    assert commit(repository, "The first commit").returncode == 0
+    assert try_commit(repository, "The first commit").returncode == 0
     repository.add("shop", "0002_rename", [UNSAFE])
-    refused = commit(repository, "Rename")
+    refused = try_commit(repository, "Rename")
     assert refused.returncode == 1
     assert (
         "Rename model Product to Article"
         in find_places(refused.stderr, "error", "rename-model")[0]
     )
     assert '"[allow-unsafe-migrations]"' in refused.stderr
-    assert commit(repository, "Rename\n\n[allow-unsafe-migrations]").returncode == 0
+    assert try_commit(repository, "Rename\n\n[allow-unsafe-migrations]").returncode == 0
     # What is committed isn't asked about again.
     repository.add(
         "shop", "0003_add", [migrations.AddField("Article", "n", models.IntegerField())]
     )
-    assert commit(repository, "Add").returncode == 0
+    assert try_commit(repository, "Add").returncode == 0
 
 
 def test_hook_does_not_check_a_commit_without_python_files(repository: Project) -> None:
     Path("notes.txt").touch()
-    commit(repository, "The first commit")
+    try_commit(repository, "The first commit")
     call_command("insert_git_hooks")
     repository.add("shop", "0002_rename", [UNSAFE])
     Path("notes.txt").write_text("Rename the product.")
-    assert commit(repository, "Only the notes", "notes.txt").returncode == 0
-    assert commit(repository, "Rename").returncode == 1
+    assert try_commit(repository, "Only the notes", "notes.txt").returncode == 0
+    assert try_commit(repository, "Rename").returncode == 1
 
 
 def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
     """It brings what was checked, or allowed, when it was committed."""
-    commit(repository, "The first commit")
+    try_commit(repository, "The first commit")
     subprocess.run(["git", "checkout", "--quiet", "-b", "branch"], check=True)
     repository.add("shop", "0002_rename", [UNSAFE])
-    commit(repository, "Rename")
+    try_commit(repository, "Rename")
     subprocess.run(["git", "checkout", "--quiet", "-"], check=True)
     call_command("insert_git_hooks")
     merge = [
@@ -100,15 +100,15 @@ def test_hook_works_in_a_subdirectory_and_in_another_worktree(
     repository: Project,
 ) -> None:
     """A project in a subfolder of its repository; a work tree shares the hooks."""
-    commit(repository, "The first commit")
+    try_commit(repository, "The first commit")
     call_command("insert_git_hooks")
     subprocess.run(["git", "worktree", "add", "--quiet", "tree"], check=True)
     repository.add("shop", "0002_rename", [UNSAFE])
     os.chdir("tree")
     Path("new.py").touch()
-    assert commit(repository, "Another work tree").returncode == 0
+    assert try_commit(repository, "Another work tree").returncode == 0
     os.chdir(repository.path("shop", "").parent)
-    assert commit(repository, "Rename").returncode == 1
+    assert try_commit(repository, "Rename").returncode == 1
 
 
 @pytest.mark.parametrize("before", [None, '#!/bin/bash -e\nexec other-hook "$@"\n'])

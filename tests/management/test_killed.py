@@ -30,8 +30,8 @@ from tests.support.changes import BASE, Step, develop, part
 from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
-from tests.support.resuming import Refusal
-from tests.support.rollout import migrate
+from tests.support.resuming import ResumeRefusal
+from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
 pytestmark = pytest.mark.usefixtures("without_auth")
@@ -135,7 +135,7 @@ def test_each_kind_of_operation_is_completed(project: Project, database: None) -
     assert kinds >= {*operations.__all__} - OLD_KINDS
     project.add("shop", "0001_initial", BEFORE)
     for alias in connections:
-        migrate("--database", alias)
+        migrate_quietly("--database", alias)
         with connections[alias].cursor() as cursor:
             cursor.execute("INSERT INTO shop_brand (name) VALUES ('first')")
             cursor.execute("INSERT INTO shop_product (name) VALUES ('first')")
@@ -165,21 +165,21 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
     state = develop(
         project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}
     )
-    migrate()
+    migrate_quietly()
     rows = state.apps.get_model("shop", "Product")._base_manager
     rows.bulk_create([rows.model(number=1), rows.model(number=1)])
     develop(project, state, [m.AlterField("product", "number", kind(unique=True))])
     with pytest.raises(CommandError):
-        migrate()
+        migrate_quietly()
     rows.all().delete()
     with connections["default"].cursor() as cursor:
         cursor.execute("ALTER TABLE shop_product ADD COLUMN more integer")
     if VENDOR == "mysql" and kind is BigIntegerField:
         with pytest.raises(CommandError) as caught:
-            migrate()
-        refusal = Refusal(str(caught.value))
-        migrate(*refusal.resume_at(refusal.next_place))
-    migrate()
+            migrate_quietly()
+        refusal = ResumeRefusal(str(caught.value))
+        migrate_quietly(*refusal.resume_at(refusal.next_place))
+    migrate_quietly()
     rows.create(number=1)
     with pytest.raises(IntegrityError):
         rows.create(number=1)
@@ -190,12 +190,12 @@ def test_killed_migrate_resumes_at_every_statement(
 ) -> None:
     state = develop(project, ProjectState(), OLD)
     for alias in connections:
-        migrate("--database", alias)
+        migrate_quietly("--database", alias)
     start = timezone.now().isoformat()
     for step in STEPS:
         state = develop(project, state, step)
     for goal in (["shop"], ["--undo", start]):
         for stage in (["--pre-deploy"], []):
             run_killed(project, *goal, *stage)
-            migrate(*goal, *stage, "--database", "other")
+            migrate_quietly(*goal, *stage, "--database", "other")
             assert snapshot() == snapshot("other")

@@ -47,7 +47,7 @@ def shop(project: Project, database: None) -> Project:
         ("old", char()),
     ]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
-    migrate("shop")
+    call_migrate("shop")
     project.add("shop", "0002_remove", [m.RemoveField("Product", "old")])
     project.add(
         "shop", "0003_add", [m.AddField("Product", "size", IntegerField(default=3))]
@@ -55,13 +55,13 @@ def shop(project: Project, database: None) -> Project:
     return project
 
 
-def migrate(*arguments: Any, **options: Any) -> None:
+def call_migrate(*arguments: Any, **options: Any) -> None:
     call_command(
         "migrate", *arguments, **{"verbosity": 0, **options}, short_errors=True
     )
 
 
-def applied(alias: str = "default") -> list[str]:
+def applied_in_shop(alias: str = "default") -> list[str]:
     found = MigrationRecorder(connections[alias]).applied_migrations()
     return sorted(name[:4] for app_label, name in found if app_label == "shop")
 
@@ -103,7 +103,7 @@ def without_steps(plan: str) -> list[str]:
 def test_plan_shows_the_stages_and_what_is_postponed(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    migrate("shop", PRE, plan=True, verbosity=1)
+    call_migrate("shop", PRE, plan=True, verbosity=1)
     assert without_steps(capsys.readouterr().out) == [
         "Planned operations:",
         "shop.0003_add",
@@ -112,11 +112,11 @@ def test_plan_shows_the_stages_and_what_is_postponed(
         'After the rollout, "migrate" will apply:',
         "  shop.0002_remove    Remove field old from Product",
     ]
-    migrate("shop", plan=True, verbosity=1)
+    call_migrate("shop", plan=True, verbosity=1)
     assert "post-deploy: The old release uses the column." in capsys.readouterr().out
-    assert applied() == ["0001"]
-    migrate("shop")
-    migrate("shop", "0001", PRE, plan=True, verbosity=1)
+    assert applied_in_shop() == ["0001"]
+    call_migrate("shop")
+    call_migrate("shop", "0001", PRE, plan=True, verbosity=1)
     assert without_steps(capsys.readouterr().out) == [
         "Planned operations:",
         "shop.0002_remove",
@@ -125,7 +125,7 @@ def test_plan_shows_the_stages_and_what_is_postponed(
         'After the rollback, "migrate shop 0001" will revert:',
         "  shop.0003_add    Add field size to Product",
     ]
-    migrate("shop", "0001", PRE, plan=True, verbosity=1)
+    call_migrate("shop", "0001", PRE, plan=True, verbosity=1)
     loss = 'After the rollback, shop.0003_add: Reverting "Add field size to Product"'
     assert loss in capsys.readouterr().out
 
@@ -145,7 +145,7 @@ def test_rows_that_violate_a_postponed_constraint_are_counted(
     )
     any_case = UniqueConstraint(Lower("name"), name="any_case")
     shop.add("shop", "0008_any_case", [m.AddConstraint("Product", any_case)])
-    migrate("shop", PRE, verbosity=1)
+    call_migrate("shop", PRE, verbosity=1)
     found = re.findall(
         r"(.+: \d+)\. This query finds them:\s+(.+)", capsys.readouterr().out
     )
@@ -180,7 +180,7 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     check = CheckConstraint(condition=~Q(name="it's 1 %"), name="other")
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
     monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.001)
-    migrate("shop", PRE, verbosity=1)
+    call_migrate("shop", PRE, verbosity=1)
     start = "not counted, because the table is large. This query finds them:"
     _, _, query = capsys.readouterr().out.partition(start)
     with connection.cursor() as cursor:
@@ -195,12 +195,12 @@ def test_check_fails_only_while_pre_deploy_migrations_are_pending(
     shop: Project, done: list[str | None], is_pending: bool
 ) -> None:
     for stage in done:
-        migrate("shop", *filter(None, [stage]))
+        call_migrate("shop", *filter(None, [stage]))
     if is_pending:
         with pytest.raises(SystemExit, match="1"):
-            migrate("shop", PRE, check_unapplied=True)
+            call_migrate("shop", PRE, check_unapplied=True)
     else:
-        migrate("shop", PRE, check_unapplied=True)
+        call_migrate("shop", PRE, check_unapplied=True)
 
 
 def test_check_waits_for_columns_to_be_relaxed(
@@ -208,13 +208,13 @@ def test_check_waits_for_columns_to_be_relaxed(
 ) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
-    migrate("shop")
+    call_migrate("shop")
     project.add("shop", "0002_remove", [m.RemoveField("Product", "old")])
     with pytest.raises(SystemExit):
-        migrate("shop", PRE, check_unapplied=True)
-    migrate("shop", PRE)
-    migrate("shop", PRE, check_unapplied=True)
-    assert applied() == ["0001"]
+        call_migrate("shop", PRE, check_unapplied=True)
+    call_migrate("shop", PRE)
+    call_migrate("shop", PRE, check_unapplied=True)
+    assert applied_in_shop() == ["0001"]
 
 
 class OnlyDefault:
@@ -231,7 +231,7 @@ def test_tables_that_a_router_excludes_are_not_queried(
     settings.DATABASE_ROUTERS = [OnlyDefault()]
     twin = ForeignKey("shop.Product", CASCADE, null=True)
     shop.add("shop", "0004_twin", [m.AddField("Product", "twin", twin)])
-    migrate("shop", database="other")
+    call_migrate("shop", database="other")
     twin = ForeignKey("shop.Product", CASCADE, default=1)
     alter = (
         m.AlterField("Product", "twin", twin),
@@ -239,14 +239,14 @@ def test_tables_that_a_router_excludes_are_not_queried(
     )
     shop.add("shop", "0005_required", alter)
     shop.add("shop", "0006_note", [m.AddField("Product", "note", char())])
-    migrate("shop", PRE, database="other", verbosity=1)
-    assert applied("other") == ["0001", "0002", "0003", "0004", "0006"]
-    migrate("shop", PRE, database="other", check_unapplied=True)
+    call_migrate("shop", PRE, database="other", verbosity=1)
+    assert applied_in_shop("other") == ["0001", "0002", "0003", "0004", "0006"]
+    call_migrate("shop", PRE, database="other", check_unapplied=True)
     said = capsys.readouterr().out
     assert "not counted" not in said
     undo = re.search(r"--undo (\d+) --database other", said)
     assert undo
-    migrate(PRE, undo=undo[1], database="other", verbosity=1)
+    call_migrate(PRE, undo=undo[1], database="other", verbosity=1)
     assert re.search(
         r"finish the undo:\n  migrate --undo .* --database other",
         capsys.readouterr().out,
@@ -254,16 +254,16 @@ def test_tables_that_a_router_excludes_are_not_queried(
 
 
 def test_fake_syncdb_and_prune_options_of_django_still_work(shop: Project) -> None:
-    migrate("shop", PRE, fake=True, verbosity=1)
-    assert applied() == ["0001", "0003"]
-    migrate("shop", "zero", fake=True)
-    migrate("shop", "0001", PRE, fake_initial=True)
-    assert applied() == ["0001"]
-    migrate(database="other", run_syncdb=True)
-    assert applied("other") == ["0001", "0002", "0003"]
+    call_migrate("shop", PRE, fake=True, verbosity=1)
+    assert applied_in_shop() == ["0001", "0003"]
+    call_migrate("shop", "zero", fake=True)
+    call_migrate("shop", "0001", PRE, fake_initial=True)
+    assert applied_in_shop() == ["0001"]
+    call_migrate(database="other", run_syncdb=True)
+    assert applied_in_shop("other") == ["0001", "0002", "0003"]
     shop.path("shop", "0003_add").unlink()
-    migrate("shop", database="other", prune=True)
-    assert applied("other") == ["0001", "0002"]
+    call_migrate("shop", database="other", prune=True)
+    assert applied_in_shop("other") == ["0001", "0002"]
 
 
 def test_migrate_does_not_commit_the_transaction_of_a_test(
@@ -273,12 +273,12 @@ def test_migrate_does_not_commit_the_transaction_of_a_test(
     fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
     project.add("shop", "0002_code", [m.RunPython(m.RunPython.noop, m.RunPython.noop)])
-    migrate("shop")
+    call_migrate("shop")
     with transaction.atomic():
         insert(name="x")
         if connection.vendor != "sqlite":  # Django refuses that there.
-            migrate("shop", "0001")
-        migrate("shop")
+            call_migrate("shop", "0001")
+        call_migrate("shop")
         transaction.set_rollback(True)
     with connection.cursor() as cursor:
         cursor.execute("SELECT * FROM shop_product")
@@ -286,27 +286,27 @@ def test_migrate_does_not_commit_the_transaction_of_a_test(
 
 
 def test_an_empty_database_gets_all_at_once(shop: Project) -> None:
-    migrate("shop", PRE, database="other")
-    assert applied("other") == ["0001", "0002", "0003"]
+    call_migrate("shop", PRE, database="other")
+    assert applied_in_shop("other") == ["0001", "0002", "0003"]
 
 
 def test_call_command_accepts_stage_and_quorum_as_keywords(shop: Project) -> None:
-    migrate("shop", stage=Stage.PRE_DEPLOY, quorum=1, quorum_timeout=10)
-    assert applied() == ["0001", "0003"]
-    migrate("shop")
-    assert applied() == ["0001", "0002", "0003"]
+    call_migrate("shop", stage=Stage.PRE_DEPLOY, quorum=1, quorum_timeout=10)
+    assert applied_in_shop() == ["0001", "0003"]
+    call_migrate("shop")
+    assert applied_in_shop() == ["0001", "0002", "0003"]
 
 
 def test_other_commands_work_between_the_stages(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    migrate("shop", PRE)
+    call_migrate("shop", PRE)
     call_command("showmigrations", "shop")
     assert "[ ] 0002_remove\n [X] 0003_add" in capsys.readouterr().out
     call_command("sqlmigrate", "shop", "0002")
     assert "DROP COLUMN" in capsys.readouterr().out
     call_command("makemigrations", "press", dry_run=True)
-    migrate("press")
+    call_migrate("press")
     names = ("0001_initial", "0002_remove", "0003_add")
     shop.write(
         "shop",
@@ -319,16 +319,16 @@ def test_other_commands_work_between_the_stages(
             f"    replaces = [('shop', name) for name in {names}]",
         ),
     )
-    migrate("shop")
+    call_migrate("shop")
     assert "old" not in columns()
 
 
 def test_a_default_of_ones_own_stays(shop: Project) -> None:
     own = m.AddField("Product", "own", IntegerField(db_default=7))
     shop.add("shop", "0004_own", [own])
-    migrate("shop", PRE)
+    call_migrate("shop", PRE)
     assert columns()["size"].default == "3"
-    migrate("shop")
+    call_migrate("shop")
     assert columns()["size"].default is None
     assert "7" in str(columns()["own"].default)
 
@@ -340,21 +340,21 @@ def test_a_default_stays_until_the_quorum_is_there(
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     fields = [("id", BigAutoField(primary_key=True)), ("name", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
-    migrate("shop")
+    call_migrate("shop")
     project.add(
         "shop", "0002_add", [m.AddField("Product", "size", IntegerField(default=3))]
     )
-    migrate("shop", PRE)
+    call_migrate("shop", PRE)
     with pytest.raises(RuntimeError, match="1 of 2 clusters"):
-        migrate("shop", quorum=2, quorum_timeout=0.1)
+        call_migrate("shop", quorum=2, quorum_timeout=0.1)
     insert(name="x")
-    migrate("shop")
-    migrate("shop", quorum=2, quorum_timeout=0.1)
+    call_migrate("shop")
+    call_migrate("shop", quorum=2, quorum_timeout=0.1)
 
 
 def test_another_app_keeps_its_defaults(shop: Project) -> None:
-    migrate("shop", PRE)
-    migrate("press")
+    call_migrate("shop", PRE)
+    call_migrate("press")
     assert columns()["size"].default is not None
 
 
@@ -362,18 +362,18 @@ def test_an_older_release_changes_no_column(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Its pods may start with ``migrate``, also in the middle of a rollout."""
-    migrate("shop", PRE)
-    migrate("shop", "0003", fake=True)
+    call_migrate("shop", PRE)
+    call_migrate("shop", "0003", fake=True)
     for name in ("0002_remove", "0003_add"):
         shop.path("shop", name).unlink()
-    migrate(verbosity=1)
+    call_migrate(verbosity=1)
     output = capsys.readouterr().out
     assert "shop_product.old: temporary default" in output
     assert (
         'If you have abandoned that release, run "migrate shop 0001_initial".' in output
     )
     insert(name="x")  # By either release.
-    migrate("shop", "0001")
+    call_migrate("shop", "0001")
     assert columns()["old"].default is None
 
 
@@ -390,14 +390,14 @@ def test_reverted_code_is_refused_only_if_it_cannot_use_the_schema(
 ) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("old", char())]
     project.add("shop", "0001_initial", [m.CreateModel("Product", fields)])
-    migrate("shop")
+    call_migrate("shop")
     project.add("shop", "0002_change", [change])
-    migrate(PRE)
-    migrate()
+    call_migrate(PRE)
+    call_migrate()
     project.path("shop", "0002_change").unlink()
     with pytest.raises(CommandError, match=complaint) if complaint else nullcontext():
-        migrate(PRE)
-    migrate()  # Pods of the old release may do so at their start.
+        call_migrate(PRE)
+    call_migrate()  # Pods of the old release may do so at their start.
 
 
 def test_code_with_squashed_migrations_is_not_taken_for_an_older_release(
@@ -414,30 +414,30 @@ def test_code_with_squashed_migrations_is_not_taken_for_an_older_release(
     create = m.RunSQL(table, state_operations=[model])
     project.add("shop", "0001_initial", [create])
     project.add("shop", "0002_more", [])
-    migrate("shop")
+    call_migrate("shop")
     replaces = [("shop", "0001_initial"), ("shop", "0002_more")]
     project.add("shop", "0001_squashed", [create], replaces=replaces, dependencies=[])
-    migrate(PRE)
+    call_migrate(PRE)
     for name in ("0001_initial", "0002_more", "0001_squashed"):
         project.path("shop", name).unlink()
     project.add("shop", "0001_squashed", [create])
-    migrate(PRE)
+    call_migrate(PRE)
 
 
 def test_a_column_that_is_yet_to_go_keeps_its_default(shop: Project) -> None:
-    migrate("shop")
+    call_migrate("shop")
     check = CheckConstraint(condition=~Q(name="other"), name="no_other")
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
     shop.add("shop", "0005_remove", [m.RemoveField("Product", "size")])
-    migrate("shop", PRE)
-    migrate("shop", "0004")
+    call_migrate("shop", PRE)
+    call_migrate("shop", "0004")
     insert(name="x")
 
 
 def test_code_may_leave_out_what_is_about_to_go(shop: Project) -> None:
     shop.add("shop", "0004_seed", [m.RunPython(create_product)])
-    migrate("shop", PRE)
-    assert applied() == ["0001", "0003", "0004"]
+    call_migrate("shop", PRE)
+    assert applied_in_shop() == ["0001", "0003", "0004"]
 
 
 def test_plan_names_a_default_that_comes_early(
@@ -446,7 +446,7 @@ def test_plan_names_a_default_that_comes_early(
     shop.add(
         "shop", "0004_default", [m.AlterField("Product", "name", char(db_default="x"))]
     )
-    migrate(PRE, plan=True, verbosity=1)
+    call_migrate(PRE, plan=True, verbosity=1)
     assert (
         "shop.0004_default: Give shop_product.name a temporary default"
         in capsys.readouterr().out
@@ -459,12 +459,12 @@ def test_unsafe_migration_that_runs_by_a_fallback_is_named(
     settings.MIGRATION_STAGES_FALLBACK = {"shop.0004_rename": Stage.PRE_DEPLOY}
     shop.add("shop", "0004_rename", [m.RenameField("Product", "name", "title")])
     for option in ({"plan": True}, {}):
-        migrate(PRE, verbosity=1, **option)
+        call_migrate(PRE, verbosity=1, **option)
         assert (
             "no stage is safe. The old release needs the old column"
             in capsys.readouterr().out
         )
-    assert "0004" in applied()
+    assert "0004" in applied_in_shop()
 
 
 def test_package_that_needs_its_own_removal_runs_it_by_the_fallback(
@@ -474,15 +474,15 @@ def test_package_that_needs_its_own_removal_runs_it_by_the_fallback(
     shop.add("shop", "0004_rename", [m.RenameField("Product", "size", "old")])
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     with pytest.raises(CommandError):
-        migrate(PRE)
+        call_migrate(PRE)
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
-    migrate(PRE, verbosity=1)
+    call_migrate(PRE, verbosity=1)
     assert (
         "shop.0002_remove\n    It runs pre-deploy by a fallback"
         in capsys.readouterr().out
     )
-    migrate()
-    assert applied() == ["0001", "0002", "0003", "0004"]
+    call_migrate()
+    assert applied_in_shop() == ["0001", "0002", "0003", "0004"]
     assert columns().keys() == {"id", "name", "old"}
 
 
@@ -491,12 +491,12 @@ def test_unique_values_need_no_rollout(shop: Project) -> None:
         insert(name="x", old="")
     field = UUIDField(unique=True, default=uuid4)
     shop.add("shop", "0004_sku", [m.AddField("Product", "sku", field)])
-    migrate("shop")
+    call_migrate("shop")
     with connection.cursor() as cursor:
         cursor.execute("SELECT COUNT(DISTINCT sku) FROM shop_product")
         assert cursor.fetchone()[0] == 3
     assert not columns()["sku"].null_ok
-    migrate("shop", "0003")
+    call_migrate("shop", "0003")
     assert "sku" not in columns()
 
 
@@ -509,23 +509,23 @@ def test_a_mixed_migration_of_a_third_party_runs_in_two_parts(
         m.AddField("Product", "new", char(default="x")),
     )
     shop.add("shop", "0004_mixed", [remove, add])
-    migrate("shop", "0003")
+    call_migrate("shop", "0003")
     origin = columns()
     for _ in range(2):
-        migrate("shop", PRE, verbosity=1)
+        call_migrate("shop", PRE, verbosity=1)
         assert "Applying shop.0004_mixed (first part)... OK" in capsys.readouterr().out
         assert {"name", "new"} <= columns().keys()
         insert(size=1)
         insert(size=1, name="x")
-        migrate("shop")
-        assert applied() == ["0001", "0002", "0003", "0004"]
+        call_migrate("shop")
+        assert applied_in_shop() == ["0001", "0002", "0003", "0004"]
         assert "name" not in columns()
         assert not columns()["new"].default
-        migrate("shop", "0003", PRE)
+        call_migrate("shop", "0003", PRE)
         assert {"name", "new"} <= columns().keys()
         insert(size=1)
-        migrate("shop", "0003")
-        assert applied() == ["0001", "0002", "0003"]
+        call_migrate("shop", "0003")
+        assert applied_in_shop() == ["0001", "0002", "0003"]
         assert columns() == origin
 
 
@@ -546,8 +546,8 @@ def test_unsafe_plan_is_refused_before_anything_is_applied(
     for number, operation in enumerate(operations, 4):
         shop.add("shop", f"{number:04}", [operation])
     with pytest.raises(CommandError, match=message):
-        migrate("shop", PRE)
-    assert applied() == ["0001"]
+        call_migrate("shop", PRE)
+    assert applied_in_shop() == ["0001"]
 
 
 @pytest.mark.parametrize("stage", [[PRE], []])
@@ -558,10 +558,10 @@ def test_what_can_not_be_undone_is_refused_first(
     shop.add(
         "shop", "0005_add", [m.AddField("Product", "new", IntegerField(null=True))]
     )
-    migrate("shop")
+    call_migrate("shop")
     with pytest.raises(CommandError, match=r"shop\.0004_sql"):
-        migrate("shop", "0001", *stage)
-    assert applied() == ["0001", "0002", "0003", "0004", "0005"]
+        call_migrate("shop", "0001", *stage)
+    assert applied_in_shop() == ["0001", "0002", "0003", "0004", "0005"]
 
 
 def test_undo_asks_at_a_terminal(
@@ -569,15 +569,15 @@ def test_undo_asks_at_a_terminal(
 ) -> None:
     """One wrong digit in the time would drop the tables of the project."""
     start = timezone.now().isoformat()
-    migrate("shop")
+    call_migrate("shop")
     monkeypatch.setattr("sys.stdin", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr("builtins.input", lambda text: "no")
     with pytest.raises(CommandError, match="Nothing was undone"):
-        migrate(undo=start)
-    assert applied() == ["0001", "0002", "0003"]
+        call_migrate(undo=start)
+    assert applied_in_shop() == ["0001", "0002", "0003"]
     monkeypatch.setattr("builtins.input", lambda text: "yes")
-    migrate(undo=start)
-    assert applied() == ["0001"]
+    call_migrate(undo=start)
+    assert applied_in_shop() == ["0001"]
 
 
 def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
@@ -586,8 +586,8 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     # In the time zone of the project.
     start = str(timezone.localtime().replace(tzinfo=None))
     shop.add("shop", "0004_sql", [m.RunSQL("SELECT 1")])
-    migrate()
-    migrate(undo=start, plan=True, verbosity=1)
+    call_migrate()
+    call_migrate(undo=start, plan=True, verbosity=1)
     [time] = re.findall(
         r"Rollout 1 began at (.+): .*shop\.0003_add", capsys.readouterr().out
     )
@@ -595,22 +595,22 @@ def test_undo_reverts_the_migrations_since_a_time_or_says_why_it_cannot(
     with pytest.raises(
         CommandError, match=r"shop\.0004_sql: .*\n.*noop.\n.*all of this migration"
     ):
-        migrate(PRE, undo=start)
-    assert applied() == ["0001", "0002", "0003", "0004"]
-    migrate(PRE, undo=start, fake=True, verbosity=1)
+        call_migrate(PRE, undo=start)
+    assert applied_in_shop() == ["0001", "0002", "0003", "0004"]
+    call_migrate(PRE, undo=start, fake=True, verbosity=1)
     assert "finish the undo:\n  migrate --undo 1 --fake" in capsys.readouterr().out
     insert(name="x")
-    migrate(undo=start, fake=True)
-    assert applied() == ["0001"]
+    call_migrate(undo=start, fake=True)
+    assert applied_in_shop() == ["0001"]
     assert columns().keys() == {"id", "name", "old"}
-    migrate(undo=start, verbosity=1)
+    call_migrate(undo=start, verbosity=1)
     assert "No migration of rollout 1 is left to revert." in capsys.readouterr().out
-    migrate("shop")
+    call_migrate("shop")
     shop.path("shop", "0004_sql").unlink()
     with pytest.raises(
         CommandError, match=r"doesn't have the migration shop\.0004_sql"
     ):
-        migrate(PRE, undo=start)
+        call_migrate(PRE, undo=start)
 
 
 def test_undo_leaves_a_migration_that_only_squashes_older_ones(shop: Project) -> None:
@@ -618,23 +618,23 @@ def test_undo_leaves_a_migration_that_only_squashes_older_ones(shop: Project) ->
     text = shop.path("shop", "0001_initial").read_text()
     replaces = "\n    replaces = [('shop', '0001_initial')]\n    "
     shop.write("shop", "0001_squashed", text.replace("\n    ", replaces, 1))
-    migrate("shop")
-    migrate(undo=start)
-    assert applied() == ["0001", "0001"]
+    call_migrate("shop")
+    call_migrate(undo=start)
+    assert applied_in_shop() == ["0001", "0001"]
     # Later nobody knows any more that it was squashed.
     shop.write("shop", "0001_squashed", text)
     for name in ("0001_initial", "0002_remove", "0003_add"):
         shop.path("shop", name).unlink()
     shop.run("migrate", "shop", "--prune")
     shop.run("migrate", "--undo", start)
-    assert applied() == ["0001"]
+    assert applied_in_shop() == ["0001"]
 
 
 def test_a_history_with_a_gap_is_refused(shop: Project) -> None:
-    migrate("shop")
+    call_migrate("shop")
     MigrationRecorder(connection).record_unapplied("shop", "0001_initial")
     with pytest.raises(CommandError, match="applied before its dependency"):
-        migrate("shop")
+        call_migrate("shop")
 
 
 def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
@@ -645,16 +645,16 @@ def test_column_stays_relaxed_while_rows_violate_its_foreign_key(
     brand = ("brand", ForeignKey("shop.Brand", CASCADE))
     models = [m.CreateModel("Brand", [key]), m.CreateModel("Product", [key, brand])]
     project.add("shop", "0001_initial", models)
-    migrate("shop")
+    call_migrate("shop")
     project.add("shop", "0002_remove", [m.RemoveField("Product", "brand")])
-    migrate("shop", PRE, plan=True, verbosity=1)
+    call_migrate("shop", PRE, plan=True, verbosity=1)
     plan = capsys.readouterr().out
     assert "Allow NULL in shop_product.brand_id" in plan
     assert "drop the foreign key of shop_product.brand_id" in plan
-    migrate("shop", PRE)
+    call_migrate("shop", PRE)
     insert(brand_id=1)
     for _ in range(2):
-        migrate("shop", "0001", verbosity=1)
+        call_migrate("shop", "0001", verbosity=1)
         said = capsys.readouterr().out
         assert (
             "because existing rows violate the models:\n"
@@ -672,10 +672,10 @@ def test_decimal_places_are_never_lost(
     )
     shop.add("shop", "0004_price", [m.AddField("Product", "price", narrow)])
     shop.add("shop", "0005_places", [m.AlterField("Product", "price", wide)])
-    migrate("shop")
+    call_migrate("shop")
     insert(size=1, price="1.2345")
-    migrate("shop", "0004", PRE)
-    migrate("shop", "0004", verbosity=1)
+    call_migrate("shop", "0004", PRE)
+    call_migrate("shop", "0004", verbosity=1)
     found = "Values of price with more than 2 decimal places in shop_product: 1"
     said = capsys.readouterr().out
     assert found in said or connection.vendor == "sqlite"  # Its columns have no size.
@@ -683,7 +683,7 @@ def test_decimal_places_are_never_lost(
         cursor.execute("SELECT price FROM shop_product")
         assert float(cursor.fetchone()[0]) == 1.2345
         cursor.execute("UPDATE shop_product SET price = 1.23")
-    migrate("shop", "0004", verbosity=1)
+    call_migrate("shop", "0004", verbosity=1)
     assert "violate" not in capsys.readouterr().out
 
 
@@ -691,8 +691,8 @@ def test_a_baseline_ahead_of_the_database_breaks_nothing(
     shop: Project, settings: Any
 ) -> None:
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_add"}
-    migrate("shop", PRE)
-    assert applied() == ["0001", "0003"]
+    call_migrate("shop", PRE)
+    assert applied_in_shop() == ["0001", "0003"]
 
 
 @pytest.mark.parametrize(
@@ -761,7 +761,7 @@ def test_bad_files_are_one_line(shop: Project, text: str, command: str) -> None:
 
 def test_database_error_names_the_operation_without_a_traceback(shop: Project) -> None:
     """The message has the operation, the server's words, and how to find the rows."""
-    migrate("shop")
+    call_migrate("shop")
     for _ in range(2):
         insert(name="same", size=1)
     shop.add(
@@ -790,18 +790,18 @@ def test_code_waits_with_the_constraint_that_it_prepares_for(shop: Project) -> N
     # It adds a field, which the code may be there to fill.
     shop.path("shop", "0003_add").unlink()
     shop.add("shop", "0004_unique", [prepare, m.AddConstraint("Product", only_one)])
-    migrate("shop", PRE)
-    assert applied() == ["0001"]
+    call_migrate("shop", PRE)
+    assert applied_in_shop() == ["0001"]
     for _ in range(2):
         insert(name="x", old="")
-    migrate("shop")
-    assert applied() == ["0001", "0002", "0004"]
+    call_migrate("shop")
+    assert applied_in_shop() == ["0001", "0002", "0004"]
 
 
 def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
     shop: Project,
 ) -> None:
-    migrate("shop", "0002")
+    call_migrate("shop", "0002")
     start = timezone.now().isoformat()
     replaces, parents = (
         [("shop", "0002_remove"), ("shop", "0003_add")],
@@ -812,15 +812,15 @@ def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
         m.AddField("Product", "size", IntegerField(default=3)),
     ]
     shop.add("shop", "0002_squashed", both, replaces=replaces, dependencies=parents)
-    migrate("shop")
+    call_migrate("shop")
     replaced = shop.path("shop", "0003_add")
     source = replaced.read_text()
     replaced.unlink()
     with pytest.raises(CommandError, match="0002_squashed is a squashed migration"):
-        migrate(undo=start)
+        call_migrate(undo=start)
     shop.write("shop", "0003_add", source)
     shop.path("shop", "0002_squashed").unlink()
-    migrate(undo=start)
+    call_migrate(undo=start)
 
 
 def test_help_begins_with_the_two_stages(project: Project) -> None:

@@ -39,7 +39,7 @@ runpy.run_path({manage!r}, run_name="__main__")
 batches: list[None] = []
 
 
-def pause(connection: Any) -> float:
+def stall_after_one_batch(connection: Any) -> float:
     """Run one batch, and let the others take for ever."""
     batches.append(None)
     return 0.05 if len(batches) > 1 else 0
@@ -131,7 +131,9 @@ def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
 def start_slow_job(clusters: Clusters) -> Migrate:
     """Start ``migrate``, and return when it has filled one more batch."""
     before = column("place").count(7)
-    job = clusters.start("--wait", "0", MIGRATION_BACKFILL_PAUSE=f"{__name__}.pause")
+    job = clusters.start(
+        "--wait", "0", MIGRATION_BACKFILL_PAUSE=f"{__name__}.stall_after_one_batch"
+    )
     wait_until(lambda: column("place").count(7) > before)
     return job
 

@@ -24,7 +24,7 @@ C = models.CheckConstraint
 U = models.UniqueConstraint
 
 
-def make(*constraints: Any, **fields: Any) -> Any:
+def make_model(*constraints: Any, **fields: Any) -> Any:
     """Create a table, and return its model."""
     fields = {"id": models.BigAutoField(primary_key=True), **fields}
     state = ProjectState()
@@ -77,7 +77,7 @@ def assert_has_values(model: Any) -> None:
 
 def test_all_field_classes_have_values(database: None) -> None:
     choices = [([1], "One"), ([2], "Two")]
-    model = make(
+    model = make_model(
         **make_fields(models),
         choice=models.CharField(max_length=9, choices=[("a", "A"), ("b", "B")]),
         list_choice=models.JSONField(choices=choices),
@@ -95,7 +95,7 @@ def test_field_classes_of_postgresql_have_values(database: None) -> None:
     signals.get_hstore_oids.cache_clear()  # type: ignore[attr-defined]
     signals.get_citext_oids.cache_clear()  # type: ignore[attr-defined]
     signals.register_type_handlers(connection)
-    model = make(
+    model = make_model(
         **make_fields(fields),
         query=search.SearchQueryField(),
         vector=search.SearchVectorField(),
@@ -166,7 +166,7 @@ CONSTRAINTS: dict[str, tuple[list[Any], dict[str, Any]]] = {
 def test_rows_obey_constraints(
     constraints: list[Any], fields: dict[str, Any], database: None
 ) -> None:
-    model = make(*constraints, **fields)
+    model = make_model(*constraints, **fields)
     rows = RowFactory("default")
     for full in FULL * 3:
         rows.create(model, 7, full=full)
@@ -182,7 +182,7 @@ def test_values_can_be_registered(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
-    model = make(code=IsbnField())
+    model = make_model(code=IsbnField())
     rows: Any = RowFactory("default")
     with pytest.raises(
         CannotMakeRow, match=r"use register_values\('shop.Product.code'\)"
@@ -208,7 +208,7 @@ def test_values_that_are_tried_for_a_constraint_fit_their_field(
     field: Any, database: None
 ) -> None:
     condition = Q(a__isnull=False, b=100_000)
-    model = make(C(condition=condition, name="x"), a=field, b=number)
+    model = make_model(C(condition=condition, name="x"), a=field, b=number)
     rows = RowFactory("default")
     for _ in range(10):
         rows.create(model, 7, full=True)
@@ -221,7 +221,7 @@ def test_registered_value_that_does_not_fit_makes_no_row(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
-    model = make(code=models.CharField(max_length=2))
+    model = make_model(code=models.CharField(max_length=2))
     register_values("shop.Product.code")(lambda field, number: f"c{number}")
     with pytest.raises(CannotMakeRow, match=r"'c77' doesn't fit shop.Product.code"):
         RowFactory("default").create(model, 77, full=True)

@@ -55,7 +55,7 @@ def code(apps, editor):
 """
 
 
-def rehearse(*arguments: str) -> str:
+def call_rehearse(*arguments: str) -> str:
     output = StringIO()
     with suppress(SystemExit):
         call_command("rehearse", *arguments, stdout=output)
@@ -83,7 +83,7 @@ def test_files_mail_and_tasks_are_not_real(
     books.deploy("'a', ''", scan=models.FileField(storage=storages["private"]))
     write(books, 2, RUN, head=USES_SERVICES)
 
-    assert "No problems found.\n" in rehearse()
+    assert "No problems found.\n" in call_rehearse()
     assert [path.read_text() for path in folder.iterdir()] == ["real"]
     assert not mail.outbox
 
@@ -118,7 +118,7 @@ def test_callable_storage_and_location_are_not_real(
     add = 'm.AddField("book", "scan", models.FileField(storage=get_storage, null=True))'
     head = CALLABLE_STORAGE.format(folder=str(folder))
     write(books, 2, f"{add}, {RUN}", head=head)
-    assert "No problems found.\n" in rehearse()
+    assert "No problems found.\n" in call_rehearse()
     assert not list(folder.iterdir())
     migrate()
     assert {path.name for path in folder.iterdir()} == {"by_field", "by_location"}
@@ -152,21 +152,21 @@ def test_static_files_are_real(books: Books, settings: Any, tmp_path: Path) -> N
     write(books, 2, RUN, head=READS_STATIC_FILES)
     migrate()
     write(books, 3, 'm.AddField("book", "n", models.IntegerField(null=True))')
-    assert "No problems found.\n" in rehearse()
+    assert "No problems found.\n" in call_rehearse()
 
 
 def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
     books.deploy(address=char())
     write(books, 2, RUN, head=NEEDS_ADDRESS)
-    assert "The rows are generated" in rehearse()
+    assert "The rows are generated" in call_rehearse()
 
     write(books, 2, RUN, "# syzygy: ignore[rehearsal]", NEEDS_ADDRESS)
-    assert "No problems found. The rest of the deployment was not" in rehearse()
+    assert "No problems found. The rest of the deployment was not" in call_rehearse()
 
     write(books, 2, RUN, head=NEEDS_ADDRESS)
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     values.register_values("shop.Book.address")(lambda field, number: f"{number}@b")
-    assert "No problems found.\n" in rehearse()
+    assert "No problems found.\n" in call_rehearse()
 
 
 def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
@@ -174,13 +174,13 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
     write(books, 2, RUN, head=NEEDS_ADDRESS)
     books.project.add("press", "0001_own", [m.RunSQL("", "")])
-    *_, failure, omitted, outcome = rehearse().splitlines()
+    *_, failure, omitted, outcome = call_rehearse().splitlines()
     assert "Not tested: shop.0002_step" in read_warnings(failure)
     assert '--pre-deploy" on, and with them press.0001_own, shop.0002_step' in omitted
     assert outcome == "1 warning found. The rest of the deployment was not rehearsed."
 
     write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')
-    assert find_diagnostics(rehearse(), "error", "rehearsal")
+    assert find_diagnostics(call_rehearse(), "error", "rehearsal")
 
 
 def make_model(name: str, key: models.Field) -> m.CreateModel:
@@ -212,7 +212,7 @@ def test_prevented_deletion_is_found_among_many_relations(
     )
     migrate()
     books.add(m.AddField("Shelf", "book", key))
-    assert "The old release can't delete rows of shop.Book" in rehearse()
+    assert "The old release can't delete rows of shop.Book" in call_rehearse()
 
 
 @pytest.mark.parametrize("is_deployed", [False, True])
@@ -225,7 +225,7 @@ def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> N
     if is_deployed:
         migrate()
     books.add(m.AddField("Book", "n", models.IntegerField(null=True)))
-    report = rehearse()
+    report = call_rehearse()
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
     assert ("can't delete rows of shop.Book" in report) is not is_deployed

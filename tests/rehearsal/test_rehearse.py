@@ -51,8 +51,8 @@ from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.scratch import scratch_database
 from syzygy.utils.codes import RULE_CODES
-from tests.support.books import Books, column
-from tests.support.changes import BASE, CHANGES, Change, develop
+from tests.support.books import Books, column, create_without_title
+from tests.support.changes import BASE, CHANGES, ReleaseChange, develop
 from tests.support.diagnostics import find_places, read_warnings
 from tests.support.fields import char, money
 from tests.support.plugin import require_program
@@ -82,7 +82,7 @@ def rehearse(start: Sequence[str], **options: Any) -> run.Rehearsal:
     return run.rehearse("default", deployed, **options)
 
 
-def write(project: Project, change: Change) -> list[str]:
+def write_change(project: Project, change: ReleaseChange) -> list[str]:
     """Write the migrations of a change; return the last ones of the old release."""
     state = develop(project, ProjectState(), BASE | change.old)
     start = [
@@ -102,9 +102,9 @@ SOME = CHANGES[1::8] if VENDOR == "postgresql" else CHANGES[::6]
 
 @pytest.mark.parametrize("change", SOME, ids=attrgetter("id"))
 def test_change_that_can_be_deployed_has_no_findings(
-    change: Change, project: Project, database: None
+    change: ReleaseChange, project: Project, database: None
 ) -> None:
-    report = rehearse(start=write(project, change), revert=True)
+    report = rehearse(start=write_change(project, change), revert=True)
 
     if change.refused:
         (finding,) = report.findings
@@ -158,11 +158,11 @@ WRONG = [change for change in CHANGES if change.id in WRONG_ORDERS]
     "change", WRONG[::3] if VENDOR == "postgresql" else WRONG, ids=attrgetter("id")
 )
 def test_operation_in_the_wrong_stage_is_blamed(
-    change: Change, project: Project, database: None
+    change: ReleaseChange, project: Project, database: None
 ) -> None:
     if change.id.startswith("db-default") and VENDOR == "sqlite" and VERSION < (6,):
         pytest.skip("Django 5.2 doesn't rely on the DEFAULTs of SQLite.")
-    start = write(project, change)
+    start = write_change(project, change)
     early, late = WRONG_ORDERS[change.id]
     for first, expected, release in [((), early, "old"), (("--plan",), late, "new")]:
         report = rehearse(start=start, pre_deploy_arguments=first)
@@ -201,7 +201,7 @@ def test_problem_that_is_not_reproduced_gets_a_note(
     name: str, first: Sequence[str], project: Project, database: None
 ) -> None:
     change = next(change for change in CHANGES if change.id == name)
-    report = rehearse(start=write(project, change), pre_deploy_arguments=first)
+    report = rehearse(start=write_change(project, change), pre_deploy_arguments=first)
     assert not report.findings
     assert report.notes[-1].startswith("Not reproduced: ")
 
@@ -888,10 +888,6 @@ def test_migration_that_takes_short_codes_is_not_blamed(books: Books) -> None:
     books.add(m.RunSQL(["DELETE FROM shop_book", insert]))
     report = rehearse(start=["shop.0001"])
     assert not report.findings, as_text(report)
-
-
-def create_without_title(apps: Any, editor: Any) -> None:
-    apps.get_model("shop", "Book").objects.create(title=None)
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="Only its editor hides the error.")

@@ -1,7 +1,6 @@
 """Run the rollouts, and check that the tables serve both releases during each."""
 
 import json
-import sys
 from collections import Counter
 from contextlib import redirect_stdout
 from datetime import date
@@ -15,6 +14,7 @@ from django.db import connection
 from django.db.migrations.loader import MigrationLoader
 
 from tests.replay.history import find_rollouts, hiding
+from tests.support.processes import say
 
 # Each column, and whether an INSERT has to give it a value.
 _READ_CATALOG = """
@@ -38,8 +38,8 @@ def replay(since: date) -> Counter[str]:
     rollouts = find_rollouts(since)
     hidden = {key for keys in rollouts.values() for key in keys}
     with hiding(hidden):
-        migrate()
-        old = read_release()
+        migrate_project()
+        old = read_used_columns()
     outcomes: Counter[str] = Counter()
     for monday, keys in rollouts.items():
         say(f"{monday}: " + ", ".join(".".join(key) for key in sorted(keys)))
@@ -48,35 +48,35 @@ def replay(since: date) -> Counter[str]:
             hiding(hidden),
             mock.patch("syzygy.database.backends.base.LARGE_TABLE_BYTES", -1),
         ):
-            new = read_release()
-            outcomes[roll_out(old, new)] += 1
+            new = read_used_columns()
+            outcomes[replay_rollout(old, new)] += 1
         old = new
     say(f"{len(rollouts)} rollouts: {dict(outcomes)}")
     return outcomes
 
 
-def roll_out(old: set[Column], new: set[Column]) -> str:
+def replay_rollout(old: set[Column], new: set[Column]) -> str:
     """Deploy the pending migrations, and return "ok", "refused" or "broken"."""
     try:
         print_long_locks("--pre-deploy")
     except CommandError as refusal:
         say(indent(f"REFUSED: {refusal}", "    "))
-        migrate()  # As in a maintenance window.
+        migrate_project()  # As in a maintenance window.
         return "refused"
     # What a release also misses outside of the rollout is the project's own matter.
-    old_problems = find_problems(old)
-    migrate("--pre-deploy")
-    breaks = find_problems(old) - old_problems
-    new_problems = find_problems(new)
+    old_problems = find_unusable_columns(old)
+    migrate_project("--pre-deploy")
+    breaks = find_unusable_columns(old) - old_problems
+    new_problems = find_unusable_columns(new)
     print_long_locks()
-    migrate()
-    breaks |= new_problems - find_problems(new)
+    migrate_project()
+    breaks |= new_problems - find_unusable_columns(new)
     for problem in sorted(breaks):
         say(f"    BROKEN: {problem}")
     return "broken" if breaks else "ok"
 
 
-def migrate(*arguments: str) -> str:
+def migrate_project(*arguments: str) -> str:
     """Run ``migrate``, and return its output without that of data migrations."""
     output = StringIO()
     with redirect_stdout(StringIO()):
@@ -86,13 +86,13 @@ def migrate(*arguments: str) -> str:
 
 def print_long_locks(*arguments: str) -> None:
     """Print the long locks of a plan. Raises ``CommandError`` if it is refused."""
-    plan = json.loads(migrate(*arguments, "--plan", "--format=json"))
+    plan = json.loads(migrate_project(*arguments, "--plan", "--format=json"))
     for step in plan["steps"]:
         for warning in step["warnings"]:
             say(f"    LONG LOCK: {step['migration']}: {warning}")
 
 
-def read_release() -> set[Column]:
+def read_used_columns() -> set[Column]:
     """Return the columns that the models of the visible migrations use."""
     apps = MigrationLoader(None).project_state().apps
     columns = set()
@@ -103,7 +103,7 @@ def read_release() -> set[Column]:
     return columns
 
 
-def find_problems(release: set[Column]) -> set[str]:
+def find_unusable_columns(release: set[Column]) -> set[str]:
     """Return why a release that uses these columns can't use the database."""
     with connection.cursor() as cursor:
         cursor.execute(_READ_CATALOG)
@@ -118,8 +118,3 @@ def find_problems(release: set[Column]) -> set[str]:
         if is_required and column.table in tables and column not in release:
             problems.add(f"{column.table}.{column.name} is required")
     return problems
-
-
-def say(text: str) -> None:
-    sys.stdout.write(f"{text}\n")
-    sys.stdout.flush()

@@ -29,6 +29,7 @@ from tests.simulator.history import History, Pipeline, dump_history, load_histor
 from tests.simulator.results import Outcome, Result
 from tests.simulator.shrink import Shrinker
 from tests.simulator.simulation import Simulation
+from tests.support.processes import say
 from tests.support.servers import database_server
 
 
@@ -155,11 +156,6 @@ class Simulator:
             "database": self.database.vendor,
         }
         say(json.dumps(header | dump_history(shrinker.history)))
-
-
-def say(line: str) -> None:
-    """Print a line at once, so that a forked process doesn't inherit it in a buffer."""
-    print(line, flush=True)  # noqa: T201
 
 
 def summarize(results: list[Result]) -> str:

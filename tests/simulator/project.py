@@ -19,7 +19,7 @@ logger = logging.getLogger(__name__)
 
 
 @dataclass
-class Project:
+class Checkout:
     """The source of one release. makemigrations checks the history of ``database``."""
 
     folder: Path
@@ -27,7 +27,7 @@ class Project:
     database: Database
 
     @classmethod
-    def start(cls, folder: Path, database: Database) -> "Project":
+    def start(cls, folder: Path, database: Database) -> "Checkout":
         """Write a project that has no models."""
         for app_label in APPS:
             (folder / app_label / "migrations").mkdir(parents=True)
@@ -36,7 +36,7 @@ class Project:
         (folder / "data_migrations.py").write_text(source.DATA_MIGRATIONS)
         return cls(folder, Design(), database)
 
-    def copy_to(self, folder: Path) -> "Project":
+    def copy_to(self, folder: Path) -> "Checkout":
         """Return a copy, which becomes the next release."""
         shutil.copytree(self.folder, folder, copy_function=shutil.copyfile)
         return replace(self, folder=folder)

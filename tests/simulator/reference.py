@@ -11,8 +11,8 @@ from contextlib import closing
 from tests.simulator.commands import Command, Report, Status, run_command
 from tests.simulator.databases import Database, Schema
 from tests.simulator.design import Design
-from tests.simulator.project import Project
-from tests.simulator.release import KEY_IDENTITY, Cell, Release
+from tests.simulator.project import Checkout
+from tests.simulator.release import KEY_IDENTITY, Cell, SimulatedRelease
 from tests.simulator.results import Outcome, Stop
 
 logger = logging.getLogger(__name__)
@@ -26,10 +26,10 @@ class Reference:
         self.resting_keys: list[int] = []
 
     def add_resting_rows(
-        self, release: Release, full_key: int, sparse_key: int
+        self, release: SimulatedRelease, full_key: int, sparse_key: int
     ) -> None:
         """Insert a row of values and one of NULLs in each table of both databases."""
-        with closing(Release(release.design, self.database)) as plain_release:
+        with closing(SimulatedRelease(release.design, self.database)) as plain_release:
             for writer in (release, plain_release):
                 writer.write(full_key, full_key)
                 writer.insert_nulls(sparse_key, sparse_key)
@@ -40,7 +40,7 @@ class Reference:
         keys, self.resting_keys = self.resting_keys, []
         return keys
 
-    def migrate(self, project: Project) -> list[int]:
+    def migrate(self, project: Checkout) -> list[int]:
         """Apply all migrations of a release. Raises ``Stop`` if plain Django can't.
 
         If that is only because of the rows, begin again without rows. Then return the
@@ -62,18 +62,18 @@ class Reference:
             raise Stop(Outcome.IMPOSSIBLE, f"Django hasn't altered {overlooked}")
         return rejected_keys
 
-    def _run_migrate(self, project: Project) -> Report:
+    def _run_migrate(self, project: Checkout) -> Report:
         report = run_command(
             Command(project.folder, self.database, ["migrate"], is_plain=True)
         )
         logger.info("Plain Django: %s %s", report.status.name, report.error)
         return report
 
-    def compare_rows(self, release: Release, step: str) -> None:
+    def compare_rows(self, release: SimulatedRelease, step: str) -> None:
         """Raise ``Stop`` if a release's resting rows differ between the databases."""
         if not self.resting_keys:
             return
-        with closing(Release(release.design, self.database)) as plain_release:
+        with closing(SimulatedRelease(release.design, self.database)) as plain_release:
             expected = self._read_resting_rows(plain_release)
         actual = self._read_resting_rows(release)
         for cell in [*expected, *actual]:
@@ -82,11 +82,12 @@ class Reference:
             if value != plain_value:
                 message = (
                     f"after {step}, a row differs from that of plain Django: "
-                    f"{_describe(release.design, cell)} is {value}, not {plain_value}"
+                    f"{_describe_cell(release.design, cell)} is {value}, not "
+                    f"{plain_value}"
                 )
                 raise Stop(Outcome.ROWS, message)
 
-    def _read_resting_rows(self, release: Release) -> dict[Cell, object]:
+    def _read_resting_rows(self, release: SimulatedRelease) -> dict[Cell, object]:
         return {
             cell: value
             for cell, value in release.read().items()
@@ -106,7 +107,7 @@ def compare_schemas(actual: Schema, expected: Schema, step: str) -> None:
         raise Stop(Outcome.SCHEMA, message)
 
 
-def _describe(design: Design, cell: Cell) -> str:
+def _describe_cell(design: Design, cell: Cell) -> str:
     [model] = [
         model for model in design.get_models() if model.identity == cell.model_identity
     ]

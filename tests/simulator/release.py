@@ -128,7 +128,7 @@ def load_models(design: Design) -> Apps:
     return registry
 
 
-class Release:
+class SimulatedRelease:
     """Uses a database through the models of a design."""
 
     def __init__(self, design: Design, database: Database) -> None:

@@ -29,9 +29,9 @@ from tests.simulator.databases import Database, Schema
 from tests.simulator.design import Design
 from tests.simulator.history import Extra, History, Pipeline, PullRequest, Rollout
 from tests.simulator.partitions import partition_tables
-from tests.simulator.project import Project
+from tests.simulator.project import Checkout
 from tests.simulator.reference import Reference, compare_schemas
-from tests.simulator.release import Release
+from tests.simulator.release import SimulatedRelease
 from tests.simulator.restrictions import find_shared_restrictions
 from tests.simulator.results import Outcome, Result, Stop
 from tests.simulator.traffic import Traffic
@@ -41,7 +41,7 @@ from tests.support.clock import frozen_clock, frozen_defaults
 logger = logging.getLogger(__name__)
 
 
-class Refusal(Exception):
+class RolloutRefused(Exception):
     """``migrate --pre-deploy`` has declined on purpose, and has changed nothing."""
 
 
@@ -49,7 +49,7 @@ class Refusal(Exception):
 class Build:
     """The files of a release, and the schema that plain Django creates from them."""
 
-    project: Project
+    project: Checkout
     schema: Schema
 
 
@@ -121,7 +121,7 @@ class Simulation:
         return Result(Outcome.OK, "", self.rollouts, self.refusals)
 
     def _install_first_release(self) -> None:
-        project = Project.start(self.folder / "release_0", self.database)
+        project = Checkout.start(self.folder / "release_0", self.database)
         self.latest = self.deployed = self._build(project, [self.history.first_release])
         self._migrate()
         if self.history.has_partitions:
@@ -132,7 +132,7 @@ class Simulation:
         self._start("old", self.deployed)
         self.traffic.keys += [next(self.traffic.numbers), next(self.traffic.numbers)]
 
-    def _build(self, project: Project, pull_requests: list[PullRequest]) -> Build:
+    def _build(self, project: Checkout, pull_requests: list[PullRequest]) -> Build:
         """Merge pull requests, and let plain Django apply their migrations."""
         for pull_request in pull_requests:
             project.merge(pull_request)
@@ -173,7 +173,7 @@ class Simulation:
                 self._deploy_rename(rollout)
             else:
                 pipelines[rollout.pipeline]()
-        except Refusal:
+        except RolloutRefused:
             self.refusals += 1
             self._deploy_with_downtime()
 
@@ -296,7 +296,7 @@ class Simulation:
         self._correct_rows()
         try:
             self._pre_deploy(*target)
-        except Refusal:  # The team keeps the new release.
+        except RolloutRefused:  # The team keeps the new release.
             self.refusals += 1
             self._promote_new_release()
             return
@@ -334,9 +334,9 @@ class Simulation:
             self._correct_rows()
 
     def _pre_deploy(self, *target: str) -> None:
-        """Run ``migrate --pre-deploy``, or raise ``Refusal``."""
+        """Run ``migrate --pre-deploy``, or raise ``RolloutRefused``."""
         if not self._migrate_unless_refused("--pre-deploy", *target):
-            raise Refusal
+            raise RolloutRefused
         self.is_complete = False
         # The new release starts only if this succeeds.
         check = self._make_command(["migrate", "--check", "--pre-deploy", *target])
@@ -367,7 +367,7 @@ class Simulation:
         self.undo_time = None
 
     def _start(self, role: str, build: Build) -> None:
-        self.traffic.start(role, Release(build.project.design, self.database))
+        self.traffic.start(role, SimulatedRelease(build.project.design, self.database))
         self.traffic.try_forbidden_rows()
 
     def _stop(self, role: str) -> None:
@@ -413,27 +413,29 @@ class Simulation:
         report = run_command(replace(command, after_step=after_step))
         is_killed = report.status is Status.KILLED
         self.is_half_applied = is_killed and self.database.vendor == "mysql"
-        self.traffic.step = _describe(command)
+        self.traffic.step = _describe_command(command)
         self.traffic.note_warnings(report.output)  # The command may have had no step.
         logger.info("[%s] $ %s", command.folder.name, " ".join(command.arguments))
         logger.info("%s%s", report.output, report.error)
         if "may have to run again" in report.error and not command.kill_at:
-            return self._answer_refusal(command, resuming.Refusal(report.error))
+            return self._answer_refusal(command, resuming.ResumeRefusal(report.error))
         return report
 
     def _check_step(self, command: Command, pause: Pause) -> None:
         """Try forbidden rows while a command waits between two steps."""
-        self.traffic.step = f'"{pause.step}" of {_describe(command)}'
+        self.traffic.step = f'"{pause.step}" of {_describe_command(command)}'
         self.traffic.note_warnings(pause.output)
         if self.is_half_applied:
             return
         try:
             self.traffic.try_forbidden_rows()
         except Stop:
-            logger.info("$ %s\n%s", _describe(command), pause.output)
+            logger.info("$ %s\n%s", _describe_command(command), pause.output)
             raise
 
-    def _answer_refusal(self, command: Command, refusal: resuming.Refusal) -> Report:
+    def _answer_refusal(
+        self, command: Command, refusal: resuming.ResumeRefusal
+    ) -> Report:
         """Tell a command on MySQL how far a data migration had come at the kill."""
         place = refusal.next_place
         statement = (command.folder / KILLED_BEFORE).read_text()
@@ -521,7 +523,7 @@ def _find_accepted_gaps(rollout: Rollout, design: Design) -> Iterator[str]:
             yield source.get_table(design.models[change.model])
 
 
-def _describe(command: Command) -> str:
+def _describe_command(command: Command) -> str:
     """Return a command line without what differs from run to run."""
     words = [argument.partition("=")[0] for argument in command.arguments]
     return " ".join(word for word in words if word != "--noinput")

@@ -10,7 +10,13 @@ from django.db import DatabaseError
 
 from tests.simulator import source
 from tests.simulator.design import Design, Model
-from tests.simulator.release import KEY_IDENTITY, Cell, Probe, Release, get_value
+from tests.simulator.release import (
+    KEY_IDENTITY,
+    Cell,
+    Probe,
+    SimulatedRelease,
+    get_value,
+)
 from tests.simulator.restrictions import Restriction
 from tests.simulator.results import Outcome, Stop
 
@@ -22,7 +28,7 @@ class Traffic:
 
     def __init__(self) -> None:
         # The live releases by their role, "old" or "new".
-        self.releases: dict[str, Release] = {}
+        self.releases: dict[str, SimulatedRelease] = {}
         # The last step of the pipeline, for messages.
         self.step = ""
         # The keys of the rows that the releases use, and the number last written to
@@ -39,7 +45,7 @@ class Traffic:
         # generates.
         self.numbers = itertools.count(1000)
 
-    def start(self, role: str, release: Release) -> None:
+    def start(self, role: str, release: SimulatedRelease) -> None:
         """Let a release go live."""
         self.releases[role] = release
 

@@ -34,7 +34,7 @@ def _deployed(books: Books) -> None:
     execute("CREATE TABLE titles (id integer)")
 
 
-def assert_is_postponed() -> None:
+def assert_drop_is_postponed() -> None:
     migrate("--pre-deploy")
     assert "titles" in connection.introspection.table_names()
     migrate()
@@ -55,7 +55,7 @@ def test_removal_needs_a_declared_stage(books: Books, operations: str) -> None:
     assert "is a removal" in refusal()
     assert "is a removal" in check_migrations()
     write(books, 3, operations, "stage = Stage.POST_DEPLOY", OPERATION)
-    assert_is_postponed()
+    assert_drop_is_postponed()
 
 
 def test_removal_with_a_rule_needs_no_declared_stage(books: Books) -> None:
@@ -86,4 +86,4 @@ def test_rule_applies_to_a_model_without_a_table(
     if not is_new:
         migrate()
     write(books, 3, "Drop()", head=OPERATION + RULE.format("post"))
-    assert_is_postponed()
+    assert_drop_is_postponed()

@@ -41,7 +41,7 @@ ID = "id", BigAutoField(primary_key=True)
 ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
 
 
-def insert(title: str, n: object = "NULL") -> None:
+def insert_book(title: str, n: object = "NULL") -> None:
     """Insert a book as the old release does."""
     execute(f"INSERT INTO shop_book (title, n) VALUES ('{title}', {n})")
 
@@ -78,7 +78,7 @@ def test_check_of_new_column_is_validated_online(
     assert len(validations) == len(names)
     with pytest.raises(IntegrityError, match="shop_book_stock_check"):
         execute("UPDATE shop_book SET stock = -1")
-    insert("b")
+    insert_book("b")
     execute("DELETE FROM shop_book WHERE title = 'b'")
     migrate_as_planned(verbosity=0)
     books.assert_same_as_django()
@@ -105,7 +105,7 @@ def test_unrelated_migrations_overtake_a_validation(validated: Books) -> None:
     validated.add(m.RunSQL("UPDATE shop_book SET stock = 2", ""))
     migrate(PRE)
     assert applied() == ["0001", "0004", "0005"]
-    insert("b", -1)
+    insert_book("b", -1)
     execute("DELETE FROM shop_book WHERE title = 'b'")
     migrate()
     validated.assert_same_as_django()
@@ -199,7 +199,7 @@ def test_what_may_need_the_drop_does_not_overtake_it(
 # Unique constraints that the old release can't violate
 
 
-def unique(*fields: str, name: str = "new", **options: Any) -> UniqueConstraint:
+def new_unique(*fields: str, name: str = "new", **options: Any) -> UniqueConstraint:
     return UniqueConstraint(fields=fields, name=name, **options)
 
 
@@ -209,8 +209,8 @@ def is_postponed(books: Books) -> bool:
     return f"{books.count:04}" not in applied()
 
 
-ADD_WEAKER = m.AddConstraint("Book", unique("title", "n"))
-ONE_TITLE = {"constraints": [unique("title", name="old")]}
+ADD_WEAKER = m.AddConstraint("Book", new_unique("title", "n"))
+ONE_TITLE = {"constraints": [new_unique("title", name="old")]}
 REMOVE_OLD = m.RemoveConstraint("Book", "old")
 
 
@@ -229,7 +229,7 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
     books.add(*operations)
     assert not is_postponed(books)
     with pytest.raises(IntegrityError):
-        insert("a", 1)
+        insert_book("a", 1)
     migrate()
     books.assert_same_as_django()
     # In a rollback, it stays until the new release has stopped.
@@ -240,24 +240,28 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
 @pytest.mark.parametrize(
     ("old", "earlier", "new"),
     [
-        (unique("title", "n", name="old"), [], unique("title")),
-        (unique("title", name="old", condition=Q(n=1)), [], unique("title", "n")),
+        (new_unique("title", "n", name="old"), [], new_unique("title")),
         (
-            unique("title", name="old", deferrable=Deferrable.DEFERRED),
+            new_unique("title", name="old", condition=Q(n=1)),
             [],
-            unique("title", "n"),
+            new_unique("title", "n"),
         ),
-        (unique("n", name="old"), [], unique("n", nulls_distinct=False)),
+        (
+            new_unique("title", name="old", deferrable=Deferrable.DEFERRED),
+            [],
+            new_unique("title", "n"),
+        ),
+        (new_unique("n", name="old"), [], new_unique("n", nulls_distinct=False)),
         # The old release doesn't have the constraint that implies the new one.
         (
-            unique("id", name="old"),
+            new_unique("id", name="old"),
             [m.AlterField("Book", "title", char(unique=True))],
-            unique("title", "n"),
+            new_unique("title", "n"),
         ),
         (
-            unique("title", name="old"),
+            new_unique("title", name="old"),
             [m.AlterField("Book", "title", char(5))],
-            unique("title", "n"),
+            new_unique("title", "n"),
         ),
     ],
 )
@@ -279,7 +283,7 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
     books.add(ADD_WEAKER)
     books.project.accept_gaps()
     migrate(PRE)
-    insert("A", 1)
+    insert_book("A", 1)
     assert applied() == ["0001", "0002"]
 
 
@@ -292,7 +296,7 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
     books.deploy(options=options, **fields)
     books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
     migrate(PRE)
-    books.add(m.AddConstraint("Book", unique(*names)))
+    books.add(m.AddConstraint("Book", new_unique(*names)))
     books.project.accept_gaps()
     assert is_postponed(books)
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
@@ -305,7 +309,7 @@ def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -
     books.add(m.AlterUniqueTogether("Book", {("title", "n")}))
     books.project.accept_gaps()
     assert is_postponed(books)
-    insert("a", 2)
+    insert_book("a", 2)
 
 
 def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) -> None:
@@ -318,8 +322,8 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
     )
     books.project.accept_gaps()
     assert is_postponed(books)
-    insert("a", 1)
-    insert("a", 2)
+    insert_book("a", 1)
+    insert_book("a", 2)
 
 
 # Checks that the old release can't violate
@@ -345,7 +349,7 @@ def test_check_that_null_satisfies_is_added_with_its_field(
     books.deploy(n=IntegerField(null=True))
     books.add(ADD_SIZE, add_check(condition))
     assert not is_postponed(books)
-    insert("a")
+    insert_book("a")
     with pytest.raises(IntegrityError):
         execute("UPDATE shop_book SET size = 0")
 
@@ -386,7 +390,7 @@ def test_check_that_the_old_release_may_violate_is_postponed(
     books.add(*later)
     migrate(PRE)
     assert "0003" not in applied()
-    insert("a", 0)
+    insert_book("a", 0)
 
 
 def test_check_from_makemigrations_can_wait_for_a_later_default(books: Books) -> None:
@@ -439,7 +443,7 @@ def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
     books.add(m.AddField("Book", "note", char(null=True)))
     migrate(PRE)
     assert applied() == ["0001", "0003"]
-    insert("a", 2)
+    insert_book("a", 2)
     execute("DELETE FROM shop_book WHERE n = 2")
     migrate()
     books.assert_same_as_django()
@@ -462,8 +466,8 @@ def test_unique_index_that_the_old_release_obeys_is_not_postponed(
     books.deploy(n=IntegerField(null=True, unique=True))
     books.add(*operations)
     assert not is_postponed(books)
-    insert("a", 1)
-    insert("a", 2)
+    insert_book("a", 1)
+    insert_book("a", 2)
 
 
 @pytest.mark.parametrize(
@@ -519,7 +523,7 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
         return
     migrate_as_planned(PRE)
     assert applied() == ["0001", "0002"]
-    insert("a", 1)
+    insert_book("a", 1)
     execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)", "other")
     migrate()
     books.assert_same_as_django()

@@ -80,7 +80,7 @@ def make_graph(*steps: Step) -> MigrationGraph:
     return graph
 
 
-def make(*steps: Step, is_backward: bool = False) -> Schedule:
+def schedule_steps(*steps: Step, is_backward: bool = False) -> Schedule:
     graph = make_graph(*steps)
     deployed, *pending = [get_migration(graph, key) for key in graph.nodes]
     judged = judge_migrations(pending, deployed.mutate_state(ProjectState()))
@@ -88,14 +88,16 @@ def make(*steps: Step, is_backward: bool = False) -> Schedule:
 
 
 def find_problems(*steps: Step) -> str:
-    return "\n".join(problem.error.reason for problem in make(*steps).problems)
+    return "\n".join(
+        problem.error.reason for problem in schedule_steps(*steps).problems
+    )
 
 
 def find_needed_stage(operation: Operation, *steps: Step) -> Stage | None:
     """Return the stage that one of the operations in the steps needs."""
     [verdict] = [
         other.verdict
-        for judged in make(*steps).judged
+        for judged in schedule_steps(*steps).judged
         for other in judged.operations
         if other.operation is operation
     ]
@@ -168,14 +170,14 @@ class Above(Lookup):
 NO_SIZE = Q(size__isnull=True)
 
 
-def add_check(
+def add_check_of_kind(
     condition: Q, kind: type[CheckConstraint] = CheckConstraint
 ) -> m.AddConstraint:
     return m.AddConstraint("Book", kind(condition=condition, name="valid"))
 
 
 def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
-    check = add_check(NO_SIZE)
+    check = add_check_of_kind(NO_SIZE)
     assert find_needed_stage(check, [ADD_SIZE], [check]) is None
 
 
@@ -208,13 +210,13 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
 def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
     addition: Operation,
 ) -> None:
-    check = add_check(NO_SIZE)
+    check = add_check_of_kind(NO_SIZE)
     assert find_needed_stage(check, [addition], [check]) is POST
 
 
 def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
     addition = m.AddField("Shelf", "n", IntegerField(null=True))
-    check = add_check(Q(n__gt=0))
+    check = add_check_of_kind(Q(n__gt=0))
     assert find_needed_stage(check, [addition], [check]) is POST
 
 
@@ -231,18 +233,18 @@ def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
 def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
     later: Operation,
 ) -> None:
-    check = add_check(NO_SIZE)
+    check = add_check_of_kind(NO_SIZE)
     assert find_needed_stage(check, [ADD_SIZE], [check], [later]) is POST
 
 
 @pytest.mark.parametrize(
     ("field", "check"),
     [
-        (IntegerField(null=True), add_check(NO_SIZE, OwnCheck)),
-        (IntegerField(null=True), add_check(Q())),
-        (IntegerField(null=True), add_check(NO_SIZE ^ Q(size__isnull=True))),
-        (Counter(null=True), add_check(Q(size__gt=0))),
-        (JSONField(null=True), add_check(Q(size__has_key="width"))),
+        (IntegerField(null=True), add_check_of_kind(NO_SIZE, OwnCheck)),
+        (IntegerField(null=True), add_check_of_kind(Q())),
+        (IntegerField(null=True), add_check_of_kind(NO_SIZE ^ Q(size__isnull=True))),
+        (Counter(null=True), add_check_of_kind(Q(size__gt=0))),
+        (JSONField(null=True), add_check_of_kind(Q(size__has_key="width"))),
     ],
     ids=["subclass", "empty", "xor", "own-lookup", "no-comparison"],
 )
@@ -390,7 +392,7 @@ def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
 
 
 def test_longer_column_is_postponed_with_its_dependency() -> None:
-    schedule = make([POST, UPDATE], [LONGER_TITLE])
+    schedule = schedule_steps([POST, UPDATE], [LONGER_TITLE])
     assert not schedule.problems
     assert not schedule.running
 

@@ -12,7 +12,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import Index, IntegerField
 
 from syzygy.operations import RequiredStop
-from tests.support.books import Books, applied, migrate, query
+from tests.support.books import Books, applied, migrate, query, roll_out
 from tests.support.diagnostics import find_warnings
 from tests.support.sources import check_migrations, refusal, remove, write
 
@@ -51,11 +51,6 @@ def _third_party(
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = request.param
-
-
-def deploy() -> None:
-    migrate("--pre-deploy")
-    migrate()
 
 
 @pytest.mark.parametrize("name", AWAITED)
@@ -165,9 +160,9 @@ def test_new_database_and_plain_migrate_pass_a_stop(shop: Books) -> None:
 
 def test_releases_are_rolled_back_one_at_a_time(shop: Books) -> None:
     write(shop, 2, "", POST_DEPLOY)
-    deploy()
+    roll_out()
     write(shop, 3, STOP)
-    deploy()
+    roll_out()
     with pytest.raises(CommandError, match="one release at a time"):
         migrate("--pre-deploy", "--undo", "1")
     for rollout in "21":
@@ -179,7 +174,7 @@ def test_releases_are_rolled_back_one_at_a_time(shop: Books) -> None:
 
 def test_stop_of_a_withdrawn_release_still_holds(shop: Books) -> None:
     write(shop, 2, "", POST_DEPLOY)
-    deploy()
+    roll_out()
     write(shop, 3, STOP)
     migrate("--pre-deploy")
     remove(shop, 3)
@@ -209,11 +204,11 @@ def test_stop_survives_a_squash(shop: Books, start: str, file: tuple[str, str]) 
 
     shop.project.path("shop", f"{start}_all").unlink()
     remove(shop, 3, 4)
-    deploy()
+    roll_out()
     write(shop, 3, STOP)
     write(shop, 4, ADD)
     shop.project.write("shop", f"{start}_all", text)
-    deploy()
+    roll_out()
     shop.assert_same_as_django()
 
 

@@ -22,6 +22,7 @@ from django.db.models import BigAutoField, F, Field
 from syzygy.database.backends import base
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
+from tests.support.diagnostics import find_statements
 from tests.support.fields import char
 from tests.support.project import Project
 from tests.support.schema import schema
@@ -239,3 +240,25 @@ class Books:
             )
         for each in columns:
             assert column(each.name) == column(each.name, "other"), each.name
+
+
+def roll_out() -> None:
+    """Run both stages."""
+    migrate("--pre-deploy")
+    migrate()
+
+
+def run_advised_sql(message: str) -> None:
+    """Run the SQL of a message."""
+    statements = find_statements(message)
+    assert statements, message
+    for statement in statements:
+        execute(statement)
+
+
+def create_without_title(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.create(title=None)
+
+
+def seven(book: Any) -> int:
+    return 7

@@ -81,7 +81,7 @@ if TYPE_CHECKING:
 Step = dict[str, Any] | list[Operation]
 
 
-class Change(NamedTuple):
+class ReleaseChange(NamedTuple):
     """The old release, the pull requests since, and why they are refused, if so."""
 
     id: str
@@ -95,8 +95,10 @@ class Change(NamedTuple):
         return self.id.startswith("swap-together")
 
 
-def change(name: str, old: dict[str, Any], *steps: Step, refused: str = "") -> Change:
-    return Change(name, old, steps, refused)
+def change(
+    name: str, old: dict[str, Any], *steps: Step, refused: str = ""
+) -> ReleaseChange:
+    return ReleaseChange(name, old, steps, refused)
 
 
 def part(factor: int = 2) -> Field:
@@ -651,7 +653,7 @@ REFUSED = {
 }
 
 
-def follow_ups(first: Change) -> Iterator[tuple[str, Step]]:
+def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
     """Yield a change's reverse and other changes of the same thing, each with an id."""
     old, step = BASE | first.old, first.steps[0]
     if (
@@ -674,7 +676,7 @@ def follow_ups(first: Change) -> Iterator[tuple[str, Step]]:
             other is not first
             and not (len(other.steps) > 1 or isinstance(second, list) or other.refused)
             and second.keys() & step.keys()
-            and describe(other.old) == describe(first.old)
+            and describe_models(other.old) == describe_models(first.old)
             and all(map(may_follow, map(step.get, second), second.values()))
             # A constraint needs its field, and docs/limits.rst names the other one.
             and not (
@@ -691,7 +693,7 @@ def may_follow(one: Any, other: Any) -> bool:
     return not both_fields or find_common(one, other) is not None
 
 
-def describe(models: dict[str, Any]) -> str:
+def describe_models(models: dict[str, Any]) -> str:
     """Return a text that is the same for equal fields."""
     fields = {
         k: v.deconstruct()[1:] if isinstance(v, Field) else v for k, v in models.items()

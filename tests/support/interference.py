@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
+from django.db import OperationalError, connection
 
 
 @contextmanager
@@ -70,3 +70,11 @@ def other_session() -> Iterator[Callable[[str], list[Any]]]:
                 return list(cursor.fetchall()) if cursor.description else []
 
         yield run
+
+
+def cancel() -> None:
+    raise OperationalError(1317, "Query execution was interrupted")
+
+
+class Killed(BaseException):
+    """Stands for a kill: nothing handles it, and the server rolls back."""

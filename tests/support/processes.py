@@ -161,3 +161,8 @@ def fork_server() -> Iterator[ForkServer]:
         ) as server,
     ):
         yield ForkServer(server, Path(codes))
+
+
+def say(line: str) -> None:
+    """Print a line at once, so that a forked process doesn't inherit it in a buffer."""
+    print(line, flush=True)  # noqa: T201

@@ -49,7 +49,7 @@ from pretix.settings import *
 """
 
 
-def install(*apps: str, **settings: object) -> str:
+def make_settings(*apps: str, **settings: object) -> str:
     """Return the settings of a project that has these apps, and Django's usual ones."""
     contrib = ["auth", "contenttypes", "sessions", "sites"]
     installed = [*(f"django.contrib.{name}" for name in contrib), *apps]
@@ -66,7 +66,7 @@ def install_with_cms(*apps: str) -> str:
             "context_processors": ["django.template.context_processors.request"]
         },
     }
-    return install(
+    return make_settings(
         admin,
         "cms",
         "menus",
@@ -81,37 +81,39 @@ def install_with_cms(*apps: str) -> str:
 
 # The settings for each package of the dependency group "released-apps".
 RELEASED_APPS = {
-    "admin_interface": install("admin_interface", "colorfield"),
-    "auditlog": install("auditlog"),
-    "axes": install("axes"),
-    "cities_light": install("cities_light"),
+    "admin_interface": make_settings("admin_interface", "colorfield"),
+    "auditlog": make_settings("auditlog"),
+    "axes": make_settings("axes"),
+    "cities_light": make_settings("cities_light"),
     "cms": install_with_cms(),
-    "django_celery_beat": install("django_celery_beat"),
-    "django_ledger": install("django_ledger"),
-    "django_mailbox": install("django_mailbox"),
-    "django_q": install("django_q"),
-    "django_yubin": install("django_yubin"),
+    "django_celery_beat": make_settings("django_celery_beat"),
+    "django_ledger": make_settings("django_ledger"),
+    "django_mailbox": make_settings("django_mailbox"),
+    "django_q": make_settings("django_q"),
+    "django_yubin": make_settings("django_yubin"),
     "djangocms_link": install_with_cms("djangocms_link", "easy_thumbnails", "filer"),
     "djangocms_versioning": install_with_cms("djangocms_versioning"),
-    "easyaudit": install("easyaudit", DJANGO_EASY_AUDIT_WATCH_MODEL_EVENTS=False),
-    "filer": install("easy_thumbnails", "filer"),
-    "helpdesk": install("helpdesk", HELPDESK_TEAMS_MODE_ENABLED=False),
-    "hordak": install("hordak", "mptt"),
-    "knox": install("knox"),
-    "linkcheck": install("linkcheck", SITE_DOMAIN="example.com"),
-    "oauth2_provider": install("oauth2_provider"),
+    "easyaudit": make_settings("easyaudit", DJANGO_EASY_AUDIT_WATCH_MODEL_EVENTS=False),
+    "filer": make_settings("easy_thumbnails", "filer"),
+    "helpdesk": make_settings("helpdesk", HELPDESK_TEAMS_MODE_ENABLED=False),
+    "hordak": make_settings("hordak", "mptt"),
+    "knox": make_settings("knox"),
+    "linkcheck": make_settings("linkcheck", SITE_DOMAIN="example.com"),
+    "oauth2_provider": make_settings("oauth2_provider"),
     "oscar": OSCAR_SETTINGS,
-    "paypal": install("paypal.pro", "paypal.standard.ipn"),
-    "photologue": install("photologue", "sortedm2m"),
-    "plans": install("ordered_model", "plans", "sequences", PLANS_CURRENCY="EUR"),
-    "post_office": install("post_office"),
-    "push_notifications": install("push_notifications"),
-    "rest_framework_simplejwt": install("rest_framework_simplejwt.token_blacklist"),
-    "rest_framework_tracking": install("rest_framework_tracking"),
-    "schedule": install("schedule"),
-    "silk": install("silk"),
-    "todo": install("todo"),
-    "viewflow": install("viewflow", "viewflow.workflow"),
+    "paypal": make_settings("paypal.pro", "paypal.standard.ipn"),
+    "photologue": make_settings("photologue", "sortedm2m"),
+    "plans": make_settings("ordered_model", "plans", "sequences", PLANS_CURRENCY="EUR"),
+    "post_office": make_settings("post_office"),
+    "push_notifications": make_settings("push_notifications"),
+    "rest_framework_simplejwt": make_settings(
+        "rest_framework_simplejwt.token_blacklist"
+    ),
+    "rest_framework_tracking": make_settings("rest_framework_tracking"),
+    "schedule": make_settings("schedule"),
+    "silk": make_settings("silk"),
+    "todo": make_settings("todo"),
+    "viewflow": make_settings("viewflow", "viewflow.workflow"),
 }
 # For each of these packages, the migrations that drop what an earlier one may copy.
 # "migrate --pre-deploy" refuses them, unless MIGRATION_IGNORED_CHECKS names them.

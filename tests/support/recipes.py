@@ -66,7 +66,7 @@ class Write(Enum):
 
 
 @dataclass(frozen=True)
-class Release:
+class ReleaseCode:
     """The code of a release."""
 
     # The class bodies of its new migrations, and the methods of its Product.
@@ -77,7 +77,7 @@ class Release:
     read: str = "row.price"
     write: str = "assign(row, 'price', value)"
 
-    def edited(self, old: str, new: str) -> Release:
+    def edited(self, old: str, new: str) -> ReleaseCode:
         """Return the release with a replacement in its migrations."""
         assert old in "".join(self.files)
         return replace(self, files=[file.replace(old, new) for file in self.files])
@@ -87,7 +87,7 @@ class Release:
 class Recipe:
     """Successive releases, of which the first is deployed."""
 
-    releases: Sequence[Release]
+    releases: Sequence[ReleaseCode]
     # How to get the final value of a "row", if not as the last release does.
     result: str = ""
     values: Sequence[Write] = (Write.VALUE, Write.ZERO, Write.NULL)
@@ -97,11 +97,11 @@ class Recipe:
     has_new_foreign_key: bool = False
 
 
-def read_release(heading: str, block: int = 0, **views: str) -> Release:
+def read_release(heading: str, block: int = 0, **views: str) -> ReleaseCode:
     """Return the release that a code block below a heading of the page shows."""
     _, _, code = list(find_blocks(PAGE[PAGE.index(f"\n{heading}\n") :]))[block]
     migrations, _, methods = code.partition("# Product\n")
-    return Release(migrations.split("# Migration\n")[1:], methods, **views)
+    return ReleaseCode(migrations.split("# Migration\n")[1:], methods, **views)
 
 
 def make_sequences(
@@ -128,10 +128,10 @@ def assign(row: Any, name: str, value: object) -> None:
     row.save(update_fields=[name] if value and not row._state.adding else None)
 
 
-class Client:
+class RecipeClient:
     """A running release, with the fields of the migrations that are written so far."""
 
-    def __init__(self, release: Release, alias: str = "default") -> None:
+    def __init__(self, release: ReleaseCode, alias: str = "default") -> None:
         self.release = release
         self.alias = alias
         self.names: dict[str, Any] = {
@@ -166,7 +166,7 @@ class Client:
         return {key: read(row) for key, row in self.load().items()}
 
 
-class Deployment:
+class RecipeDeployment:
     """Runs the commands of a recipe's rollouts, and the writes in between."""
 
     def __init__(
@@ -188,7 +188,7 @@ class Deployment:
         self.wrong_rows: list[str] = []
         self.write_files([INITIAL])
         migrate("--database", alias)
-        self.old = self.new = Client(recipe.releases[0], alias)
+        self.old = self.new = RecipeClient(recipe.releases[0], alias)
 
     def write_files(self, bodies: Sequence[str]) -> None:
         for body in bodies:
@@ -199,13 +199,13 @@ class Deployment:
             )
             self.project.write("shop", self.names[-1], text)
 
-    def develop(self, release: Release) -> None:
+    def develop(self, release: ReleaseCode) -> None:
         """Write the next release, about which the checks have nothing to say."""
         files = release.files
         if len(self.names) == 1:
             files = [EARLIER_REQUEST, *files, LATER_REQUEST]
         self.write_files(files)
-        self.old, self.new = self.new, Client(release, self.alias)
+        self.old, self.new = self.new, RecipeClient(release, self.alias)
         report = check_migrations()
         assert "0 errors, 0 warnings" in report, report
 
@@ -232,7 +232,9 @@ class Deployment:
         if self.recipe.initial:  # The values were dropped with their field.
             self.ledger = {key: self.recipe.initial(key) for key in self.ledger}
 
-    def take_turns(self, leaving: Client, arriving: Client, *options: str) -> None:
+    def take_turns(
+        self, leaving: RecipeClient, arriving: RecipeClient, *options: str
+    ) -> None:
         """Let one release write before a command, and both in turns after it."""
         turns = self.turns if self.recipe.has_writes_during_rollout else 0
         sequences = list(make_sequences(1 + turns, self.recipe.values))
@@ -249,7 +251,9 @@ class Deployment:
             client = arriving if (turns - turn) % 2 else leaving
             self.take_turn(client, writes[turn], value=10 + turn)
 
-    def take_turn(self, client: Client, writes: dict[int, Write], value: int) -> None:
+    def take_turn(
+        self, client: RecipeClient, writes: dict[int, Write], value: int
+    ) -> None:
         values = {Write.VALUE: value, Write.ZERO: 0, Write.NULL: None}
         rows = client.load(min(writes))
         with transaction.atomic(self.alias):
@@ -266,7 +270,7 @@ class Deployment:
             if write is Write.DELETE:
                 self.delete(client, rows[key])
 
-    def delete(self, client: Client, row: Any) -> None:
+    def delete(self, client: RecipeClient, row: Any) -> None:
         key = row.pk
         try:
             row.delete()
@@ -276,7 +280,7 @@ class Deployment:
         else:
             del self.ledger[key]
 
-    def finish(self, client: Client, *options: str) -> None:
+    def finish(self, client: RecipeClient, *options: str) -> None:
         """Run ``migrate`` between the loading and the saving of the latest rows."""
         rows = client.load(self.latest_keys.start)
         migrate("--database", self.alias, "--wait", "0", *options)
@@ -295,7 +299,7 @@ class Deployment:
             self.ledger[key] = value
             transaction.set_rollback(True, self.alias)
 
-    def compare(self, client: Client) -> None:
+    def compare(self, client: RecipeClient) -> None:
         expression = client.release.read
         if client.release is self.recipe.releases[-1]:
             expression = self.recipe.result or expression

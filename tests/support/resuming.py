@@ -8,7 +8,7 @@ _ROW = re.compile(r" ([\d.]+) +(done|partly done|to do|unknown) ")
 _OPTION = re.compile(r"--resume-at (\S+):PLACE")
 
 
-class Refusal:
+class ResumeRefusal:
     """``statuses`` has the status of each place, in their order."""
 
     def __init__(self, message: str) -> None:

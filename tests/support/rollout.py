@@ -16,11 +16,11 @@ from tests.support.project import Project
 from tests.support.schema import snapshot
 
 
-def migrate(*arguments: str) -> None:
+def migrate_quietly(*arguments: str) -> None:
     call_command("migrate", *arguments, verbosity=0, short_errors=True)
 
 
-class Rollout:
+class BothReleases:
     """Both releases of the model ``Product``, with rows written by the old one."""
 
     def __init__(
@@ -36,7 +36,7 @@ class Rollout:
         }
         fields["Product"] = options or {}
         self.state = develop(project, ProjectState(), fields)
-        migrate()
+        migrate_quietly()
         self.old = self.state.apps.get_model("shop", "Product")._base_manager
         for row in rows:
             self.old.create(**row)
@@ -47,20 +47,20 @@ class Rollout:
         self.new = self.state.apps.get_model("shop", "Product")._base_manager
 
     def begin(self) -> None:
-        migrate("--pre-deploy")
+        migrate_quietly("--pre-deploy")
 
     def end(self) -> None:
         """After the rollout, the schema is that of plain Django."""
-        migrate()
+        migrate_quietly()
         executor = MigrationExecutor(connections["other"])
         executor.migrate(executor.loader.graph.leaf_nodes())
         assert snapshot() == snapshot("other")
 
     def begin_undo(self) -> None:
-        migrate("--pre-deploy", "--undo", self.time.isoformat())
+        migrate_quietly("--pre-deploy", "--undo", self.time.isoformat())
 
     def end_undo(self) -> None:
-        migrate("--undo", self.time.isoformat())
+        migrate_quietly("--undo", self.time.isoformat())
         assert snapshot() == self.before
 
 

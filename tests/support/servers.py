@@ -155,14 +155,14 @@ def postgresql_server(
         if primary_port:
             primary = [f"--host={HOST}", f"--port={primary_port}", f"--username={USER}"]
             options = ["--no-sync", "--checkpoint=fast", "--write-recovery-conf"]
-            initialize(
+            initialize_data(
                 [programs / "pg_basebackup", *primary, *options, "-D", data], directory
             )
         else:
             # C.UTF-8 doesn't exist on every system.
             locale = ["--locale=C", "--encoding=UTF8"]
             account = [f"--username={USER}", "--auth=trust"]
-            initialize(
+            initialize_data(
                 [programs / "initdb", "--no-sync", *locale, *account, data], directory
             )
         address = [f"--listen_addresses={HOST}", f"--port={port}"]
@@ -194,7 +194,7 @@ def mysql_server(options: Sequence[str] = (), major_version: str = "") -> Iterat
     )
     with server_directory() as directory:
         command: Command = [mysqld, *isolate_mysqld(directory)]
-        initialize([*command, "--initialize-insecure"], directory)
+        initialize_data([*command, "--initialize-insecure"], directory)
         with running_mysqld([*command, "--mysqlx=OFF"], directory, options) as port:
             yield port
 
@@ -212,7 +212,7 @@ def mariadb_server(
     install_db = find_server("MariaDB", program="mariadb-install-db")
     with server_directory() as directory:
         common = isolate_mysqld(directory)
-        initialize([install_db, *common, "--skip-test-db"], directory)
+        initialize_data([install_db, *common, "--skip-test-db"], directory)
         with running_mysqld([mariadbd, *common], directory, options) as port:
             yield port
 
@@ -400,7 +400,7 @@ def server_directory() -> Iterator[Path]:
         yield Path(name)
 
 
-def initialize(command: Command, directory: Path) -> None:
+def initialize_data(command: Command, directory: Path) -> None:
     """Run the program that creates the data directory of a server."""
     result = subprocess.run(
         command, capture_output=True, text=True, check=False, **unprivileged(directory)

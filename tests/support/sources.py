@@ -67,3 +67,9 @@ def split_as_advised(
     for number, (attributes, positions) in enumerate(files, start=2):
         selected = ", ".join(operations[position] for position in positions)
         write(books, number, selected, "; ".join(attributes), head)
+
+
+def check() -> str:
+    output = StringIO()
+    call_command("check", tags=["syzygy"], stdout=output, stderr=output)
+    return output.getvalue()

@@ -36,7 +36,7 @@ def read_files(message: str) -> list[tuple[list[str], list[int]]]:
     return files
 
 
-def write_files(whole: Migration, advice: str) -> Iterator[Migration]:
+def make_advised_files(whole: Migration, advice: str) -> Iterator[Migration]:
     """Yield the advised files."""
     for number, (attributes, positions) in enumerate(read_files(advice)):
         operations = [whole.operations[position] for position in positions]
@@ -81,7 +81,7 @@ def try_splits() -> Iterator[tuple[Migration, str]]:
             continue
         findings = lint([judged], {}, connection)
         [advice] = [each.fix for each in findings if each.code == "ambiguous-stage"]
-        files = list(write_files(migration, advice))
+        files = list(make_advised_files(migration, advice))
         if not files:
             yield migration, f"no split: {advice}"
         elif refusals := find_refusals(files, before):

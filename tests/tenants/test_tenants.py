@@ -132,7 +132,7 @@ CONVERT_EMAIL = (
 REMOVE_PHONE = 'migrations.RemoveField("customer", "phone")'
 
 
-def execute(sql: str, database: str = DATABASE) -> list[Any]:
+def execute_outside(sql: str, database: str = DATABASE) -> list[Any]:
     with connect(database) as cursor:
         cursor.execute(sql)
         return cursor.fetchall() if cursor.description else []
@@ -157,11 +157,13 @@ def original(
     follow_page(shop, 1)
     with temporary_database(DATABASE):
         for name in TENANTS:
-            execute(f"CREATE SCHEMA {name}")
+            execute_outside(f"CREATE SCHEMA {name}")
         succeed(shop, "shell -c 'import prepare'")
-        execute(f"CREATE DATABASE {DATABASE}_original TEMPLATE {DATABASE}", "postgres")
+        execute_outside(
+            f"CREATE DATABASE {DATABASE}_original TEMPLATE {DATABASE}", "postgres"
+        )
     yield shop.folder
-    execute(f"DROP DATABASE {DATABASE}_original", "postgres")
+    execute_outside(f"DROP DATABASE {DATABASE}_original", "postgres")
 
 
 @pytest.fixture
@@ -186,18 +188,20 @@ def fail(shop: Shop, command: str, code: int = 1) -> str:
     return output
 
 
-def can_insert(columns: str, tenant: str) -> bool:
+def can_add_customer(columns: str, tenant: str) -> bool:
     """Whether a release that knows these columns can add a customer of the tenant."""
     values = ", ".join("'x'" for _ in columns.split())
     try:
-        execute(f"INSERT INTO {tenant}.shop_customer ({columns}) VALUES ({values})")
+        execute_outside(
+            f"INSERT INTO {tenant}.shop_customer ({columns}) VALUES ({values})"
+        )
     except driver.DatabaseError:
         return False
     return True
 
 
 def find_tenants(columns: str) -> list[str]:
-    return [tenant for tenant in TENANTS if can_insert(columns, tenant)]
+    return [tenant for tenant in TENANTS if can_add_customer(columns, tenant)]
 
 
 def find_signalled(output: str) -> list[str]:
@@ -217,11 +221,11 @@ def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
         "from tenants.models import Tenant; Tenant.objects.create(schema_name='late')"
     )
     succeed(shop, f'shell -c "{code}"')
-    assert can_insert("name, phone", "late")
-    assert can_insert("name, email", "late")
+    assert can_add_customer("name, phone", "late")
+    assert can_add_customer("name, email", "late")
     succeed(shop, "migrate")
     assert not find_tenants("name, email, phone")
-    assert not can_insert("name, email, phone", "late")
+    assert not can_add_customer("name, email, phone", "late")
     succeed(shop, f"migrate --pre-deploy --undo '{start}'")
     assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
     succeed(shop, "migrate --undo")
@@ -239,24 +243,28 @@ def test_stage_is_a_keyword_argument_of_call_command(shop: Shop, command: str) -
 
 def test_app_that_is_also_shared_has_sync_triggers_in_each_schema(shop: Shop) -> None:
     shop.write("config/settings.py", 'SHARED_APPS += ["shop"]')
-    execute("DELETE FROM public.django_migrations WHERE app = 'shop'")
+    execute_outside("DELETE FROM public.django_migrations WHERE app = 'shop'")
     succeed(shop, "migrate")
     add_migration(shop, "0004_convert", CONVERT_EMAIL)
     succeed(shop, "migrate --pre-deploy")
     for schema in ["public", *TENANTS]:
         insert = f"INSERT INTO {schema}.shop_customer (name, email) VALUES ('a', 'b')"
-        assert execute(f"{insert} RETURNING address") == [("b",)]
+        assert execute_outside(f"{insert} RETURNING address") == [("b",)]
     succeed(shop, "migrate_schemas --schema acme")
     functions = (
         "SELECT pronamespace::regnamespace FROM pg_proc WHERE proname ~ 'syzygy'"
     )
-    assert sorted(execute(functions)) == [("globex",), ("public",), ("template",)]
-    assert not execute("SELECT * FROM acme.syzygy_temporary_change")
+    assert sorted(execute_outside(functions)) == [
+        ("globex",),
+        ("public",),
+        ("template",),
+    ]
+    assert not execute_outside("SELECT * FROM acme.syzygy_temporary_change")
 
 
 def test_table_of_the_public_schema_is_not_taken_for_a_tenants(shop: Shop) -> None:
     shop.write("config/settings.py", 'SHARED_APPS += ["shop"]')
-    execute("DELETE FROM public.django_migrations WHERE app = 'shop'")
+    execute_outside("DELETE FROM public.django_migrations WHERE app = 'shop'")
     create = (
         'migrations.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
     )
@@ -264,7 +272,7 @@ def test_table_of_the_public_schema_is_not_taken_for_a_tenants(shop: Shop) -> No
     succeed(shop, "migrate")
     succeed(shop, "migrate_schemas shop 0003 --schema acme")
     succeed(shop, "migrate_schemas --schema acme")
-    assert execute("SELECT * FROM acme.shop_shelf") == []
+    assert execute_outside("SELECT * FROM acme.shop_shelf") == []
 
 
 def test_tenants_that_are_up_to_date_are_skipped(shop: Shop) -> None:
@@ -299,7 +307,7 @@ def test_broken_tenant_does_not_stop_the_others(
 ) -> None:
     # For the processes of --executor=subprocess.
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    execute("ALTER TABLE template.shop_customer ADD COLUMN email text")
+    execute_outside("ALTER TABLE template.shop_customer ADD COLUMN email text")
     output = fail(shop, f"migrate --pre-deploy --executor={executor}")
     assert 'Error in the schema "template": shop.0002_email' in output
     assert 'column "email" of relation "shop_customer" already exists' in output
@@ -310,12 +318,12 @@ def test_broken_tenant_does_not_stop_the_others(
     assert "template: See the error above." in output
     assert "Traceback" not in output
     for tenant in ("acme", "globex"):
-        assert can_insert("name, phone", tenant)
-        assert can_insert("name, email", tenant)
+        assert can_add_customer("name, phone", tenant)
+        assert can_add_customer("name, email", tenant)
 
 
 def test_status_counts_the_stages_and_the_next_run_goes_on(shop: Shop) -> None:
-    execute("ALTER SCHEMA template RENAME TO late")
+    execute_outside("ALTER SCHEMA template RENAME TO late")
     (shop.folder / "fail").write_text("acme")
     output = fail(shop, "migrate")
     assert "LookupError: The shelf is empty." in output
@@ -327,7 +335,7 @@ def test_status_counts_the_stages_and_the_next_run_goes_on(shop: Shop) -> None:
         "  1 unreadable:",
         "    template: The schema doesn't exist.",
     ]
-    execute("ALTER SCHEMA late RENAME TO template")
+    execute_outside("ALTER SCHEMA late RENAME TO template")
     (shop.folder / "fail").unlink()
     assert find_signalled(succeed(shop, "migrate")) == ["public", "template", "acme"]
     assert json.loads(succeed(shop, "migrate --status --format json")) == {
@@ -357,7 +365,7 @@ def test_undo_that_is_declined_reverts_nothing(shop: Shop) -> None:
 
 def test_schema_that_cannot_be_read_does_not_count_as_up_to_date(shop: Shop) -> None:
     succeed(shop, "migrate")
-    execute("ALTER TABLE acme.syzygy_rollout DROP version")
+    execute_outside("ALTER TABLE acme.syzygy_rollout DROP version")
     for option in ("--plan", "--check"):
         assert 'acme: column "version" does not' in fail(shop, f"migrate {option}")
 
@@ -388,7 +396,7 @@ def test_empty_rollout_is_recorded_only_with_the_lock_of_its_tenant(shop: Shop) 
         )
         migrating = pool.submit(succeed, shop, "migrate --pre-deploy")
         wait_until(lambda: migrating.done() or is_waiting(output))
-        assert execute("SELECT count(*) FROM acme.syzygy_rollout") == [(1,)]
+        assert execute_outside("SELECT count(*) FROM acme.syzygy_rollout") == [(1,)]
     assert "Tenants: 1 migrated, 2 skipped" in migrating.result()
 
 
@@ -409,7 +417,7 @@ def test_plan_and_check_look_at_all_schemas(shop: Shop) -> None:
 
 
 def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
-    execute("CREATE EXTENSION pg_stat_statements")
+    execute_outside("CREATE EXTENSION pg_stat_statements")
     is_over = Event()
 
     def use_phone() -> None:
@@ -432,13 +440,13 @@ def test_wait_looks_once_before_any_schema_is_changed(shop: Shop) -> None:
 
 def test_tenant_with_a_newer_journal_is_not_skipped(shop: Shop) -> None:
     succeed(shop, "migrate")
-    execute("UPDATE acme.syzygy_rollout SET version = 2")
+    execute_outside("UPDATE acme.syzygy_rollout SET version = 2")
     assert "acme: The journal has the format version 2" in fail(shop, "migrate")
 
 
 def test_tenant_with_a_forged_rollout_is_named(shop: Shop) -> None:
     succeed(shop, "migrate")
-    execute("UPDATE acme.syzygy_rollout SET migrations = '[1]'")
+    execute_outside("UPDATE acme.syzygy_rollout SET migrations = '[1]'")
     assert "acme: The journal is damaged or forged" in fail(shop, "migrate")
 
 
@@ -457,15 +465,17 @@ def test_tenants_get_the_same_schema_from_the_shared_migrations(shop: Shop) -> N
     )
     add_migration(shop, "0006_cents", convert)
     for price, tenant in enumerate(TENANTS):
-        execute(
+        execute_outside(
             f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', {price})"
         )
     succeed(shop, "migrate --pre-deploy")
     for tenant in TENANTS:
-        execute(f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', 5)")
+        execute_outside(
+            f"INSERT INTO {tenant}.shop_product (name, price) VALUES ('a', 5)"
+        )
     succeed(shop, "migrate")
     for price, tenant in enumerate(TENANTS):
-        rows = execute(f"SELECT * FROM {tenant}.shop_product ORDER BY id")
+        rows = execute_outside(f"SELECT * FROM {tenant}.shop_product ORDER BY id")
         assert rows == [(1, "a", price * 100), (2, "a", 500)]
 
 
@@ -508,7 +518,7 @@ def test_urgent_fix_passes_the_backfill_of_a_tenant(shop: Shop) -> None:
     path.write_text(
         path.read_text().replace("ConvertFields", "Backfill") + "    atomic = False\n"
     )
-    execute("INSERT INTO acme.shop_customer (name, email) VALUES ('a', '')")
+    execute_outside("INSERT INTO acme.shop_customer (name, email) VALUES ('a', '')")
     succeed(shop, "migrate --pre-deploy")
     (shop.folder / "hold").touch()
     with ThreadPoolExecutor() as pool:
@@ -519,7 +529,7 @@ def test_urgent_fix_passes_the_backfill_of_a_tenant(shop: Shop) -> None:
         finally:
             (shop.folder / "hold").unlink()
         job.result()
-    assert execute("SELECT email FROM acme.shop_customer") == [("filled",)]
+    assert execute_outside("SELECT email FROM acme.shop_customer") == [("filled",)]
 
 
 def test_wrong_settings_are_reported(shop: Shop) -> None:
@@ -556,7 +566,7 @@ def test_tenants_with_other_pending_migrations_get_their_own_models(shop: Shop) 
         shop, "0005_b", f'migrations.AlterField("product", "name", {field.format(300)})'
     )
     succeed(shop, "migrate")
-    lengths = execute(
+    lengths = execute_outside(
         "SELECT character_maximum_length FROM information_schema.columns "
         "WHERE table_name = 'shop_product' AND column_name = 'name'"
     )
@@ -567,8 +577,8 @@ def test_post_migrate_gets_the_content_types_of_its_own_tenant(shop: Shop) -> No
     shop.write("tenants/models.py", PRINT_CONTENT_TYPE)
     for number, tenant in enumerate(TENANTS):
         table = f"{tenant}.django_content_type"
-        execute(f"CREATE TABLE {table} (LIKE public.django_content_type)")
-        execute(f"INSERT INTO {table} VALUES ({number}, 'shop', 'product')")
+        execute_outside(f"CREATE TABLE {table} (LIKE public.django_content_type)")
+        execute_outside(f"INSERT INTO {table} VALUES ({number}, 'shop', 'product')")
     output = succeed(shop, "migrate --pre-deploy")
     assert re.findall(r"Content type (\d+)", output) == ["0", "1", "2"]
 
@@ -596,7 +606,7 @@ def test_tenants_are_kept_apart_after_a_lock_timeout(
     shop.write("config/settings.py", f"TENANT_LIMIT_SET_CALLS = {is_limited}\n")
     shop.write("config/settings.py", 'TENANT_APPS += ["django.contrib.contenttypes"]')
     for tenant in TENANTS:
-        execute(
+        execute_outside(
             f"CREATE TABLE {tenant}.django_content_type "
             "(LIKE public.django_content_type INCLUDING ALL)"
         )
@@ -612,4 +622,4 @@ def test_tenants_are_kept_apart_after_a_lock_timeout(
     assert not find_tenants("name, phone")
     for tenant in TENANTS:
         table = f"{tenant}.django_content_type"
-        assert ("customer",) in execute(f"SELECT model FROM {table}")
+        assert ("customer",) in execute_outside(f"SELECT model FROM {table}")

@@ -15,11 +15,11 @@ from tests.simulator.cli import (
     create_databases,
     get_new_seeds,
     parse_seeds,
-    say,
     set_up_django,
 )
 from tests.simulator.commands import preload
 from tests.simulator.results import Outcome, Stop
+from tests.support.processes import say
 from tests.support.servers import database_server
 from tests.workday.day import Day
 
@@ -54,7 +54,7 @@ def make_folder(stack: ExitStack, *, is_kept: bool) -> Path:
     return Path(folder)
 
 
-def play(seed: int, day: Day, activity_count: int) -> Outcome:
+def play_day(seed: int, day: Day, activity_count: int) -> Outcome:
     """Play a day, and print why it has ended early, if it has."""
     try:
         day.play(activity_count)
@@ -80,7 +80,7 @@ def main() -> int:
             with ExitStack() as files:
                 folder = make_folder(files, is_kept=options.verbose)
                 day = Day(seed, folder, database, plain_database)
-                outcomes[play(seed, day, options.activities)] += 1
+                outcomes[play_day(seed, day, options.activities)] += 1
             commands += day.commands
     counts = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items())
     say(f"{outcomes.total()} days, {commands} commands compared: {counts}")

@@ -18,9 +18,9 @@ from tests.simulator.databases import Database
 from tests.simulator.design import APP_LABELS, APPS, SCALARS, Kind
 from tests.simulator.generate import Team, Theme
 from tests.simulator.history import PullRequest
-from tests.simulator.project import Project
+from tests.simulator.project import Checkout
 from tests.simulator.reference import compare_schemas
-from tests.simulator.release import Release
+from tests.simulator.release import SimulatedRelease
 from tests.simulator.results import Outcome, Stop
 
 logger = logging.getLogger(__name__)
@@ -66,7 +66,7 @@ class Day:
     """
 
     # The branch that is checked out.
-    project: Project
+    project: Checkout
 
     def __init__(
         self, seed: int, folder: Path, database: Database, plain_database: Database
@@ -77,7 +77,7 @@ class Day:
         self.database = database
         self.plain_database = plain_database
         # The earlier states of the checkout, each in a folder of its own.
-        self.branches: list[Project] = []
+        self.branches: list[Checkout] = []
         self.numbers = itertools.count(1000)
         # The commands that have succeeded without Syzygy, since the day began.
         self.commands = 0
@@ -98,7 +98,7 @@ class Day:
             self.flush: 0.5,
         }
         self._empty_databases()
-        self.project = Project.start(self.folder / "main", self.database)
+        self.project = Checkout.start(self.folder / "main", self.database)
         self.project.merge(self.team.invent_first_release())
         self._run("migrate")
         activities = self.random.choices(
@@ -222,7 +222,7 @@ class Day:
 
     # The checkout.
 
-    def _copy(self, project: Project) -> Project:
+    def _copy(self, project: Checkout) -> Checkout:
         return project.copy_to(self.folder / f"branch_{next(self.numbers)}")
 
     def _start_branch(self) -> None:
@@ -243,7 +243,7 @@ class Day:
         if report.status is not Status.SUCCEEDED:
             raise Stop(Outcome.COMMAND, f"check: {report.error}")
 
-    def _revert_to(self, other: Project) -> None:
+    def _revert_to(self, other: Checkout) -> None:
         """Revert the migrations that another branch doesn't have."""
         for app_label in APPS:
             names = self.project.get_migration_names(app_label)
@@ -261,7 +261,7 @@ class Day:
     def _insert(
         self, database: Database, full_key: int, sparse_key: int, *, on_error: Outcome
     ) -> None:
-        with closing(Release(self.project.design, database)) as release:
+        with closing(SimulatedRelease(self.project.design, database)) as release:
             try:
                 release.write(full_key, full_key)
                 release.insert_nulls(sparse_key, sparse_key)

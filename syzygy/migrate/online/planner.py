@@ -440,8 +440,7 @@ class OnlinePlanner:
         """Return the selected backfill of the column that a NOT NULL check is for."""
         if not build.not_null_column:
             return None
-        # ``not_null_column`` may be a shadow column. The name has the original column.
-        column = build.name.removesuffix(" IS NOT NULL")
+        column = build.replaced_column or build.not_null_column
         key = QuotedColumn(build.table, column)
         return self._backfills.get(key)
 

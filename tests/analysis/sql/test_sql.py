@@ -68,18 +68,18 @@ CASES = {
 }
 
 
-def _describe(sql: SQL) -> list[str]:
+def _describe_actions(sql: SQL) -> list[str]:
     return [f"{kind} {table}" for kind, table, _ in find_ddl_actions(sql)]
 
 
 @pytest.mark.parametrize("sql", CASES)
 def test_schema_changes_are_recognized_in_sql(sql: str) -> None:
-    assert _describe(sql) == CASES[sql]
+    assert _describe_actions(sql) == CASES[sql]
 
 
 def test_each_statement_of_a_list_is_read() -> None:
     sql = [("ALTER TABLE a DROP b", None), "DROP TABLE c"]
-    assert _describe(sql) == ["drop_column a", "drop_table c"]
+    assert _describe_actions(sql) == ["drop_column a", "drop_table c"]
 
 
 @pytest.mark.parametrize(
@@ -228,7 +228,7 @@ def test_script_may_be_larger_than_the_limits_of_sqlparse() -> None:
     rows = ", ".join(["(1, 'a')"] * 10_000)
     nested = "(" * 500 + "1" + ")" * 500
     sql = f"INSERT INTO a VALUES {rows}; SELECT {nested}; DROP TABLE a"
-    assert _describe(sql) == ["drop_table a"]
+    assert _describe_actions(sql) == ["drop_table a"]
 
 
 @pytest.mark.parametrize(

@@ -384,14 +384,14 @@ def test_attributes_of_a_state_survive(shop: Books, first_step: list[str]) -> No
 # Which classes custom code shares.
 
 
-def mark(apps: Any, editor: Any) -> None:
+def mark_class(apps: Any, editor: Any) -> None:
     """Note whether an earlier function has had the same class."""
     book = apps.get_model("shop.Book")
     notes.append(hasattr(book, "is_marked"))
     book.is_marked = True
 
 
-MARK = m.RunPython(mark, mark)
+MARK = m.RunPython(mark_class, mark_class)
 SHARING: dict[str, list[list[Any]]] = {
     "one-migration": [[MARK, MARK]],
     "two-migrations": [[MARK], [MARK]],

@@ -84,7 +84,7 @@ ENGINES = {
 }
 
 
-class Site:
+class BackendSite:
     """A project that uses a backend."""
 
     def __init__(self, project: Project, engine: Engine) -> None:
@@ -137,18 +137,20 @@ only_django_5 = pytest.mark.skipif(
 @pytest.fixture(
     params=[pytest.param("django-postgres-extra", marks=only_django_5), "postgis"]
 )
-def site(request: pytest.FixtureRequest, project: Project, database: None) -> Site:
+def site(
+    request: pytest.FixtureRequest, project: Project, database: None
+) -> BackendSite:
     """A site with a large table of books."""
     if request.param == "django-postgres-extra":
         require_module("psqlextra")
     elif not query("SELECT 1 FROM pg_available_extensions WHERE name = 'postgis'"):
         leave_out("PostGIS")
-    site = Site(project, ENGINES[request.param])
+    site = BackendSite(project, ENGINES[request.param])
     site.create_large_table()
     return site
 
 
-def test_writers_do_not_queue_behind_a_migration(site: Site) -> None:
+def test_writers_do_not_queue_behind_a_migration(site: BackendSite) -> None:
     site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
     with closing(connection.copy()) as report, report.cursor() as cursor:
         cursor.execute("BEGIN; SELECT count(*) FROM shop_book")
@@ -163,7 +165,7 @@ def test_writers_do_not_queue_behind_a_migration(site: Site) -> None:
     assert process.end() == 0, site.log.read_text()
 
 
-def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
+def test_large_table_changes_online_and_ends_as_with_django(site: BackendSite) -> None:
     site.add(ADD_INDEX)
     site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
     site.add(
@@ -197,7 +199,7 @@ def test_large_table_changes_online_and_ends_as_with_django(site: Site) -> None:
 
 
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)
-def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None:
+def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: BackendSite) -> None:
     site.add(
         'migrations.AddField("Book", "place", '
         "PointField(null=True, spatial_index=False))"
@@ -217,7 +219,7 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: Site) -> None
 
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)
 @pytest.mark.parametrize("options", ["", "geography=True"])
-def test_point_is_renamed_by_a_conversion(site: Site, options: str) -> None:
+def test_point_is_renamed_by_a_conversion(site: BackendSite, options: str) -> None:
     field = f"PointField(null=True, {options})"
     site.add(f'migrations.AddField("Book", "a", {field})')
     site.migrate()
@@ -243,7 +245,7 @@ def test_point_is_renamed_by_a_conversion(site: Site, options: str) -> None:
 
 
 @pytest.mark.parametrize("site", ["postgis"], indirect=True)
-def test_rehearsal_has_values_for_each_geometry(site: Site) -> None:
+def test_rehearsal_has_values_for_each_geometry(site: BackendSite) -> None:
     kinds = ["Point", "LineString", "Polygon"]
     kinds += [f"Multi{kind}" for kind in kinds]
     kinds += ["Geometry", "GeometryCollection"]
@@ -266,7 +268,7 @@ def test_rehearsal_has_values_for_each_geometry(site: Site) -> None:
     assert "Not " not in output
 
 
-def test_wait_sees_the_old_release(site: Site) -> None:
+def test_wait_sees_the_old_release(site: BackendSite) -> None:
     execute("CREATE EXTENSION pg_stat_statements")
     site.add('migrations.RemoveField("Book", "pages")')
     process = site.start("--wait", "2")
@@ -319,7 +321,7 @@ def test_backend_with_its_own_online_ddl_opts_out(
     (project.folder / "own_backend" / "base.py").write_text(
         OWN_BACKEND.format(methods=methods)
     )
-    site = Site(project, Engine("own_backend", imports="", field=""))
+    site = BackendSite(project, Engine("own_backend", imports="", field=""))
     with (project.folder / "with_syzygy.py").open("a") as settings:
         settings.write(f"MIGRATION_ONLINE_DDL = False\n{more_settings}")
     site.create_large_table()

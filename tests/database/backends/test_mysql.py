@@ -50,6 +50,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import char
+from tests.support.interference import cancel
 from tests.support.logins import as_user
 from tests.support.moments import before, client
 from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
@@ -83,7 +84,7 @@ def plan_migrations(*arguments: str) -> list[Step]:
     return [step for step in read_plan(*arguments) if step["kind"] == "migration"]
 
 
-def summarize(step: Step) -> str:
+def summarize_work(step: Step) -> str:
     work = "rewrite" if step["rewrites"] else "scan" if step["scans"] else "instant"
     return f"locked {work}" if step["long_lock"] else work
 
@@ -128,7 +129,7 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
     large.add(WIDEN)
     tables = connection.introspection.table_names()
     steps = plan_migrations()
-    assert [summarize(step) for step in steps] == [
+    assert [summarize_work(step) for step in steps] == [
         "instant",
         "instant",
         "scan",
@@ -196,10 +197,6 @@ def test_probe_leaves_the_copy_of_another_process_alone(large: Books) -> None:
     [step] = plan_migrations()
     assert "another process has been using" in step["assumption"]
     assert COPY in connection.introspection.table_names()
-
-
-def cancel() -> None:
-    raise OperationalError(1317, "Query execution was interrupted")
 
 
 def test_cancelled_statement_is_not_tried_with_another_algorithm(
@@ -343,7 +340,7 @@ def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None
     large.add(WIDEN)
     with as_user(large, "SELECT"):
         [step] = plan_migrations()
-    assert summarize(step) == "locked rewrite"
+    assert summarize_work(step) == "locked rewrite"
     assert "can't be tried on an empty copy: the account needs" in step["assumption"]
 
 
@@ -358,7 +355,10 @@ def test_user_without_global_privileges_can_probe(large: Books) -> None:
     large.add(ADD_STOCK)
     large.add(m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
     with as_user(large, "ALL"):
-        assert [summarize(step) for step in plan_migrations()] == ["instant", "scan"]
+        assert [summarize_work(step) for step in plan_migrations()] == [
+            "instant",
+            "scan",
+        ]
 
 
 def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(

@@ -107,7 +107,7 @@ def delete_last_migration(books: Books) -> None:
     books.project.path("shop", f"{books.count:04}_step").unlink()
 
 
-class Recipe(NamedTuple):
+class AvoidableCopy(NamedTuple):
     """An operation that copies its table, its advice, and what replaces it."""
 
     operation: Any
@@ -118,11 +118,11 @@ class Recipe(NamedTuple):
     is_only_for_mysql: bool = True
 
 
-def add(field: Field) -> m.AddField:
+def add_x(field: Field) -> m.AddField:
     return m.AddField("Book", "x", field)
 
 
-def alter(field: Field) -> m.AlterField:
+def alter_x(field: Field) -> m.AlterField:
     return m.AlterField("Book", "x", field)
 
 
@@ -138,63 +138,63 @@ def lower_title(*, db_persist: bool) -> Field:
 
 
 RECIPES = {
-    "positive": Recipe(
-        add(models.PositiveIntegerField(default=1)),
+    "positive": AvoidableCopy(
+        add_x(models.PositiveIntegerField(default=1)),
         "to add the check that x isn't negative",
         "Use an IntegerField",
-        [add(models.IntegerField(default=1))],
+        [add_x(models.IntegerField(default=1))],
     ),
-    "json": Recipe(
-        add(models.JSONField(default=dict)),
+    "json": AvoidableCopy(
+        add_x(models.JSONField(default=dict)),
         "with a default that is an expression",
         "Then migrate backfills the existing rows",
-        [add(models.JSONField(null=True)), alter(models.JSONField(default=dict))],
+        [add_x(models.JSONField(null=True)), alter_x(models.JSONField(default=dict))],
     ),
-    "text": Recipe(
-        add(models.TextField(db_default="none")),
+    "text": AvoidableCopy(
+        add_x(models.TextField(db_default="none")),
         "with a default that is an expression",
         "Use default instead of db_default. Add the field with null=True",
-        [add(models.TextField(null=True)), alter(models.TextField(default="none"))],
+        [add_x(models.TextField(null=True)), alter_x(models.TextField(default="none"))],
     ),
-    "expression": Recipe(
-        add(models.FloatField(db_default=Value(1.0) + 1)),
+    "expression": AvoidableCopy(
+        add_x(models.FloatField(db_default=Value(1.0) + 1)),
         "with a default that is an expression",
         "Then migrate backfills the existing rows",
         [
-            add(models.FloatField(null=True)),
-            alter(models.FloatField(db_default=Value(1.0) + 1)),
+            add_x(models.FloatField(null=True)),
+            alter_x(models.FloatField(db_default=Value(1.0) + 1)),
         ],
     ),
-    "nullable-expression": Recipe(
-        add(models.FloatField(null=True, db_default=Value(1.0) + 1)),
+    "nullable-expression": AvoidableCopy(
+        add_x(models.FloatField(null=True, db_default=Value(1.0) + 1)),
         "with a default that is an expression",
         "In a third migration, run a Backfill on the existing rows",
         [
-            add(models.FloatField(null=True)),
-            alter(models.FloatField(null=True, db_default=Value(1.0) + 1)),
+            add_x(models.FloatField(null=True)),
+            alter_x(models.FloatField(null=True, db_default=Value(1.0) + 1)),
             Backfill("Book", "x", value=Value(2.0)),
         ],
     ),
-    "foreign-key": Recipe(
-        add(relation(default=1)),
+    "foreign-key": AvoidableCopy(
+        add_x(relation(default=1)),
         "to check the foreign key x",
         "run a Backfill on it in a second migration",
-        [add(relation(null=True)), Backfill("Book", "x", value=Value(1))],
+        [add_x(relation(null=True)), Backfill("Book", "x", value=Value(1))],
         is_only_for_mysql=False,
     ),
-    "stored": Recipe(
-        add(lower_title(db_persist=True)),
+    "stored": AvoidableCopy(
+        add_x(lower_title(db_persist=True)),
         "to compute the stored generated column x",
         "Set db_persist=False",
-        [add(lower_title(db_persist=False))],
+        [add_x(lower_title(db_persist=False))],
         is_only_for_mysql=False,
     ),
-    "index-on-expression": Recipe(
+    "index-on-expression": AvoidableCopy(
         m.AddIndex("Book", models.Index(Lower("title"), name="lower")),
         "to build lower on an expression",
         "Add the expression as a GeneratedField",
         [
-            add(lower_title(db_persist=False)),
+            add_x(lower_title(db_persist=False)),
             m.AddIndex("Book", models.Index(fields=["x"], name="lower")),
         ],
     ),
@@ -257,7 +257,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
     books: Books, settings: Any, old: Field, new: Field, advised: Field | None
 ) -> None:
     make_large(books, settings, x=old)
-    books.add(alter(new))
+    books.add(alter_x(new))
     if "error[alter-type]" in check_migrations("--all"):
         books.correct(
             AlterField("Book", "x", new, Stage.PRE_DEPLOY),
@@ -283,12 +283,12 @@ def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
     books: Books, settings: Any
 ) -> None:
     make_large(books, settings)
-    books.add(add(models.TextField(default="")))
+    books.add(add_x(models.TextField(default="")))
     if is_mysql_9():
         with pytest.raises(CommandError, match="When the server has to copy"):
             migrate(PRE)
-        books.correct(add(models.TextField(null=True)))
-        books.add(alter(models.TextField(default="")))
+        books.correct(add_x(models.TextField(null=True)))
+        books.add(alter_x(models.TextField(default="")))
     deploy_while_clients_write(books, "INSERT INTO shop_book (title) VALUES ('old')")
 
 
@@ -296,11 +296,11 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
     books: Books, settings: Any
 ) -> None:
     books.deploy("'a'")
-    books.add(add(relation(null=True)))
+    books.add(add_x(relation(null=True)))
     migrate()
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    operation = alter(relation(null=True, default=1))
+    operation = alter_x(relation(null=True, default=1))
     books.add(operation)
     assert_advice_everywhere(
         "foreign key x, which Django adds again", "in the state_operations"
@@ -317,7 +317,7 @@ def test_each_cause_in_a_migration_has_its_own_advice(
 ) -> None:
     make_large(books, settings, x=models.IntegerField())
     check = models.CheckConstraint(condition=Q(x__gt=0), name="positive")
-    operations = [alter(models.SmallIntegerField()), m.AddConstraint("Book", check)]
+    operations = [alter_x(models.SmallIntegerField()), m.AddConstraint("Book", check)]
     books.add(*operations)
     assert_advice_everywhere("to change the type of x", 'db_column="x_new"')
     assert_advice_everywhere(
@@ -364,7 +364,7 @@ def test_conversion_is_not_advised_for_a_field_that_an_index_uses(
     books.deploy("'a', 1", options=options, x=models.IntegerField())
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    books.add(alter(models.BigIntegerField()))
+    books.add(alter_x(models.BigIntegerField()))
     assert_advice_everywhere("to change the type of x", "makemigrations can't convert")
 
 
@@ -435,12 +435,12 @@ def test_example_with_pt_online_schema_change_ends_with_the_schema_of_django(
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     if adds_column:
-        books.add(add(models.PositiveIntegerField(null=True)))
-        books.add(alter(models.PositiveIntegerField(default=1)))
+        books.add(add_x(models.PositiveIntegerField(null=True)))
+        books.add(alter_x(models.PositiveIntegerField(default=1)))
     else:
         books.project.write("shop", "0002_step", source)
         books.count += 1
-        books.add(add(models.IntegerField(default=1)))
+        books.add(add_x(models.IntegerField(default=1)))
         assert_advice_everywhere("the type of id", '"When the server has to copy"')
 
     [planned] = re.findall(r"ALTER TABLE `shop_book` (.*);", run_migrate(plan_command))
@@ -467,7 +467,7 @@ def test_fake_is_offered_only_if_it_records_nothing_else(
     books: Books, obstacle: str | None
 ) -> None:
     books.deploy("'a', 1", n=models.IntegerField(null=True))
-    operations = [add(models.IntegerField(null=True))]
+    operations = [add_x(models.IntegerField(null=True))]
     if obstacle == "postponed":
         books.add(m.RemoveField("Book", "n"))
     elif obstacle == "second operation":

@@ -22,7 +22,7 @@ CREATE = "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n 
 LONGER = "ALTER code TYPE varchar(20)"
 
 
-class Case(NamedTuple):
+class AlterAction(NamedTuple):
     """An action of ALTER TABLE, SQL that has run, and a statement that is planned."""
 
     action: str = LONGER
@@ -31,26 +31,30 @@ class Case(NamedTuple):
 
 
 SLOW_CASES = {
-    "child table": Case(preparation="CREATE TABLE novel () INHERITS (item)"),
-    "partial index": Case(preparation="CREATE INDEX ON item (n) WHERE code > 'a'"),
-    "invalid index": Case(
+    "child table": AlterAction(preparation="CREATE TABLE novel () INHERITS (item)"),
+    "partial index": AlterAction(
+        preparation="CREATE INDEX ON item (n) WHERE code > 'a'"
+    ),
+    "invalid index": AlterAction(
         preparation="CREATE INDEX ON item (code); "
         "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass"
     ),
-    "planned check": Case(planned=Statement("ALTER TABLE item ADD CHECK (code > 'a')")),
-    "planned rename": Case(
+    "planned check": AlterAction(
+        planned=Statement("ALTER TABLE item ADD CHECK (code > 'a')")
+    ),
+    "planned rename": AlterAction(
         planned=Statement.from_template(
             "ALTER TABLE %(old_table)s RENAME TO %(new_table)s",
             {"old_table": "draft", "new_table": "item"},
         )
     ),
-    "second statement": Case(f"{LONGER}; ALTER TABLE item ALTER n TYPE bigint"),
-    "volatile default": Case("ADD COLUMN luck float DEFAULT random()"),
-    "other source": Case("ALTER code TYPE text USING note::text"),
-    "integer to text": Case("ALTER n TYPE text"),
-    "numeric to text": Case("ALTER price TYPE text"),
-    "first limit": Case("ALTER note TYPE varchar(20)"),
-    "other scale": Case("ALTER price TYPE numeric(9, 4)"),
+    "second statement": AlterAction(f"{LONGER}; ALTER TABLE item ALTER n TYPE bigint"),
+    "volatile default": AlterAction("ADD COLUMN luck float DEFAULT random()"),
+    "other source": AlterAction("ALTER code TYPE text USING note::text"),
+    "integer to text": AlterAction("ALTER n TYPE text"),
+    "numeric to text": AlterAction("ALTER price TYPE text"),
+    "first limit": AlterAction("ALTER note TYPE varchar(20)"),
+    "other scale": AlterAction("ALTER price TYPE numeric(9, 4)"),
 }
 
 
@@ -60,7 +64,9 @@ def keeps_rows(action: str, forecast: Forecast) -> bool:
 
 
 @pytest.mark.parametrize("case", SLOW_CASES.values(), ids=SLOW_CASES)
-def test_change_that_reads_the_rows_is_not_accepted(database: None, case: Case) -> None:
+def test_change_that_reads_the_rows_is_not_accepted(
+    database: None, case: AlterAction
+) -> None:
     execute(CREATE)
     forecast = Forecast()
     assert keeps_rows(LONGER, forecast)

@@ -34,14 +34,14 @@ from tests.support.planned import read_plan
 pytestmark = only_servers
 
 
-def check(*arguments: str) -> str:
+def check_with(*arguments: str) -> str:
     output = StringIO()
     call_command("check", *arguments, stdout=output, stderr=output, no_color=True)
     return output.getvalue()
 
 
 def check_server() -> str:
-    return check("--deploy", "--database", "default", "--tag", "database")
+    return check_with("--deploy", "--database", "default", "--tag", "database")
 
 
 def get_codes(output: str) -> list[str]:
@@ -151,9 +151,9 @@ def test_server_that_cannot_be_examined_does_not_pass(database: None) -> None:
 @pytest.mark.usefixtures("model")
 def test_other_commands_do_not_examine_the_server(database: None) -> None:
     with CaptureQueriesContext(connection) as queries:
-        output = check() + check("--deploy")
+        output = check_with() + check_with("--deploy")
     assert not [query for query in queries if "_stat" in query["sql"]]
-    output += check("--database", "default")
+    output += check_with("--database", "default")
     errors = StringIO()
     call_command("migrate", skip_checks=False, stdout=errors, stderr=errors)
     assert get_codes(output + errors.getvalue()) == []

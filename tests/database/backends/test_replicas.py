@@ -59,7 +59,7 @@ def replication(_databases: None) -> Iterator[Replication]:
         leave_out(f"a server to start ({error})")
 
 
-class Site:
+class ReplicatedSite:
     """A project with a table of books, and its own database on both servers."""
 
     def __init__(self, project: Project, replication: Replication) -> None:
@@ -113,9 +113,9 @@ class Site:
 
 
 @pytest.fixture
-def site(project: Project, replication: Replication) -> Iterator[Site]:
+def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]:
     """A site whose replica has caught up."""
-    site = Site(project, replication)
+    site = ReplicatedSite(project, replication)
     replication.execute(replication.primary_port, f"CREATE DATABASE {site.name}")
     if VENDOR == "postgresql":
         site.on_primary("CREATE EXTENSION pg_stat_statements")
@@ -132,7 +132,7 @@ def site(project: Project, replication: Replication) -> Iterator[Site]:
     replication.resume()
 
 
-def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
+def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.replication.pause()
     assert f"{WAITING}\nAdd -v 2" in site.run("migrate", "--pre-deploy", "--plan")
@@ -158,7 +158,7 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: Site) -> None:
     ],
 )
 def test_each_run_fails_until_the_replica_has_caught_up(
-    site: Site, operation: Any
+    site: ReplicatedSite, operation: Any
 ) -> None:
     site.project.add("shop", "0002_change", [operation])
     site.replication.pause()
@@ -172,13 +172,15 @@ def test_each_run_fails_until_the_replica_has_caught_up(
 
 
 @only_postgresql
-def test_lag_does_not_hold_up_a_deployment_without_migrations(site: Site) -> None:
+def test_lag_does_not_hold_up_a_deployment_without_migrations(
+    site: ReplicatedSite,
+) -> None:
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
     assert f"{WAITING}... OK" in site.run("migrate", "--pre-deploy", "--wait", "0.1")
 
 
-def test_mirror_that_is_the_primary_is_not_waited_for(site: Site) -> None:
+def test_mirror_that_is_the_primary_is_not_waited_for(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.configure(PORT=site.primary["PORT"])
     assert WAITING not in site.run("migrate", "--pre-deploy", "--plan")
@@ -210,7 +212,9 @@ def test_a_test_run_has_no_replicas(
 @pytest.mark.parametrize(
     "failure", ["refuses", pytest.param("hangs", marks=only_postgresql)]
 )
-def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> None:
+def test_replica_that_is_down_gives_one_warning(
+    site: ReplicatedSite, failure: str
+) -> None:
     site.add_backfill()
     site.project.add(
         "shop",
@@ -233,14 +237,14 @@ def test_replica_that_is_down_gives_one_warning(site: Site, failure: str) -> Non
     assert "Applying shop.0003_remove" in output
 
 
-def test_server_that_is_no_replica_gives_a_warning(site: Site) -> None:
+def test_server_that_is_no_replica_gives_a_warning(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     keys = ("HOST", "PORT", "USER", "PASSWORD", "NAME")
     site.configure(**{key: connection.settings_dict[key] for key in keys})
     assert "so its lag is unknown" in site.run("migrate", "--pre-deploy")
 
 
-def test_wait_sees_the_queries_on_the_replica(site: Site) -> None:
+def test_wait_sees_the_queries_on_the_replica(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_remove", [m.RemoveField("Book", "code")])
     report = f"SELECT count({connection.ops.quote_name('code')}) FROM shop_book"
     site.on_replica(report)
@@ -259,7 +263,9 @@ def test_wait_sees_the_queries_on_the_replica(site: Site) -> None:
     )
 
 
-def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -> None:
+def test_backfill_slows_down_while_the_replica_lags_and_still_ends(
+    site: ReplicatedSite,
+) -> None:
     site.replication.pause()
     site.add_backfill()
     site.configure(IMPATIENT)
@@ -274,7 +280,7 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(site: Site) -
 
 @only_postgresql
 def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
-    site: Site,
+    site: ReplicatedSite,
 ) -> None:
     site.configure(IMPATIENT)
     site.replication.pause()
@@ -293,7 +299,7 @@ def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
 
 
 @only_postgresql
-def test_waiting_needs_no_privilege(site: Site) -> None:
+def test_waiting_needs_no_privilege(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.on_primary(
         f"CREATE ROLE {site.name} LOGIN; GRANT ALL ON SCHEMA public TO {site.name}"
@@ -310,7 +316,7 @@ def test_waiting_needs_no_privilege(site: Site) -> None:
 
 
 @only_mysql
-def test_waits_by_gtids(site: Site) -> None:
+def test_waits_by_gtids(site: ReplicatedSite) -> None:
     replication = site.replication
     if replication.kind == "mysql":  # MariaDB always has them.
         replication.enable_gtids()

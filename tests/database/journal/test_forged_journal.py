@@ -31,8 +31,8 @@ from tests.support.books import (
     only_servers,
     query,
     read_status,
+    run_advised_sql,
 )
-from tests.support.diagnostics import find_statements
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
@@ -70,8 +70,19 @@ DEFINITIONS: dict[EntryKind, dict[str, Any]] = {
 }
 # The fields of the model, and the objects that an administrator has added.
 TARGETS = [
-    *("id", "title", "isbn", "sequel_id", "next_isbn", "related", "title, isbn"),
-    *("by_hand", "by_hand_index", "by_hand_key", "audit", "positive", ""),
+    "id",
+    "title",
+    "isbn",
+    "sequel_id",
+    "next_isbn",
+    "related",
+    "title, isbn",
+    "by_hand",
+    "by_hand_index",
+    "by_hand_key",
+    "audit",
+    "positive",
+    "",
 ]
 
 
@@ -136,20 +147,13 @@ def read_objects() -> tuple[list[str], list[Any]]:
     return schema(), query(FIND_TRIGGERS)
 
 
-def follow(message: str) -> None:
-    statements = find_statements(message)
-    assert statements, message
-    for statement in statements:
-        execute(statement)
-
-
 def migrate_as_advised(*arguments: str) -> None:
     """Run ``migrate``, and delete the entries that it refuses until it succeeds."""
     while True:
         try:
             migrate(*arguments)
         except CommandError as error:
-            follow(str(error))
+            run_advised_sql(str(error))
         else:
             return
 
@@ -164,7 +168,7 @@ def assert_refused_until_deleted() -> None:
         call_command("backfill", verbosity=0)
     assert read_status()["warnings"] == [str(error.value)]
     assert "Next: Repair the journal" in migrate("--status")
-    follow(str(error.value))
+    run_advised_sql(str(error.value))
     migrate()
     assert read_objects() == before
 

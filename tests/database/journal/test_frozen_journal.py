@@ -53,7 +53,7 @@ TABLES = [
 ]
 
 
-def install(rollouts: list[Any], changes: list[Any]) -> None:
+def create_frozen_journal(rollouts: list[Any], changes: list[Any]) -> None:
     """Create the tables of 2.0, with these rows."""
     migration = m.Migration("journal", "syzygy")
     migration.operations = TABLES
@@ -109,7 +109,7 @@ def upgraded(books: Books) -> Books:
     deploy_three_releases(books)
     for table in JOURNAL:
         execute(f"DROP TABLE {table}")
-    install(FROZEN["rollouts"], FROZEN["changes"])
+    create_frozen_journal(FROZEN["rollouts"], FROZEN["changes"])
     execute("UPDATE django_migrations SET applied = '2026-01-01 00:00:00'")
     return books
 
@@ -131,7 +131,7 @@ def test_rollout_is_undone(upgraded: Books) -> None:
 
 def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> None:
     books.deploy()
-    install(FROZEN["rollouts"], FROZEN["other changes"])
+    create_frozen_journal(FROZEN["rollouts"], FROZEN["other changes"])
     status = read_status()
     assert not status["warnings"]
     assert len(status["temporary"]) == len(FROZEN["other changes"])

@@ -40,8 +40,10 @@ from tests.support.books import (
     only_servers,
     query,
     read_status,
+    roll_out,
+    run_advised_sql,
 )
-from tests.support.diagnostics import find_statements, find_warnings, read_warnings
+from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
@@ -64,11 +66,6 @@ CONVERSION = (
 )
 
 
-def roll_out() -> None:
-    migrate(PRE)
-    migrate()
-
-
 def refuse(*arguments: str) -> str:
     """Return the error of a command, which mustn't have changed anything."""
     before = snapshot(), [query(f"SELECT * FROM {table}") for table in JOURNAL]
@@ -77,14 +74,6 @@ def refuse(*arguments: str) -> str:
     after = snapshot(), [query(f"SELECT * FROM {table}") for table in JOURNAL]
     assert after == before
     return str(error.value)
-
-
-def follow(message: str) -> None:
-    """Run the SQL of a message."""
-    statements = find_statements(message)
-    assert statements, message
-    for statement in statements:
-        execute(statement)
 
 
 def back_up(tables: tuple[str, ...]) -> Callable[[], None]:
@@ -112,7 +101,7 @@ def restore_first_books() -> None:
     execute("INSERT INTO shop_book (title, code) VALUES ('a', '12')")
 
 
-def assert_finished(books: Books) -> None:
+def assert_nothing_is_next(books: Books) -> None:
     books.assert_same_as_django()
     assert read_status()["next"] == "Nothing."
     assert query("SELECT kind FROM syzygy_temporary_change") == []
@@ -184,12 +173,12 @@ def test_backup_without_the_journal_is_restored_during_a_rollout(
     # Otherwise nothing that the journal says is wrong.
     if release != "nullable field":
         assert refuse() == refuse(PRE)
-        follow(refuse(PRE))
+        run_advised_sql(refuse(PRE))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, code) VALUES ('old release', '1')")
     execute("DELETE FROM shop_book WHERE title = 'old release'")
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 def test_restore_leaves_a_newer_table_of_a_first_part(shop: Books) -> None:
@@ -198,9 +187,9 @@ def test_restore_leaves_a_newer_table_of_a_first_part(shop: Books) -> None:
     restore_first_books()
     assert "create shop_book.n by hand, or drop shop_shelf with" in refuse(PRE)
     execute("DROP TABLE shop_shelf")
-    follow(refuse(PRE))
+    run_advised_sql(refuse(PRE))
     roll_out()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @pytest.mark.parametrize("release", ["index and field", "first part"])
@@ -214,9 +203,9 @@ def test_journal_is_restored_from_the_middle_of_a_rollout(
     migrate()
     restore_journal()
     if release != "first part":
-        follow(refuse())
+        run_advised_sql(refuse())
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 def test_journal_is_restored_from_before_a_rollout(shop: Books) -> None:
@@ -238,9 +227,9 @@ def test_table_of_the_journal_is_missing(shop: Books) -> None:
     shop.add(REMOVE_CODE)
     with pytest.raises(CommandError, match="is missing") as error:
         migrate(PRE)
-    follow(str(error.value))
+    run_advised_sql(str(error.value))
     roll_out()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @only_mysql
@@ -252,7 +241,7 @@ def test_tables_are_restored_after_an_interruption(shop: Books) -> None:
     restore_first_books()
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @only_mysql
@@ -267,7 +256,7 @@ def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) ->
     assert "these tables were changed since: shop_book" in refuse()
     execute("ALTER TABLE shop_book ADD COLUMN size integer")
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 def test_models_of_other_databases_are_not_missed(shop: Books, settings: Any) -> None:
@@ -280,7 +269,7 @@ def test_models_of_other_databases_are_not_missed(shop: Books, settings: Any) ->
         CREATE_SHELF, m.CreateModel("View", [KEY], {"managed": False}), *CONVERSION
     )
     roll_out()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 class CreateModelElsewhere(m.CreateModel):
@@ -298,7 +287,7 @@ def test_table_with_a_quoted_name_is_not_missed(shop: Books) -> None:
     table = connection.ops.quote_name("shelf")
     shop.add(m.CreateModel("Shelf", [KEY], {"db_table": table}), *CONVERSION)
     roll_out()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 def test_initial_migration_is_recorded_again_with_fake_initial(shop: Books) -> None:
@@ -306,7 +295,7 @@ def test_initial_migration_is_recorded_again_with_fake_initial(shop: Books) -> N
     roll_out()
     migrate("press", "zero", "--fake")
     assert "press.0001_step... FAKED" in migrate("--fake-initial")
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 def test_nothing_to_do_reads_no_column(shop: Books) -> None:
@@ -363,7 +352,7 @@ def rewrite_history(books: Books, *, is_recorded_again: bool, **fields: Any) -> 
 def assert_leftovers_can_be_dropped(name: str, output: str) -> None:
     assert f"{name} stays" in read_warnings(output)
     assert f"Next: {name} stays" in migrate("--status")
-    follow(output)
+    run_advised_sql(output)
     assert not find_warnings(migrate())
     assert read_status()["next"] == "Nothing."
     execute("INSERT INTO shop_book (title) VALUES ('new')")
@@ -374,7 +363,7 @@ def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
     migrate(PRE)
     output = rewrite_history(shop, is_recorded_again=True, n=IntegerField(null=True))
     assert "the other fields may be incomplete" in output
-    follow(output)
+    run_advised_sql(output)
     assert 'run "migrate shop 0001_step"' in output
     assert not find_warnings(migrate("shop", "0001_step"))
     assert read_status()["next"] == "Nothing."
@@ -423,7 +412,7 @@ def test_advice_on_leftovers_spares_the_rest_of_their_rollout(books: Books) -> N
     fields = [KEY, ("code", char()), ("pages", IntegerField(null=True))]
     creation = m.CreateModel("Book", fields)
     books.project.add("shop", "0001_step", [creation], dependencies=[])
-    follow(migrate(PRE))
+    run_advised_sql(migrate(PRE))
     assert not [line for line in schema() if "title" in line]
     assert set(find_sync_triggers()) == triggers
     assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
@@ -474,7 +463,7 @@ def test_partially_applied_migration_is_edited(
     delete_file(shop, 2)
     shop.project.add("shop", "0002_step", CONVERSION)
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 # Messages.
@@ -555,7 +544,7 @@ def test_each_history_has_its_own_journal(
         migrate(PRE)
         execute("ALTER TABLE shop_book ALTER size DROP DEFAULT")
         message = refuse()
-    follow(message)
+    run_advised_sql(message)
     connection.close()
     assert find_journal_schemas() == ["public", "second"]
     assert len(read_status()["temporary"]) == 1
@@ -573,7 +562,7 @@ def test_journal_is_not_created_in_the_first_schema(
     with connected(shop, **second_schema):
         migrate(PRE)
     migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @only_postgresql
@@ -617,7 +606,7 @@ def test_function_of_a_restored_table_is_replaced(shop: Books) -> None:
     prepare_new_type(shop)
     restore_first_books()
     roll_out()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @only_postgresql
@@ -638,7 +627,7 @@ def test_next_login_finishes_the_rollout(
         migrate()
     sql = "SELECT has_table_privilege('public', 'syzygy_rollout', 'SELECT')"
     assert query(sql) == [(False,)]
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @only_postgresql
@@ -653,7 +642,7 @@ def test_owner_gets_grants_if_it_cannot_own_the_journal(
         migrate(PRE)
     with connected(shop, assume_role=second):
         migrate()
-    assert_finished(shop)
+    assert_nothing_is_next(shop)
 
 
 @pytest.mark.parametrize("moment", range(4))

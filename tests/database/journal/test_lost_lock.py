@@ -123,13 +123,13 @@ def test_nothing_changes_after_the_step_that_loses_the_lock(
     assert column("n") == [1, 1]
 
 
-def send_mail(*arguments: object) -> None:
+def must_not_run(*arguments: object) -> None:
     pytest.fail("No rollback can revert this.")
 
 
 def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
     books.add(ADD_STOCK)
-    books.add(m.RunPython(send_mail))
+    books.add(m.RunPython(must_not_run))
     with after_step("Add field", lose_locks), pytest.raises(CommandError, match=LOST):
         migrate()
 

@@ -22,6 +22,7 @@ from tests.support.books import (
     only_postgresql,
     query,
     rename_by_conversion,
+    roll_out,
 )
 from tests.support.fields import char
 
@@ -37,11 +38,6 @@ CONVERSION = (
 
 def add_nullable(books: Books, name: str) -> None:
     books.add(m.AddField("Book", name, IntegerField(null=True)))
-
-
-def roll_out() -> None:
-    migrate(PRE)
-    migrate()
 
 
 def roll_back(*argument: str) -> str:

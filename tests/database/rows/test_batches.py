@@ -39,6 +39,7 @@ from tests.support.books import (
     only_postgresql,
     only_servers,
     query,
+    seven,
 )
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session
@@ -48,10 +49,6 @@ from tests.support.processes import wait_until
 LOCKS_ROWS = r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
 READS: list[str] = []
 CALLS: list[int] = []
-
-
-def seven(book: Any) -> int:
-    return 7
 
 
 def count_unlocked(novel: Any) -> int:

@@ -78,7 +78,7 @@ def convert(field: Field, forwards: Any, backwards: Any) -> list[Any]:
 TO_NUMBER = convert(NUMBER, Cast("a", NUMBER), Cast("b", TEXT))
 
 
-def deploy(books: Books, field: Field, *values: str) -> None:
+def deploy_field(books: Books, field: Field, *values: str) -> None:
     """Add the field "a" in a rollout, which no later undo may revert."""
     books.deploy()
     books.add(m.AddField("Book", "a", field))
@@ -109,7 +109,7 @@ def assert_is_undone(before: object, first_step: list[str]) -> None:
 def test_loss_is_refused(
     books: Books, answer: str, follows_data_migration: bool
 ) -> None:
-    deploy(books, TEXT, "'007'", "'012'", "'123'", "NULL")
+    deploy_field(books, TEXT, "'007'", "'012'", "'123'", "NULL")
     before = schema()
     if follows_data_migration:
         books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
@@ -243,7 +243,7 @@ def test_column_with_another_type_than_its_field_loses_nothing(
 def test_sync_trigger_that_cannot_run_is_not_created(
     books: Books, values: list[str], expressions: tuple[Any, Any]
 ) -> None:
-    deploy(books, NUMBER, *values)
+    deploy_field(books, NUMBER, *values)
     before = schema()
     books.add(*convert(NUMBER, *expressions))
     with pytest.raises(CommandError, match=r'(?s)can\'t run.*F\("a"\)'):
@@ -278,7 +278,7 @@ def test_random_expression_is_refused_although_a_loss_is_accepted(books: Books) 
 def test_conversion_that_cannot_be_verified_is_undone(
     books: Books, first_step: list[str]
 ) -> None:
-    deploy(books, MOMENT, "NULL", "'2026-01-02'")
+    deploy_field(books, MOMENT, "NULL", "'2026-01-02'")
     before = schema()
     books.add(*convert(MOMENT, Coalesce("a", Now()), F("b")))
     books.project.ignore(LOSSY)
@@ -305,7 +305,7 @@ def test_stopped_conversion_is_undone(
     books: Books, statement: str, first_step: list[str]
 ) -> None:
     """The NULLs of the old field stay, although "backwards" would replace them."""
-    deploy(books, NUMBER, "NULL", "3")
+    deploy_field(books, NUMBER, "NULL", "3")
     before = schema()
     addition, *contraction = convert(NUMBER, F("a"), Coalesce("b", 0))
     books.add_pre_deploy(m.RunSQL("SELECT 'before the field'", ""))
@@ -379,7 +379,7 @@ def test_backfill_does_not_run_under_the_triggers_of_other_expressions(
 def test_undo_after_a_refusal_spares_the_live_release(
     books: Books, first_step: list[str]
 ) -> None:
-    deploy(books, NUMBER, "3")
+    deploy_field(books, NUMBER, "3")
     books.add(m.RenameField("Book", "title", "name"))
     with pytest.raises(CommandError, match="Nothing was applied"):
         migrate(PRE)
@@ -539,7 +539,7 @@ def test_generated_columns_follow_the_writes_of_both_releases(books: Books) -> N
             expression=F(name) * 2, output_field=NUMBER, db_persist=True
         )
 
-    deploy(books, NUMBER, "1", "1", "1")
+    deploy_field(books, NUMBER, "1", "1", "1")
     books.add(m.AddField("Book", "twice_a", twice("a")))
     migrate()
     addition, conversion, removal = rename_by_conversion("a", "b", NUMBER)

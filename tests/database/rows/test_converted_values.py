@@ -26,7 +26,7 @@ from tests.settings import VENDOR
 from tests.support.books import execute, only_mysql, only_postgresql
 from tests.support.fields import char, money
 from tests.support.project import Project
-from tests.support.rollout import Rollout, migrate
+from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
 
 
@@ -276,7 +276,7 @@ class Table:
         columns = dict(zip(self.names[OLD], fields, strict=True))
         # MySQL may skip an UPDATE that changes nothing but 1 to 1.0 in JSON.
         columns["version"] = models.IntegerField(default=0)
-        self.rollout = Rollout(project, columns, [])
+        self.rollout = BothReleases(project, columns, [])
 
     def make_field(self, template: Field) -> Field:
         field = template.clone()
@@ -375,9 +375,9 @@ def test_each_release_reads_what_the_other_has_written(
     table.convert(together=together)
     rollout.begin()
     table.write_with_both_releases()
-    migrate()
+    migrate_quietly()
     table.check(NEW)
     rollout.begin_undo()
     table.write_with_both_releases()
-    migrate("--undo")
+    migrate_quietly("--undo")
     table.check(OLD)

@@ -29,6 +29,7 @@ from tests.support.books import (
     only_postgresql,
     query,
     rename_by_conversion,
+    roll_out,
 )
 from tests.support.clusters import Clusters
 from tests.support.fields import money
@@ -82,11 +83,6 @@ def prepare(books: Books, name: str, row_count: int) -> None:
         books.add(*operations, atomic=not isinstance(operations[0], Backfill))
 
 
-def deploy() -> None:
-    migrate(PRE)
-    migrate()
-
-
 reads: list[int] = []
 
 
@@ -108,7 +104,7 @@ def test_batch_reads_only_its_range_of_keys(
     settings.MIGRATION_BACKFILL_PAUSE = f"{__name__}.count_reads"
     reads.clear()
     with pytest.raises(KeyboardInterrupt):
-        deploy()
+        roll_out()
     # A batch has at most 210 rows, and several queries.
     assert max(later - earlier for earlier, later in pairwise(reads[2:])) < 5000
 
@@ -127,7 +123,7 @@ def test_query_of_all_rows_has_no_statement_timeout(books: Books, name: str) -> 
         return run(sql, *arguments)
 
     with connection.execute_wrapper(note_timeout):
-        deploy()
+        roll_out()
     assert timeouts
     assert [sql for sql in timeouts if timeouts[sql] == "1h"] == []
     assert query("SHOW statement_timeout") == [("1h",)]

@@ -185,7 +185,7 @@ def test_additional_call_leaves_no_trace(books: Books) -> None:
     assert column("calls") == [2, 0]
 
 
-def make_token(book: Any) -> str:
+def make_random_token(book: Any) -> str:
     CALLS.append(book.pk)
     return uuid4().hex[:20]
 
@@ -194,7 +194,9 @@ def test_function_that_ignores_its_field_is_called_once_for_each_row(
     books: Books,
 ) -> None:
     books.deploy("'a'", "'b'")
-    books.add(Backfill("Book", "title", from_row=make_token, where=Q()), atomic=False)
+    books.add(
+        Backfill("Book", "title", from_row=make_random_token, where=Q()), atomic=False
+    )
     CALLS.clear()
     migrate()
     assert CALLS == [1, 2]

@@ -55,6 +55,7 @@ from tests.support.books import (
     query,
     read_status,
     rename_by_conversion,
+    seven,
 )
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session, press_ctrl_c
@@ -74,10 +75,6 @@ CONVERT = ConvertFields(
     "Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}
 )
 REMOVE = m.RemoveField("Book", "code")
-
-
-def seven(book: Any) -> int:
-    return 7
 
 
 @each_freeze

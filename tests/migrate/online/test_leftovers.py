@@ -60,7 +60,7 @@ def prebuilt() -> list[str]:
     ]
 
 
-def deploy() -> list[str]:
+def deploy_as_planned() -> list[str]:
     """Run both stages, and return the statements that had to read a table."""
     with recording_ddl() as sent:
         migrate_as_planned("--pre-deploy", verbosity=0)
@@ -114,7 +114,7 @@ def test_migrate_adopts_what_was_built(large: Books, operation: Any) -> None:
     leave_prebuilt_objects()
     assert applied() == ["0001"]
     large.execute_in_both(INSERT.format(3))
-    assert deploy() == []
+    assert deploy_as_planned() == []
     large.assert_same_as_django()
 
 
@@ -132,7 +132,7 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
     books.add(m.AlterField("Book", "id", BigIntegerField(primary_key=True)))
     leave_prebuilt_objects()
     books.execute_in_both("INSERT INTO shop_book VALUES (3, 'c', 2)")
-    assert deploy() == []
+    assert deploy_as_planned() == []
     books.assert_same_as_django()
 
 
@@ -157,7 +157,7 @@ def test_prebuilt_objects_survive_an_unrelated_deployment(large: Books) -> None:
         migrate("--pre-deploy")
         migrate()
     assert prebuilt() == ["shadow column of a type change", "prebuilt index"]
-    assert deploy() == []
+    assert deploy_as_planned() == []
     large.assert_same_as_django()
 
 

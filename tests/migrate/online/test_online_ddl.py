@@ -41,11 +41,12 @@ from syzygy import signals
 from tests.settings import VENDOR
 from tests.support.books import is_mariadb, only_mysql, only_postgresql
 from tests.support.fields import brand, char
+from tests.support.interference import Killed
 from tests.support.kills import before_each_change
 from tests.support.postgresql import IS_PSYCOPG2
 from tests.support.processes import wait_until
 from tests.support.project import Project
-from tests.support.rollout import migrate
+from tests.support.rollout import migrate_quietly
 from tests.support.schema import schema
 
 pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="it has no locks of tables")
@@ -56,7 +57,7 @@ ID = ("id", BigAutoField(primary_key=True))
 ROWS = 2_000 if VENDOR == "postgresql" else 20_000
 
 
-def unique(*fields: str, **options: Any) -> m.AddConstraint:
+def add_only_one(*fields: str, **options: Any) -> m.AddConstraint:
     return m.AddConstraint(
         "Order", UniqueConstraint(fields=fields, name="only_one", **options)
     )
@@ -69,10 +70,10 @@ CHANGES: dict[str, list[Any]] = {
             "Order", Index(fields=["note"], name="some", condition=Q(note="it's 5 %"))
         )
     ],
-    "unique": [unique("number", "note")],
-    "unique-deferrable": [unique("number", deferrable=Deferrable.DEFERRED)],
-    "unique-partial": [unique("number", condition=Q(number__gt=5))],
-    "unique-nulls": [unique("number", "note", nulls_distinct=False)],
+    "unique": [add_only_one("number", "note")],
+    "unique-deferrable": [add_only_one("number", deferrable=Deferrable.DEFERRED)],
+    "unique-partial": [add_only_one("number", condition=Q(number__gt=5))],
+    "unique-nulls": [add_only_one("number", "note", nulls_distinct=False)],
     "unique-together": [m.AlterUniqueTogether("Order", {("number", "note")})],
     "check": [
         m.AddConstraint(
@@ -189,7 +190,7 @@ def shop(project: Project, database: None, settings: Any) -> Project:
         index["indexes"].pop()
     brands = m.CreateModel("Brand", [ID, ("note", char(100, null=True))])
     project.add("shop", "0001_initial", [brands, m.CreateModel("Order", fields, index)])
-    migrate()
+    migrate_quietly()
     numbers = f"generate_series(1, {ROWS}) AS n"
     if VENDOR == "mysql":
         many = "information_schema.collations a, information_schema.collations b"
@@ -197,19 +198,19 @@ def shop(project: Project, database: None, settings: Any) -> Project:
             f"(SELECT row_number() OVER () AS n FROM {many} LIMIT {ROWS}) AS numbers"
         )
     if VENDOR == "postgresql":
-        run("ALTER TABLE shop_order SET (fillfactor = 10)")
-    run("INSERT INTO shop_brand (id) VALUES (1)")
+        fetch_one("ALTER TABLE shop_order SET (fillfactor = 10)")
+    fetch_one("INSERT INTO shop_brand (id) VALUES (1)")
     note = "nullif(repeat('x', mod(n, 99)), '')"
-    run(
+    fetch_one(
         "INSERT INTO shop_order (number, note, price) "
         f"SELECT n, {note}, 1.5 FROM {numbers}"
     )
     if VENDOR == "postgresql":
-        run("ALTER TABLE shop_order RESET (fillfactor)")
+        fetch_one("ALTER TABLE shop_order RESET (fillfactor)")
     return project
 
 
-def run(sql: str) -> Any:
+def fetch_one(sql: str) -> Any:
     with connection.cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchone() if cursor.description else None
@@ -219,10 +220,6 @@ def schema_of_django(*targets: tuple[str, str]) -> list[str]:
     executor = MigrationExecutor(connections["other"])
     executor.migrate(targets or executor.loader.graph.leaf_nodes())
     return schema("other")
-
-
-class Killed(BaseException):
-    """Stands for a kill: nothing handles it, and the server rolls back."""
 
 
 @contextmanager
@@ -256,11 +253,11 @@ def migrate_in_pieces(*arguments: str) -> None:
     while VENDOR == "postgresql":  # The others can't undo what was done.
         try:
             with before_each_change(kill):
-                migrate(*arguments)
+                migrate_quietly(*arguments)
             break
         except Killed:
             pass
-    migrate(*arguments)
+    migrate_quietly(*arguments)
 
 
 # PostgreSQL cuts off the names of these unique constraints. On a big table, Django
@@ -284,16 +281,16 @@ def test_schema_is_that_of_django(name: str, shop: Project) -> None:
     migrate_in_pieces()
     look = forget_names if name in NAMED_BY_DJANGO else list
     assert look(schema()) == look(schema_of_django())
-    assert run("SELECT count(*) FROM shop_order") == (ROWS,)
+    assert fetch_one("SELECT count(*) FROM shop_order") == (ROWS,)
     if "RemoveField" not in repr(operations):  # Its column would lack values.
-        migrate("shop", "0001")
+        migrate_quietly("shop", "0001")
         assert schema() == schema_of_django(("shop", "0001_initial"))
 
 
 @only_postgresql
 def test_type_and_not_null_change_together_as_with_django(shop: Project) -> None:
     shop.add("shop", "0002_change", CHANGES["type-and-not-null"])
-    migrate()
+    migrate_quietly()
     assert schema() == schema_of_django()
 
 
@@ -306,7 +303,7 @@ def test_online_ddl_works_with_prepared_statements(
     monkeypatch.setitem(connection.settings_dict, "OPTIONS", options)
     connection.close()
     shop.add("shop", "0002_change", CHANGES["field-unique"] + CHANGES["relation"])
-    migrate()
+    migrate_quietly()
     connection.close()
 
 
@@ -316,7 +313,7 @@ def test_keys_are_exchanged_in_the_order_of_writers(shop: Project) -> None:
     shop.add("shop", "0002_change", CHANGES["type-of-key"][::-1])
     statements: list[str] = []
     with observed(statements.append):
-        migrate()
+        migrate_quietly()
     assert 'LOCK TABLE "shop_brand", "shop_order"' in statements
 
 
@@ -350,9 +347,9 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     )
     other = connection.copy()
     if role:  # The server doesn't tell it what others do.
-        run(f"GRANT ALL ON SCHEMA public TO {role}")
+        fetch_one(f"GRANT ALL ON SCHEMA public TO {role}")
         for table in connection.introspection.table_names():
-            run(f"ALTER TABLE {table} OWNER TO {role}")
+            fetch_one(f"ALTER TABLE {table} OWNER TO {role}")
         monkeypatch.setitem(connection.settings_dict, "OPTIONS", {"assume_role": role})
         connection.close()
     with closing(other), other.cursor() as cursor:
@@ -367,16 +364,16 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     assert "Applying shop.0002_line..." in text
     connection.close()
     assert schema() == schema_of_django()
-    assert run("SELECT count(*) FROM django_migrations WHERE name = '0002_line'") == (
-        1,
-    )
+    assert fetch_one(
+        "SELECT count(*) FROM django_migrations WHERE name = '0002_line'"
+    ) == (1,)
 
 
 @only_postgresql
 def test_table_that_grows_during_a_lock_wait_gets_its_index_online(
     shop: Project,
 ) -> None:
-    run("TRUNCATE shop_order, shop_brand CASCADE")
+    fetch_one("TRUNCATE shop_order, shop_brand CASCADE")
     shop.add(
         "shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))]
     )
@@ -411,9 +408,13 @@ def test_lock_timeout_is_reset(shop: Project) -> None:
         "0002_size",
         [m.AddField("Order", "size", IntegerField(null=True)), note],
     )
-    expected = run(f"SELECT {limit}")
-    migrate()
-    assert run("SELECT max(id) FROM shop_brand") == expected == run(f"SELECT {limit}")
+    expected = fetch_one(f"SELECT {limit}")
+    migrate_quietly()
+    assert (
+        fetch_one("SELECT max(id) FROM shop_brand")
+        == expected
+        == fetch_one(f"SELECT {limit}")
+    )
 
 
 def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
@@ -428,8 +429,8 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
         cursor.execute("BEGIN")
         cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
         with pytest.raises(CommandError, match="Gave up waiting for a lock"):
-            migrate()
-    migrate()
+            migrate_quietly()
+    migrate_quietly()
     assert schema() == schema_of_django()
 
 
@@ -438,7 +439,7 @@ def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
     sql = f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
     shop.add("shop", "0002_gone", [m.RunSQL(sql), m.CreateModel("Later", [])])
     with pytest.raises(CommandError, match=r"shop\.0002_gone: Raw SQL operation"):
-        migrate()
+        migrate_quietly()
     connection.close()
     assert "shop_later" not in connection.introspection.table_names()
     assert ("shop", "0002_gone") not in MigrationRecorder(
@@ -470,7 +471,7 @@ class Migration(migrations.Migration):
     )
     expected = "(?s)lost the migration lock.*a statement has failed"
     with pytest.raises(CommandError, match=expected):
-        migrate()
+        migrate_quietly()
     assert "shop_later" not in connection.introspection.table_names()
 
 
@@ -480,7 +481,7 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
     """All rows are read before the transaction, and late NULLs are backfilled too."""
     if table != "shop_order":
         move = "CREATE SCHEMA other; ALTER TABLE shop_order SET SCHEMA other"
-        run(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
+        fetch_one(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
         there = m.SeparateDatabaseAndState(
             state_operations=[m.AlterModelTable("Order", table)]
         )
@@ -496,9 +497,9 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
                 cursor.execute(f"INSERT INTO {table} (number, price) VALUES (0, 0)")
 
     with observed(see):
-        migrate()
+        migrate_quietly()
     assert words == {"CONCURRENTLY": 5, "NOT VALID": 3, "VALIDATE": 3}
-    run("DROP SCHEMA IF EXISTS other CASCADE")
+    fetch_one("DROP SCHEMA IF EXISTS other CASCADE")
 
 
 @only_postgresql
@@ -517,11 +518,11 @@ def test_long_locks_are_named(
 @only_postgresql
 def test_violated_constraint_is_named_and_leaves_nothing_behind(shop: Project) -> None:
     """The message tells the name of the constraint, and nothing is left over."""
-    run("UPDATE shop_order SET number = 1 WHERE number = 2")
+    fetch_one("UPDATE shop_order SET number = 1 WHERE number = 2")
     shop.add("shop", "0002_unique", CHANGES["unique-deferrable"])
     before = schema()
     with pytest.raises(CommandError, match='"only_one"'):
-        migrate()
+        migrate_quietly()
     assert schema() == before
 
 
@@ -547,20 +548,20 @@ def test_dropped_prebuilt_object_stops_the_migration_and_is_rebuilt_online(
 
     def drop(description: str, **kwargs: Any) -> None:
         if description.startswith(CHANGES[change][0].describe()):
-            run(drop_sql.format(builds[0]))
+            fetch_one(drop_sql.format(builds[0]))
 
     message = f"(?s)The {missing}.* missing .* wasn't applied.*Run migrate again"
     signals.pre_step.connect(drop)
     try:
         with observed(note_build), pytest.raises(CommandError, match=message):
-            migrate()
+            migrate_quietly()
     finally:
         signals.pre_step.disconnect(drop)
     assert schema() == before
     lost = builds[0]
     builds.clear()
     with observed(note_build):
-        migrate()
+        migrate_quietly()
     assert lost in builds
     assert schema() == schema_of_django()
 
@@ -569,7 +570,7 @@ def test_dropped_prebuilt_object_stops_the_migration_and_is_rebuilt_online(
 def test_migration_may_drop_its_own_prebuilt_object(shop: Project) -> None:
     removal = m.RemoveIndex("Order", "by_number")
     shop.add("shop", "0002_change", [*CHANGES["index"], removal, *CHANGES["index"]])
-    migrate()
+    migrate_quietly()
     assert schema() == schema_of_django()
 
 
@@ -595,7 +596,7 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
         "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
     )
     with full_disk():
-        migrate()
+        migrate_quietly()
     shop.path("shop", "0002_change").unlink()
     call_command("migrate")
     assert "left temporary objects on shop_order. To finish" in capsys.readouterr().out
@@ -610,12 +611,12 @@ def test_shadow_column_stays_unless_a_target_in_its_app_is_named(shop: Project) 
         "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
     )
     with full_disk():
-        migrate()
+        migrate_quietly()
     interrupted = schema()
-    migrate("press", "zero")
+    migrate_quietly("press", "zero")
     assert schema() == interrupted
-    migrate("--fake")
-    migrate()
+    migrate_quietly("--fake")
+    migrate_quietly()
     assert schema() == interrupted
 
 
@@ -624,35 +625,35 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
     """A trigger that knows the old name of a column would make each INSERT fail."""
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
     with full_disk():
-        migrate()
+        migrate_quietly()
     shop.path("shop", "0002_change").unlink()
     names = [
         m.RenameField("Order", "number", "amount"),
         m.RemoveField("Order", "price"),
     ]
     shop.add("shop", "0002_names", names)
-    migrate()
-    run("INSERT INTO shop_order (amount) VALUES (1)")
+    migrate_quietly()
+    fetch_one("INSERT INTO shop_order (amount) VALUES (1)")
     assert schema() == schema_of_django()
 
 
 @only_postgresql
 def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     """The table isn't found by its name, so its columns are altered uninspected."""
-    run("CREATE SCHEMA far")
+    fetch_one("CREATE SCHEMA far")
     options = {"db_table": 'far"."away'}
     shop.add(
         "shop", "0002_far", [m.CreateModel("Far", [ID, ("n", IntegerField())], options)]
     )
-    migrate()
+    migrate_quietly()
     shop.add("shop", "0003_n", [m.AlterField("Far", "n", BigIntegerField())])
-    migrate("--pre-deploy")
+    migrate_quietly("--pre-deploy")
     try:
-        assert run(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (
+        assert fetch_one(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (
             10**10,
         )
     finally:
-        run("DROP SCHEMA far CASCADE")
+        fetch_one("DROP SCHEMA far CASCADE")
 
 
 @only_postgresql
@@ -662,14 +663,14 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
     """The column that the first attempt has added is in the way."""
     shop.add("shop", "0002_change", CHANGES["field-unique"])
     with full_disk():
-        migrate()
+        migrate_quietly()
     shop.path("shop", "0002_change").unlink()
     shop.add(
         "shop",
         "0002_code",
         [m.AddField("Order", "code", char(100, default="it's 5 %"))],
     )
-    migrate()
+    migrate_quietly()
     assert schema() == schema_of_django()
 
 
@@ -680,14 +681,14 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     again = m.AddField("Order", "number", IntegerField(null=True))
     shop.add("shop", "0002_again", [m.RenameField("Order", "number", "amount"), again])
-    migrate("--pre-deploy")
-    migrate()
+    migrate_quietly("--pre-deploy")
+    migrate_quietly()
     assert schema() == schema_of_django()
 
 
 @only_postgresql
 def test_obstacles_are_named(shop: Project, capsys: pytest.CaptureFixture[str]) -> None:
-    run("GRANT SELECT (price) ON shop_order TO PUBLIC")
+    fetch_one("GRANT SELECT (price) ON shop_order TO PUBLIC")
     shop.add("shop", "0002_change", CHANGES["type-of-columns"])
     call_command("migrate")
     assert (
@@ -707,11 +708,11 @@ def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
 
     before = schema()
     shop.add("shop", "0002_brand", [m.RemoveField("Order", "old_brand")])
-    migrate("--pre-deploy")
+    migrate_quietly("--pre-deploy")
     with observed(kill), pytest.raises(Killed):
-        migrate("shop", "0001")
+        migrate_quietly("shop", "0001")
     connection.close()
-    migrate("shop", "0001")
+    migrate_quietly("shop", "0001")
     assert schema() == before
 
 
@@ -729,18 +730,18 @@ def test_killed_index_build_leaves_no_invalid_index_after_the_next_run(
         process = shop.processes.start(
             "migrate", "shop", environment=shop.environment(), outputs=(output, output)
         )
-        wait_until(lambda: run("SELECT 1 FROM pg_index WHERE NOT indisvalid"))
+        wait_until(lambda: fetch_one("SELECT 1 FROM pg_index WHERE NOT indisvalid"))
         process.signal(SIGKILL)
         process.end()
-        run(
+        fetch_one(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
             "WHERE query ~ '^CREATE UNIQUE'"
         )
     if change == "another":
         shop.path("shop", "0002_change").unlink()
         shop.add("shop", "0002_other", CHANGES["field-indexed"])
-    migrate()
-    migrate("shop", f"0002_{'change' if change == 'same' else 'other'}")
+    migrate_quietly()
+    migrate_quietly("shop", f"0002_{'change' if change == 'same' else 'other'}")
     assert schema() == schema_of_django()
 
 
@@ -757,6 +758,6 @@ def test_sql_that_cannot_run_in_a_transaction_is_not_wrapped_in_one(
 ) -> None:
     """It can't run in one, so nothing may be wrapped around it."""
     shop.add("shop", "0002_sql", [m.RunSQL(sql)], atomic=False)
-    migrate()
+    migrate_quietly()
     schema_of_django()
     assert schema() == schema("other")

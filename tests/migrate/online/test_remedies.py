@@ -60,7 +60,7 @@ def shop(books: Books, settings: Any) -> Books:
     return books
 
 
-def deploy() -> None:
+def deploy_with_writer() -> None:
     """Run both stages, while a client writes between their transactions."""
     with other_session() as client:
         client("SET lock_timeout = '10s'")
@@ -144,7 +144,7 @@ def test_migration_deploys_after_the_remedy(
         assert remedy in text
     for number, migration in enumerate(after, start=2):
         write(shop, number, *migration)
-    deploy()
+    deploy_with_writer()
 
 
 def test_lock_of_a_new_auto_field_can_only_be_accepted(shop: Books) -> None:
@@ -206,7 +206,7 @@ def test_migration_deploys_once_it_is_split_as_advised(
     message = refusal()
     assert "Nothing was applied." in message
     split_as_advised(shop, message, operations)
-    deploy()
+    deploy_with_writer()
 
 
 def test_causes_outside_of_the_migration_can_be_removed(
@@ -221,7 +221,7 @@ def test_causes_outside_of_the_migration_can_be_removed(
     execute("GRANT SELECT (pages) ON shop_book TO PUBLIC")
     assert "Remove that cause by hand" in refusal()
     execute("REVOKE SELECT (pages) ON shop_book FROM PUBLIC")
-    deploy()
+    deploy_with_writer()
 
 
 def test_backfill_deploys_once_the_table_has_a_primary_key(shop: Books) -> None:
@@ -229,7 +229,7 @@ def test_backfill_deploys_once_the_table_has_a_primary_key(shop: Books) -> None:
     write(shop, 2, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
     assert "Give the table a primary key first." in migrate("--plan")
     execute("ALTER TABLE shop_book ADD PRIMARY KEY (id)")
-    deploy()
+    deploy_with_writer()
 
 
 def test_type_change_deploys_once_it_can_be_probed(shop: Books) -> None:
@@ -242,7 +242,7 @@ def test_type_change_deploys_once_it_can_be_probed(shop: Books) -> None:
     finally:
         execute(f"GRANT TEMPORARY ON DATABASE {database} TO PUBLIC")
     with shop.as_owner():
-        deploy()
+        deploy_with_writer()
 
 
 def test_long_lock_is_reported_with_the_other_problems(shop: Books) -> None:

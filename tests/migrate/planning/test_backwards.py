@@ -33,71 +33,71 @@ def count_up(apps: Any, schema_editor: Any) -> None:
         book.save()
 
 
-def add(field: models.Field) -> m.AddField:
+def add_n(field: models.Field) -> m.AddField:
     return m.AddField("book", "n", field)
 
 
-def alter(field: models.Field) -> m.AlterField:
+def alter_n(field: models.Field) -> m.AlterField:
     return m.AlterField("book", "n", field)
 
 
 REQUIRED = models.IntegerField(default=5)
-ALLOW_NULL = alter(models.IntegerField(null=True))
+ALLOW_NULL = alter_n(models.IntegerField(null=True))
 
 # The operations of the target, and of each of the migrations that are reverted.
 HISTORIES: dict[str, list[list[Any]]] = {
     "constraint-beside-the-new-field": [
         [],
-        [add(REQUIRED), m.AddConstraint("book", CHECK)],
+        [add_n(REQUIRED), m.AddConstraint("book", CHECK)],
         [ALLOW_NULL],
     ],
     "function-that-reads-the-field": [
         [],
-        [add(REQUIRED)],
+        [add_n(REQUIRED)],
         [m.RunPython(m.RunPython.noop, count_up)],
         [ALLOW_NULL],
     ],
     "sql-that-reads-the-field": [
         [],
-        [add(REQUIRED)],
+        [add_n(REQUIRED)],
         [m.RunSQL("", "UPDATE shop_book SET title = n")],
         [ALLOW_NULL],
     ],
     "default-that-the-target-lacks": [
-        [add(models.IntegerField())],
-        [alter(REQUIRED)],
+        [add_n(models.IntegerField())],
+        [alter_n(REQUIRED)],
         [ALLOW_NULL],
     ],
     "default-with-a-percent-sign": [
-        [add(models.CharField(max_length=9, default="100%"))],
-        [alter(models.CharField(max_length=9, null=True))],
+        [add_n(models.CharField(max_length=9, default="100%"))],
+        [alter_n(models.CharField(max_length=9, null=True))],
     ],
     "removed-field-of-another-type": [
         [],
-        [add(models.IntegerField(default=1))],
-        [alter(models.CharField(max_length=9, default="1"))],
+        [add_n(models.IntegerField(default=1))],
+        [alter_n(models.CharField(max_length=9, default="1"))],
         [m.RemoveField("book", "n")],
     ],
     "text-that-was-a-slug": [
-        [add(models.SlugField(null=True))],
-        [alter(models.TextField(null=True))],
+        [add_n(models.SlugField(null=True))],
+        [alter_n(models.TextField(null=True))],
     ],
     "text-that-had-an-index": [
-        [add(models.CharField(max_length=9, null=True)), m.AddIndex("book", INDEX)],
-        [m.RemoveIndex("book", "by_n"), alter(models.TextField(null=True))],
+        [add_n(models.CharField(max_length=9, null=True)), m.AddIndex("book", INDEX)],
+        [m.RemoveIndex("book", "by_n"), alter_n(models.TextField(null=True))],
     ],
     "text-that-had-an-index-earlier": [
-        [add(models.CharField(max_length=9, null=True, db_index=True))],
-        [alter(models.CharField(max_length=9, null=True))],
-        [alter(models.TextField(null=True))],
+        [add_n(models.CharField(max_length=9, null=True, db_index=True))],
+        [alter_n(models.CharField(max_length=9, null=True))],
+        [alter_n(models.TextField(null=True))],
     ],
     "source-of-a-generated-field": [
-        [add(models.IntegerField(null=True)), m.AddField("book", "double", DOUBLE)],
-        [m.RemoveField("book", "double"), alter(models.BigIntegerField(null=True))],
+        [add_n(models.IntegerField(null=True)), m.AddField("book", "double", DOUBLE)],
+        [m.RemoveField("book", "double"), alter_n(models.BigIntegerField(null=True))],
     ],
     "target-of-a-foreign-key": [
         [
-            add(models.IntegerField(null=True, unique=True)),
+            add_n(models.IntegerField(null=True, unique=True)),
             m.AddField(
                 "book",
                 "author",
@@ -151,7 +151,7 @@ def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
 
 def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
     books.deploy("'a', 1", n=models.IntegerField(unique=True))
-    books.add(alter(models.IntegerField()))
+    books.add(alter_n(models.IntegerField()))
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 1)")
     assert migrate("shop", "0001").count("Restore UNIQUE on shop_book.n") == 1
@@ -167,8 +167,8 @@ def insert_as_old_release(apps: Any, schema_editor: Any) -> None:
     [
         [ALLOW_NULL],
         [m.RemoveField("book", "n")],
-        [alter(models.IntegerField(default=6)), m.RemoveField("book", "n")],
-        [alter(models.IntegerField()), m.RemoveField("book", "n")],
+        [alter_n(models.IntegerField(default=6)), m.RemoveField("book", "n")],
+        [alter_n(models.IntegerField()), m.RemoveField("book", "n")],
     ],
     ids=["nullable", "removed", "altered", "without-default"],
 )
@@ -176,7 +176,7 @@ def test_old_release_inserts_during_the_second_command(
     books: Books, later: list[Any]
 ) -> None:
     books.deploy()
-    books.add(add(REQUIRED))
+    books.add(add_n(REQUIRED))
     books.add(m.RunPython(m.RunPython.noop, insert_as_old_release))
     for operation in later:
         books.add(operation)
@@ -195,7 +195,7 @@ def clear_words(apps: Any, schema_editor: Any) -> None:
 @only_servers
 def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
     books.deploy("'a', 1", n=models.IntegerField(null=True))
-    books.add(alter(char(null=True)), m.RunPython(m.RunPython.noop, clear_words))
+    books.add(alter_n(char(null=True)), m.RunPython(m.RunPython.noop, clear_words))
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 'many')")
     books.count_as_large()
@@ -224,7 +224,7 @@ def test_new_release_inserts_between_two_reverted_migrations(
 @only_servers
 def test_column_is_not_made_required_just_before_it_is_dropped(books: Books) -> None:
     books.deploy("'a'")
-    books.add(add(REQUIRED))
+    books.add(add_n(REQUIRED))
     books.add(ALLOW_NULL)
     migrate()
     with recording_ddl() as sent:

@@ -38,7 +38,7 @@ def _few_apps(_server: None, settings: Any, database: None) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
 
 
-def pre_deploy(project: Project, operation: Any) -> Any:
+def pre_deploy_wide_model(project: Project, operation: Any) -> Any:
     """Begin a rollout, and return the old release's manager of a wide model."""
     fields: dict[str, Any] = {
         f"Product.delivery_detail_{number}": IntegerField(null=True)
@@ -54,7 +54,7 @@ def pre_deploy(project: Project, operation: Any) -> Any:
     return products
 
 
-def find_warnings() -> list[str]:
+def find_blind_spots() -> list[str]:
     """End the rollout, and return the lines about the wait."""
     output = migrate("--wait", "0.1")
     assert migrate("--check") == ""
@@ -71,7 +71,7 @@ def filter_by_join(products: Any) -> None:
     list(products.filter(**conditions).filter(brand__note="a").values("pk"))
 
 
-def insert(products: Any) -> None:
+def create_product(products: Any) -> None:
     products.create()
 
 
@@ -80,34 +80,34 @@ def insert(products: Any) -> None:
     [
         (REMOVAL, read_joined, True),
         (REMOVAL, filter_by_join, True),
-        (ADDITION, insert, True),
+        (ADDITION, create_product, True),
         # The INSERT is about another table, and a SELECT needs no default.
-        (REMOVAL, insert, False),
+        (REMOVAL, create_product, False),
         (ADDITION, read_joined, False),
     ],
 )
 def test_query_that_is_cut_off_is_named_if_it_may_hide_a_use(
     project: Project, operation: Any, serve: Callable[[Any], None], is_blind: bool
 ) -> None:
-    serve(pre_deploy(project, operation))
-    warnings = find_warnings()
+    serve(pre_deploy_wide_model(project, operation))
+    warnings = find_blind_spots()
     assert len(warnings) == int(is_blind)
     assert all(CUT_OFF in line for line in warnings)
 
 
 def test_long_query_that_fits_is_no_reason_to_warn(project: Project) -> None:
-    products = pre_deploy(project, REMOVAL)
+    products = pre_deploy_wide_model(project, REMOVAL)
     # Its digest has 1,010 of 1,024 bytes.
     execute("SELECT " + ", ".join(["id"] * 124) + " FROM shop_product")
     list(products.values(*(f"delivery_detail_{number}" for number in range(10))))
-    assert find_warnings() == []
+    assert find_blind_spots() == []
 
 
 def test_full_table_of_digests_is_named_in_the_same_line(project: Project) -> None:
-    read_joined(pre_deploy(project, REMOVAL))
+    read_joined(pre_deploy_wide_model(project, REMOVAL))
     for number in range(DIGESTS):
         execute(f"SELECT 1 AS name_{number}")
-    [warning] = find_warnings()
+    [warning] = find_blind_spots()
     assert "the table of digests is full" in warning
     assert "performance_schema_digests_size" in warning
     assert CUT_OFF in warning
@@ -122,7 +122,7 @@ def test_with_longer_digests_the_wait_sees_the_column(
 ) -> None:
     variables = ["max-digest-length", "performance-schema-max-digest-length"]
     with own_server(*(f"--{name}=4096" for name in variables)):
-        products = pre_deploy(project, REMOVAL)
+        products = pre_deploy_wide_model(project, REMOVAL)
         read_joined(products)
         monkeypatch.setattr("time.sleep", lambda seconds: read_joined(products))
         with pytest.raises(CommandError, match=r"shop_brand\.note is still in use"):

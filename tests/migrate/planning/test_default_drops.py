@@ -38,7 +38,7 @@ FIELDS: dict[str, models.Field] = {
 }
 
 
-def pre_deploy(books: Books, names: list[str]) -> None:
+def pre_deploy_fields(books: Books, names: list[str]) -> None:
     books.deploy("'a'")
     for name in names:
         books.add(m.AddField("Book", name, FIELDS[name]))
@@ -49,7 +49,7 @@ def pre_deploy(books: Books, names: list[str]) -> None:
 def test_one_instant_statement_drops_the_defaults(
     books: Books, settings: Any, names: list[str]
 ) -> None:
-    pre_deploy(books, names)
+    pre_deploy_fields(books, names)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     [step] = [step for step in migrate_as_planned("--wait", "0") if step["sql"]]
@@ -61,7 +61,7 @@ def test_one_instant_statement_drops_the_defaults(
 
 
 def test_killed_command_completes_the_drop(books: Books) -> None:
-    pre_deploy(books, ["stock", "rating", "blurb"])
+    pre_deploy_fields(books, ["stock", "rating", "blurb"])
     run_killed(books.project, "--wait", "0")
     migrate_with_django()
     definition = "SHOW CREATE TABLE shop_book"
@@ -76,7 +76,7 @@ def test_default_stays_if_a_router_excludes_the_table(
         def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
             return app_label != "shop"
 
-    pre_deploy(books, ["stock"])
+    pre_deploy_fields(books, ["stock"])
     definition = query("SHOW CREATE TABLE shop_book")
     settings.DATABASE_ROUTERS = [Router()]
     migrate("--wait", "0")

@@ -42,7 +42,7 @@ from tests.support.fields import brand, char, money
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.query_statistics import is_counted, need_counts
-from tests.support.rollout import Rollout, migrate
+from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.schema import snapshot
 
 ADD_NOTE = "ALTER TABLE shop_book ADD COLUMN note integer"
@@ -55,15 +55,15 @@ def _few_apps(settings: Any, database: None) -> None:
 
 
 @pytest.fixture
-def rollout(project: Project) -> Rollout:
+def rollout(project: Project) -> BothReleases:
     """The new release has lost a field, and both serve."""
-    both = Rollout(project, {"note": char()}, [{"note": "a"}])
+    both = BothReleases(project, {"note": char()}, [{"note": "a"}])
     both.develop(m.RemoveField("product", "note"))
     both.begin()
     return both
 
 
-def serve(*releases: Any) -> bool:
+def send_queries(*releases: Any) -> bool:
     """Let them read and write."""
     for manager in releases:
         manager.create()
@@ -81,7 +81,7 @@ def read(name: str, alias: str = "default") -> None:
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
 def test_migrate_waits_until_the_old_release_stops_using_a_column(
-    rollout: Rollout,
+    rollout: BothReleases,
 ) -> None:
     need_counts()
     project, log = rollout.project, rollout.project.folder / "log"
@@ -90,9 +90,12 @@ def test_migrate_waits_until_the_old_release_stops_using_a_column(
         "migrate", environment=environment, outputs=(log, log)
     )
     wait_until(
-        lambda: serve(rollout.old, rollout.new) and "Waiting until" in log.read_text()
+        lambda: (
+            send_queries(rollout.old, rollout.new)
+            and "Waiting until" in log.read_text()
+        )
     )
-    wait_until(lambda: serve(rollout.new) and process.is_over())
+    wait_until(lambda: send_queries(rollout.new) and process.is_over())
     assert process.end() == 0, log.read_text()
     assert "shop_product.note is still in use: " in log.read_text()
     assert 'To skip the wait, add "--wait 0".' in log.read_text()
@@ -101,18 +104,18 @@ def test_migrate_waits_until_the_old_release_stops_using_a_column(
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
 def test_migrate_drops_nothing_if_the_wait_times_out(
-    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+    rollout: BothReleases, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    monkeypatch.setattr("time.sleep", lambda seconds: send_queries(rollout.old))
     need_counts()
-    serve(rollout.old)
+    send_queries(rollout.old)
     before = snapshot()
     with pytest.raises(
         CommandError, match=r"(?s)shop_product.note is still in use.*\n.*--wait 0"
     ):
-        migrate("--wait", "1")
+        migrate_quietly("--wait", "1")
     assert snapshot() == before
-    migrate("--wait", "0")
+    migrate_quietly("--wait", "0")
     assert snapshot() != before
 
 
@@ -121,23 +124,23 @@ def test_migrate_drops_nothing_if_the_wait_times_out(
 def test_migrate_waits_for_a_column_that_sql_drops(
     project: Project, monkeypatch: pytest.MonkeyPatch, is_replaced: bool
 ) -> None:
-    rollout = Rollout(project, {"note": char(null=True)}, [{"note": "a"}])
+    rollout = BothReleases(project, {"note": char(null=True)}, [{"note": "a"}])
     sql = "ALTER TABLE shop_product DROP COLUMN note;"
     if is_replaced:
         sql += "ALTER TABLE shop_product ADD COLUMN note text;"
     forget = m.SeparateDatabaseAndState([], [m.RemoveField("product", "note")])
     project.add("shop", "0002_forget", [forget])
-    migrate("--wait", "0")
+    migrate_quietly("--wait", "0")
     project.add("shop", "0003_drop", [m.RunSQL(sql)])
-    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    monkeypatch.setattr("time.sleep", lambda seconds: send_queries(rollout.old))
     need_counts()
-    serve(rollout.old)
+    send_queries(rollout.old)
     if is_replaced:
-        migrate("--wait", "0.1")
+        migrate_quietly("--wait", "0.1")
     else:
         with pytest.raises(CommandError, match=r"shop_product\.note is still in use"):
-            migrate("--wait", "0.1")
-    assert serve(rollout.old)
+            migrate_quietly("--wait", "0.1")
+    assert send_queries(rollout.old)
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
@@ -146,14 +149,14 @@ def test_rollback_waits_for_a_column_that_reverse_sql_drops(
 ) -> None:
     books.deploy("'a'")
     books.add(m.RunSQL(ADD_NOTE, DROP_NOTE))
-    migrate()
+    migrate_quietly()
     monkeypatch.setattr("time.sleep", lambda seconds: read("note"))
     need_counts()
     read("note")
     with pytest.raises(CommandError, match=r"shop_book\.note is still in use"):
-        migrate("--undo", "--wait", "0.1")
+        migrate_quietly("--undo", "--wait", "0.1")
     assert column("note") == [None]
-    migrate("--undo", "--wait", "0")
+    migrate_quietly("--undo", "--wait", "0")
     assert applied() == ["0001"]
 
 
@@ -188,8 +191,8 @@ def test_undo_waits_only_for_what_reverse_sql_really_drops(
 ) -> None:
     books.deploy()
     books.add(m.RunSQL(ADD_NOTE, reverse_sql))
-    migrate(*options)
-    migrate("--undo", "--wait", "9")
+    migrate_quietly(*options)
+    migrate_quietly("--undo", "--wait", "9")
     assert awaited == expected
 
 
@@ -197,17 +200,17 @@ def test_undo_waits_only_for_what_reverse_sql_really_drops(
 def test_says_that_it_is_the_default_which_is_in_use(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rollout = Rollout(project, {"note": char()}, [{"note": "a"}])
+    rollout = BothReleases(project, {"note": char()}, [{"note": "a"}])
     rollout.develop(m.AddField("product", "size", IntegerField(default=1)))
     rollout.begin()
-    monkeypatch.setattr("time.sleep", lambda seconds: serve(rollout.old))
+    monkeypatch.setattr("time.sleep", lambda seconds: send_queries(rollout.old))
     need_counts()
-    serve(rollout.old)
+    send_queries(rollout.old)
     message = (
         "The default of shop_product.size is still in use, .* omits the column: INSERT"
     )
     with pytest.raises(CommandError, match=message):
-        migrate("--wait", "0.1")
+        migrate_quietly("--wait", "0.1")
 
 
 @pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite counts no queries.")
@@ -215,7 +218,7 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fields = {f"field_{number}": char(null=True) for number in range(12)}
-    rollout = Rollout(project, {**fields, "note": char()}, [{"note": "a"}])
+    rollout = BothReleases(project, {**fields, "note": char()}, [{"note": "a"}])
     rollout.develop(m.RemoveField("product", "note"))
     rollout.begin()
     monkeypatch.setattr("time.sleep", lambda seconds: rollout.old.first())
@@ -224,7 +227,7 @@ def test_quotes_the_part_of_a_long_query_that_has_the_column(
     with pytest.raises(
         CommandError, match=r"note is still in use: SELECT .* \.\.\. .*note"
     ):
-        migrate("--wait", "0.1")
+        migrate_quietly("--wait", "0.1")
 
 
 @pytest.mark.parametrize(
@@ -243,7 +246,7 @@ def test_migrate_waits_for_a_name_that_is_changed(
 ) -> None:
     books.deploy()
     books.add(operation)
-    migrate("--wait", "9")
+    migrate_quietly("--wait", "9")
     assert awaited == {name}
 
 
@@ -279,7 +282,7 @@ def test_wait_goes_on_between_the_queries_of_a_client(
     clock = Clock(partial(read, "seldom_read", alias))
     monkeypatch.setattr("syzygy.migrate.planning.waiting.time", clock)
     with pytest.raises(CommandError, match=r"shop_book\.seldom_read is still in use"):
-        migrate("--wait", str(2 * QUIET_SECONDS))
+        migrate_quietly("--wait", str(2 * QUIET_SECONDS))
     assert applied() == ["0001"]
 
 
@@ -301,19 +304,19 @@ def test_discarded_counter_does_not_prolong_the_wait(
     )
     clock = Clock(partial(execute, discard))
     monkeypatch.setattr("syzygy.migrate.planning.waiting.time", clock)
-    migrate("--wait", str(2 * QUIET_SECONDS))
+    migrate_quietly("--wait", str(2 * QUIET_SECONDS))
     assert clock.seconds == QUIET_SECONDS
     assert "still in use" not in capsys.readouterr().out
     assert applied() == ["0001", "0002"]
 
 
 def test_migrate_does_not_wait_without_query_statistics(
-    rollout: Rollout, monkeypatch: pytest.MonkeyPatch
+    rollout: BothReleases, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if connection.vendor == "mysql" and is_counted():
         pytest.skip("This one does.")
     monkeypatch.setattr("syzygy.migrate.planning.waiting.POLL_SECONDS", "Nobody waits.")
-    serve(rollout.old)
+    send_queries(rollout.old)
     output = StringIO()
     call_command("migrate", wait=60, verbosity=0, stdout=output)
     assert output.getvalue() == ""
@@ -465,14 +468,14 @@ def test_migrate_waits_for_exactly_what_each_operation_drops(
     models = {f"Product.{name}": field for name, field in fields.items()}
     models |= {"Brand.name": char(), "Pen.name": char()}
     state = develop(project, ProjectState(), models)
-    migrate()
+    migrate_quietly()
     start = timezone.now().isoformat()
     develop(project, state, operations)
-    migrate("--pre-deploy", "--wait", "9")
-    migrate("--wait", "9")
-    migrate("--wait", "9")
-    migrate("--pre-deploy", "--undo", start, "--wait", "9")
-    migrate("--undo", start, "--wait", "9")
+    migrate_quietly("--pre-deploy", "--wait", "9")
+    migrate_quietly("--wait", "9")
+    migrate_quietly("--wait", "9")
+    migrate_quietly("--pre-deploy", "--undo", start, "--wait", "9")
+    migrate_quietly("--undo", start, "--wait", "9")
     assert list(filter(None, found)) == list(filter(None, [forward, back]))
 
 
@@ -482,12 +485,12 @@ def test_keywords_of_the_new_release_are_not_its_old_columns(
 ) -> None:
     names = "order group limit offset desc end set count max year zone last cursor hold"
     fields = {name: IntegerField(null=True) for name in names.split()}
-    rollout = Rollout(project, dict(fields), [])
+    rollout = BothReleases(project, dict(fields), [])
     rollout.develop(*[m.RemoveField("product", name) for name in fields])
     rollout.begin()
 
     def run_queries(seconds: float) -> None:
-        serve(rollout.new)
+        send_queries(rollout.new)
         list(rollout.new.iterator())
         list(rollout.new.order_by(F("id").desc(nulls_last=True))[1:3])
         labels = {"a": ExtractYear(Now()), "b": Case(When(id=1, then=1))}
@@ -497,4 +500,4 @@ def test_keywords_of_the_new_release_are_not_its_old_columns(
     monkeypatch.setattr("time.sleep", run_queries)
     need_counts()
     run_queries(0)
-    migrate("--wait", "1")
+    migrate_quietly("--wait", "1")

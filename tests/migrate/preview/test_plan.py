@@ -41,7 +41,7 @@ ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
 WIDEN = m.AlterField("Book", "n", BigIntegerField())
 
 
-def describe(steps: list[dict[str, Any]]) -> list[str]:
+def describe_steps(steps: list[dict[str, Any]]) -> list[str]:
     return [step["description"] for step in steps if step["kind"] != "journal"]
 
 
@@ -57,7 +57,7 @@ def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)
     books.add(m.RemoveField("Book", "code"))
-    assert describe(migrate_as_planned(PRE, verbosity=0)) == [
+    assert describe_steps(migrate_as_planned(PRE, verbosity=0)) == [
         "Give shop_book.code a temporary default",
         "Add field stock to Book",
     ]
@@ -132,9 +132,9 @@ def test_user_who_may_only_read_gets_the_same_answers(
     books.count_as_large()
     books.add(ADD_STOCK)
     books.add(*rename_by_conversion("code", "isbn", char(default="")))
-    expected = describe(read_plan(PRE))
+    expected = describe_steps(read_plan(PRE))
     with as_reader(monkeypatch):
-        assert describe(read_plan(PRE)) == expected
+        assert describe_steps(read_plan(PRE)) == expected
     migrate(PRE)
     with as_reader(monkeypatch):
         assert not has_pending_changes(PRE)

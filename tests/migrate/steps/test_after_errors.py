@@ -37,6 +37,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import refer
+from tests.support.interference import cancel
 from tests.support.moments import before, client
 from tests.support.processes import wait_until
 from tests.support.schema import schema
@@ -60,10 +61,6 @@ def killed_before(statement: str) -> Iterator[None]:
     with before(statement, kill), pytest.raises(SystemExit):
         yield
     connection.close()
-
-
-def cancel() -> None:
-    raise OperationalError(1317, "Query execution was interrupted")
 
 
 @only_mysql

@@ -47,7 +47,7 @@ from tests.support.fields import char, money
 from tests.support.kills import run_killed
 from tests.support.postgresql import run_copy
 from tests.support.project import Project
-from tests.support.rollout import Rollout, migrate, values
+from tests.support.rollout import BothReleases, migrate_quietly, values
 from tests.support.schema import snapshot
 
 
@@ -73,7 +73,9 @@ CENTS = [
 
 
 def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -> None:
-    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
+    both = BothReleases(
+        project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}]
+    )
     both.develop(*CENTS)
     both.begin()
     assert values(both.new, "amount") == [3, 5]
@@ -124,7 +126,7 @@ def test_field_is_split_in_two_and_merged_again(project: Project) -> None:
         "last": Substr("name", StrIndex("name", space) + 1),
     }
     rows = [{"name": "Ada Lovelace"}, {"name": "Alan Mathison Turing"}]
-    both = Rollout(project, {"name": char(100)}, rows)
+    both = BothReleases(project, {"name": char(100)}, rows)
     both.develop(
         m.AddField("product", "first", char(100)),
         m.AddField("product", "last", char(100)),
@@ -156,7 +158,7 @@ STATES = {1: "new", 2: "100% paid", 3: "it's \\ gone"}
 
 
 def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> None:
-    both = Rollout(
+    both = BothReleases(
         project, {"status": IntegerField()}, [{"status": each} for each in STATES]
     )
     texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
@@ -189,7 +191,7 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
 def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> None:
     """A unique field is converted to a unique one, so both releases find their rows."""
     old = {"number": IntegerField(unique=True), "stock": IntegerField()}
-    both = Rollout(
+    both = BothReleases(
         project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}]
     )
     both.develop(
@@ -244,7 +246,7 @@ def test_no_release_reads_null_from_a_required_field(
 ) -> None:
     """No release reads a NULL from a column that it declares as required."""
     old_rows = [{"price": 0}, {"price": 3}, *([{"price": None}] if is_old_null else [])]
-    both = Rollout(project, {"price": IntegerField(null=is_old_null)}, old_rows)
+    both = BothReleases(project, {"price": IntegerField(null=is_old_null)}, old_rows)
     up, down = F("price"), Round("amount")
     both.develop(
         m.AddField("product", "amount", money(8, 2, null=is_new_null)),
@@ -314,7 +316,7 @@ def test_conversion_shares_a_rollout_with_other_pull_requests(
 ) -> None:
     """They are deployed in the same rollout."""
     fields = {"price": IntegerField(), "size": IntegerField(default=2)}
-    both = Rollout(project, fields, [{"price": 3}, {"price": 5}])
+    both = BothReleases(project, fields, [{"price": 3}, {"price": 5}])
     both.develop(*CENTS)
     new = both.new
     for step in OTHERS[name]:
@@ -335,7 +337,7 @@ def test_table_with_a_composite_primary_key_is_converted(project: Project) -> No
         "a": IntegerField(),
         "b": IntegerField(),
     }
-    both = Rollout(
+    both = BothReleases(
         project, key | {"price": IntegerField()}, [{"a": 1, "b": 2, "price": 3}]
     )
     both.develop(*CENTS)
@@ -368,7 +370,7 @@ def test_value_that_a_trigger_of_the_project_writes_is_converted(
     project: Project,
 ) -> None:
     """Its result is converted."""
-    both = Rollout(project, {"price": IntegerField()}, [])
+    both = BothReleases(project, {"price": IntegerField()}, [])
     with connection.cursor() as cursor:
         cursor.execute(OWN_TRIGGER[connection.vendor])
     both.develop(*CENTS)
@@ -379,7 +381,9 @@ def test_value_that_a_trigger_of_the_project_writes_is_converted(
 
 def test_plain_migrate_applies_and_reverts_a_whole_conversion(project: Project) -> None:
     """Without --pre-deploy, one command does all of it, there and back."""
-    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}])
+    both = BothReleases(
+        project, {"price": IntegerField()}, [{"price": 3}, {"price": 5}]
+    )
     both.develop(*CENTS)
     both.end()
     both.new.create(amount="1.60")
@@ -388,10 +392,10 @@ def test_plain_migrate_applies_and_reverts_a_whole_conversion(project: Project) 
     assert values(both.old, "price") == [3, 5, 2]
 
 
-def convert_and_remove_separately(project: Project) -> Rollout:
+def convert_and_remove_separately(project: Project) -> BothReleases:
     """Deploy a conversion whose old field has a default, and a migration of its own."""
     rows = [{"price": 3}, {"price": 5}]
-    both = Rollout(project, {"price": IntegerField(null=True, default=0)}, rows)
+    both = BothReleases(project, {"price": IntegerField(null=True, default=0)}, rows)
     *conversion, removal = CENTS
     both.develop(*conversion)
     both.develop(removal)
@@ -410,18 +414,18 @@ def test_old_field_returns_with_its_data_instead_of_its_default(
 
 def test_old_field_that_has_returned_alone_is_filled_by_hand(project: Project) -> None:
     both = convert_and_remove_separately(project)
-    migrate("shop", "0002")
+    migrate_quietly("shop", "0002")
     with pytest.raises(CommandError, match="price doesn't contain the data of amount"):
-        migrate("shop", "0001")
+        migrate_quietly("shop", "0001")
     execute("UPDATE shop_product SET price = round(amount)")
-    migrate("shop", "0001")
+    migrate_quietly("shop", "0001")
     assert values(both.old, "price") == [3, 5]
 
 
 def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -> None:
     """The next run goes on, and no row is computed twice."""
     rows = [{"price": number} for number in range(250)]
-    both = Rollout(project, {"price": IntegerField()}, rows)
+    both = BothReleases(project, {"price": IntegerField()}, rows)
     both.develop(*CENTS)
 
     run_killed(project, "shop", "--pre-deploy")
@@ -448,7 +452,7 @@ def test_conversion_that_stopped_before_its_backfill_is_undone(
     project: Project, step: str, null: bool
 ) -> None:
     """The new field is still empty, and the old field needs nothing from it."""
-    both = Rollout(project, {"price": IntegerField(null=null)}, [{"price": 3}])
+    both = BothReleases(project, {"price": IntegerField(null=null)}, [{"price": 3}])
     both.develop(*CENTS)
     with (
         patch.object(Conversion, step, side_effect=RuntimeError),
@@ -465,7 +469,7 @@ def test_conversion_that_stopped_before_its_backfill_is_undone(
 
 def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -> None:
     """On SQLite, Django copies the table for these, and would drop its triggers."""
-    both = Rollout(project, {"price": IntegerField(), "size": IntegerField()}, [])
+    both = BothReleases(project, {"price": IntegerField(), "size": IntegerField()}, [])
     both.old.create(price=3, size=1)
     both.develop(*CENTS)
     both.begin()
@@ -498,7 +502,7 @@ def test_invalid_conversion_is_refused_before_anything_changes(
 ) -> None:
     old = {"price": IntegerField(), "brand": ForeignKey("self", CASCADE, null=True)}
     old |= {"name": char(100, db_default="x"), "size": IntegerField(default=1)}
-    both = Rollout(project, old, [])
+    both = BothReleases(project, old, [])
     add, _, remove = CENTS
     if up is OPERATIONS:
         add, up = *up, F("price")
@@ -537,7 +541,7 @@ def test_conversion_of_an_unsuitable_field_is_refused(
     old: dict[str, Field] = {"price": IntegerField()}
     if not is_new:
         old["source"] = field
-    both = Rollout(project, old, [])
+    both = BothReleases(project, old, [])
     if is_new:
         both.develop(m.AddField("product", "source", field))
     both.develop(
@@ -551,7 +555,7 @@ def test_conversion_of_an_unsuitable_field_is_refused(
 
 
 def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -> None:
-    both = Rollout(
+    both = BothReleases(
         project, {"size": char(100)}, [{"size": "12"}, {"size": "XL"}, {"size": "7"}]
     )
     number = Cast(NullIf("size", Value("XL")), IntegerField())
@@ -572,7 +576,7 @@ def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -
     connection.vendor == "sqlite", reason="It stores any value in any column."
 )
 def test_row_that_overflows_is_named_and_can_be_fixed(project: Project) -> None:
-    both = Rollout(
+    both = BothReleases(
         project, {"price": IntegerField()}, [{"price": 7}, {"price": 1_234_567}]
     )
     both.develop(*CENTS)
@@ -594,7 +598,7 @@ def test_rows_from_copy_are_converted_in_a_table_of_another_schema(
                 'DROP SCHEMA IF EXISTS "My store" CASCADE; CREATE SCHEMA "My store"'
             )
     table = {"db_table": 'My store"."the products'}
-    both = Rollout(project, {"price": IntegerField()}, [], options=table)
+    both = BothReleases(project, {"price": IntegerField()}, [], options=table)
     both.develop(*CENTS)
     both.old.create(price=3)
     both.begin()
@@ -613,7 +617,7 @@ def test_rows_from_copy_are_converted_in_a_table_of_another_schema(
 
 def test_converted_field_can_keep_its_name(project: Project) -> None:
     """The field keeps its name, and gets another column."""
-    both = Rollout(project, {"price": IntegerField()}, [{"price": 3}])
+    both = BothReleases(project, {"price": IntegerField()}, [{"price": 3}])
     both.develop(
         m.AlterField("product", "price", IntegerField(db_column="price")),
         m.RenameField("product", "price", "price_old"),
@@ -659,7 +663,9 @@ def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(
     project: Project, old: Field, new: Field, rows: list[Any], converted: list[Any]
 ) -> None:
     """The field keeps its name, and gets another column for its new type."""
-    both = Rollout(project, {"price": old}, [{"price": value} for value in rows[:2]])
+    both = BothReleases(
+        project, {"price": old}, [{"price": value} for value in rows[:2]]
+    )
     change = {"Product.price": new.clone()}
     change["Product.price"].db_column = "new"
     both.state = develop(project, both.state, change, disable_syzygy=False)
@@ -678,7 +684,7 @@ def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(
 def test_field_that_adds_a_companion_field_works_in_both_releases(
     project: Project,
 ) -> None:
-    both = Rollout(project, {"size": IntegerField()}, [{"size": 1}])
+    both = BothReleases(project, {"size": IntegerField()}, [{"size": 1}])
     unit = Unit(max_length=20, default="EUR")
     both.develop(
         m.AddField("product", "price", Amount(null=True)),
@@ -694,7 +700,7 @@ def test_field_that_adds_a_companion_field_works_in_both_releases(
 def test_date_and_boolean_literals_work_in_sync_triggers(project: Project) -> None:
     day, other = date(2000, 1, 1), date(2020, 2, 3)
     old = {"day": DateField(null=True), "fine": BooleanField(null=True)}
-    both = Rollout(
+    both = BothReleases(
         project, old, [{"day": None, "fine": None}, {"day": other, "fine": False}]
     )
     up = {"start": Coalesce("day", Value(day)), "good": Coalesce("fine", Value(True))}

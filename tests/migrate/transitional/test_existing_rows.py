@@ -53,7 +53,7 @@ def get_timestamps() -> dict[str, Field]:
     }
 
 
-def insert_as_old_release(*names: str) -> None:
+def assert_insert_gets_server_time(*names: str) -> None:
     """Check that an INSERT without these columns gets the time of the server."""
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     for name in names:
@@ -75,7 +75,9 @@ def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
         m.AddField("Book", "sold", unknown, preserve_default=False),
     )
     migrate_as_planned("--pre-deploy", verbosity=0)
-    insert_as_old_release("made", "listed", "changed", "seen", "founded", "sold")
+    assert_insert_gets_server_time(
+        "made", "listed", "changed", "seen", "founded", "sold"
+    )
     migrate()
     assert column("founded") == [DAY]
     assert column("sold") == [None]
@@ -101,7 +103,7 @@ def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
     descriptions = [step["description"] for step in plan]
     is_batched = "Replace the NULLs in shop_book.founded" in descriptions
     assert is_batched is (size == "large")
-    insert_as_old_release("made", "founded")
+    assert_insert_gets_server_time("made", "founded")
     migrate()
     assert column("founded") == [DAY, DAY]
     books.assert_same_as_django()
@@ -118,7 +120,7 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('before')")
 
     migrate_as_planned("--pre-deploy", "--undo", verbosity=0)
-    insert_as_old_release("made", "listed", "changed", "seen")
+    assert_insert_gets_server_time("made", "listed", "changed", "seen")
     migrate("--undo")
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
     for name in fields:
@@ -136,7 +138,7 @@ def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> No
         migrate("--pre-deploy")
     assert column("made") == [FROZEN_TIME.replace(tzinfo=None)]
     migrate("--pre-deploy")
-    insert_as_old_release("made")
+    assert_insert_gets_server_time("made")
     migrate()
     books.assert_same_as_django()
 

@@ -21,7 +21,7 @@ from tests.settings import VENDOR
 from tests.support.books import Books, execute
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
-from tests.support.rollout import Rollout, migrate
+from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
 
@@ -34,7 +34,7 @@ def _few_apps(settings: Any) -> None:
 
 
 @dataclass(frozen=True)
-class Sample:
+class FieldSample:
     """A field class, with a valid value and the arguments that it requires."""
 
     field_class: type[models.Field]
@@ -53,51 +53,51 @@ class Sample:
 NOON = dt.datetime(2020, 1, 1, 12, tzinfo=dt.UTC)
 TO_PRODUCT = {"to": "shop.Product", "related_name": "+"}
 TEXTS = [
-    Sample(models.CharField, "a", {"max_length": 20}),
-    Sample(models.EmailField, "a@example.com"),
-    Sample(models.FileField, "a.txt"),
-    Sample(models.FilePathField, "a.txt"),
-    Sample(models.ImageField, "a.png"),
-    Sample(models.SlugField, "a"),
-    Sample(models.URLField, "https://example.com"),
+    FieldSample(models.CharField, "a", {"max_length": 20}),
+    FieldSample(models.EmailField, "a@example.com"),
+    FieldSample(models.FileField, "a.txt"),
+    FieldSample(models.FilePathField, "a.txt"),
+    FieldSample(models.ImageField, "a.png"),
+    FieldSample(models.SlugField, "a"),
+    FieldSample(models.URLField, "https://example.com"),
 ]
 NUMBERS = [
-    Sample(models.BigIntegerField, 1),
-    Sample(models.IntegerField, 1),
-    Sample(models.PositiveBigIntegerField, 1),
-    Sample(models.PositiveIntegerField, 1),
-    Sample(models.PositiveSmallIntegerField, 1),
-    Sample(models.SmallIntegerField, 1),
+    FieldSample(models.BigIntegerField, 1),
+    FieldSample(models.IntegerField, 1),
+    FieldSample(models.PositiveBigIntegerField, 1),
+    FieldSample(models.PositiveIntegerField, 1),
+    FieldSample(models.PositiveSmallIntegerField, 1),
+    FieldSample(models.SmallIntegerField, 1),
 ]
-DECIMAL = Sample(models.DecimalField, 1, {"max_digits": 5, "decimal_places": 2})
+DECIMAL = FieldSample(models.DecimalField, 1, {"max_digits": 5, "decimal_places": 2})
 INDEXABLE = [
     *TEXTS,
     *NUMBERS,
     DECIMAL,
-    Sample(models.BooleanField, True),
-    Sample(models.DateField, NOON.date()),
-    Sample(models.DateTimeField, NOON),
-    Sample(models.DurationField, dt.timedelta(days=1)),
-    Sample(models.FloatField, 1.5),
-    Sample(models.GenericIPAddressField, "192.0.2.1"),
-    Sample(models.TimeField, NOON.time()),
-    Sample(models.UUIDField, uuid.UUID(int=1)),
+    FieldSample(models.BooleanField, True),
+    FieldSample(models.DateField, NOON.date()),
+    FieldSample(models.DateTimeField, NOON),
+    FieldSample(models.DurationField, dt.timedelta(days=1)),
+    FieldSample(models.FloatField, 1.5),
+    FieldSample(models.GenericIPAddressField, "192.0.2.1"),
+    FieldSample(models.TimeField, NOON.time()),
+    FieldSample(models.UUIDField, uuid.UUID(int=1)),
 ]
 # MySQL can't index these.
 LARGE_OBJECTS = [
-    Sample(models.BinaryField, b"a"),
-    Sample(models.JSONField, {"a": 1}),
-    Sample(models.TextField, "a"),
+    FieldSample(models.BinaryField, b"a"),
+    FieldSample(models.JSONField, {"a": 1}),
+    FieldSample(models.TextField, "a"),
 ]
 if VENDOR == "postgresql":
     from django.contrib.postgres import fields as postgres
     from django.contrib.postgres.search import SearchVectorField
 
     INDEXABLE += [
-        Sample(postgres.ArrayField, ["a"], {"base_field": models.SlugField()}),
-        Sample(postgres.DateRangeField, "[2020-01-01,2020-01-02)"),
-        Sample(postgres.IntegerRangeField, (1, 2)),
-        Sample(SearchVectorField, "a"),
+        FieldSample(postgres.ArrayField, ["a"], {"base_field": models.SlugField()}),
+        FieldSample(postgres.DateRangeField, "[2020-01-01,2020-01-02)"),
+        FieldSample(postgres.IntegerRangeField, (1, 2)),
+        FieldSample(SearchVectorField, "a"),
     ]
 VALUES = [*INDEXABLE, *LARGE_OBJECTS]
 # On MySQL, Django can't give a db_default to an existing text or binary column.
@@ -106,18 +106,20 @@ if VENDOR == "mysql":
     # On MariaDB, Django itself fails to make such a column required.
     WITH_DB_DEFAULT = [s for s in INDEXABLE if s.field_class is not models.UUIDField]
 TIMESTAMPS = [
-    Sample(field_class, None, {option: True})
+    FieldSample(field_class, None, {option: True})
     for field_class in (models.DateField, models.DateTimeField, models.TimeField)
     for option in ("auto_now", "auto_now_add")
 ]
 FOREIGN_KEYS = [
-    Sample(models.ForeignKey, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
-    Sample(models.OneToOneField, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
+    FieldSample(models.ForeignKey, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
+    FieldSample(
+        models.OneToOneField, None, {**TO_PRODUCT, "on_delete": models.CASCADE}
+    ),
 ]
 COLUMNS = [*VALUES, *TIMESTAMPS, *FOREIGN_KEYS]
 UNIQUE = [*INDEXABLE, *TIMESTAMPS, FOREIGN_KEYS[0]]
-MANY_TO_MANY = Sample(models.ManyToManyField, None, TO_PRODUCT)
-GENERATED = Sample(
+MANY_TO_MANY = FieldSample(models.ManyToManyField, None, TO_PRODUCT)
+GENERATED = FieldSample(
     models.GeneratedField,
     None,
     {
@@ -128,10 +130,10 @@ GENERATED = Sample(
 )
 
 # Returns the field of one release, or None if the release has none.
-MakeField = Callable[[Sample], models.Field | None]
+MakeField = Callable[[FieldSample], models.Field | None]
 
 
-def absent(sample: Sample) -> None:
+def absent(sample: FieldSample) -> None:
     return None
 
 
@@ -143,20 +145,20 @@ def having_value_as(option: str, **options: Any) -> MakeField:
     return lambda sample: sample.make(**{option: sample.value}, **options)
 
 
-def short_text(sample: Sample) -> models.Field:
+def short_text(sample: FieldSample) -> models.Field:
     return models.CharField(max_length=15, null=True)
 
 
-def small_number(sample: Sample) -> models.Field:
+def small_number(sample: FieldSample) -> models.Field:
     return models.PositiveSmallIntegerField(null=True)
 
 
-def text(sample: Sample) -> models.Field:
+def text(sample: FieldSample) -> models.Field:
     return models.TextField()
 
 
 # The classes, their field in the old release, and their field in the new release.
-CHANGES: dict[str, tuple[list[Sample], MakeField, MakeField]] = {
+CHANGES: dict[str, tuple[list[FieldSample], MakeField, MakeField]] = {
     "added": (VALUES, absent, having_value_as("default")),
     "timestamp-added": (TIMESTAMPS, absent, having(default=timezone.now)),
     "removed": ([*COLUMNS, MANY_TO_MANY, GENERATED], having(), absent),
@@ -192,7 +194,7 @@ CHANGES: dict[str, tuple[list[Sample], MakeField, MakeField]] = {
 
 
 def get_operations(
-    samples: list[Sample], make_old: MakeField, make_new: MakeField
+    samples: list[FieldSample], make_old: MakeField, make_new: MakeField
 ) -> Iterator[Operation]:
     for sample in samples:
         old_field, new_field = make_old(sample), make_new(sample)
@@ -206,10 +208,10 @@ def get_operations(
 
 def pre_deploy(*arguments: str) -> None:
     """Run the pre-deploy stage, and expect that it leaves nothing to do."""
-    migrate("--pre-deploy", *arguments)
-    migrate("--check", "--pre-deploy", *arguments)
+    migrate_quietly("--pre-deploy", *arguments)
+    migrate_quietly("--check", "--pre-deploy", *arguments)
     with recording_ddl() as statements:
-        migrate("--pre-deploy", *arguments)
+        migrate_quietly("--pre-deploy", *arguments)
     assert statements == []
 
 
@@ -239,7 +241,7 @@ def test_pre_deploy_leaves_nothing_to_do(
     # On SQLite, the time grows with the square of the number of fields.
     samples = examples.choose(samples, count=6)
     old_fields = {sample.name: make_old(sample) for sample in samples}
-    rollout = Rollout(project, old_fields, rows=[])
+    rollout = BothReleases(project, old_fields, rows=[])
     rollout.develop(*get_operations(samples, make_old, make_new))
     pre_deploy()
     rollout.end()
@@ -259,7 +261,7 @@ def test_pre_deploy_with_arguments_leaves_nothing_to_do(
     project: Project, forwards: list[str], backwards: list[str]
 ) -> None:
     old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
-    rollout = Rollout(project, old_fields, rows=[])
+    rollout = BothReleases(project, old_fields, rows=[])
     rollout.develop(migrations.AlterField("product", "key", models.UUIDField()))
     rollout.develop(
         migrations.AlterField("product", "slug", models.SlugField(unique=True))
@@ -271,7 +273,7 @@ def test_pre_deploy_with_arguments_leaves_nothing_to_do(
 
 def test_postponed_constraint_stays_postponed(project: Project) -> None:
     """Once the new field is applied, its uniqueness seems to imply the constraint."""
-    rollout = Rollout(project, {"name": models.SlugField()}, rows=[])
+    rollout = BothReleases(project, {"name": models.SlugField()}, rows=[])
     code = models.IntegerField(null=True, unique=True)
     rollout.develop(migrations.AddField("product", "code", code))
     constraint = models.UniqueConstraint(fields=["code", "name"], name="once")
@@ -282,7 +284,7 @@ def test_postponed_constraint_stays_postponed(project: Project) -> None:
 
 def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
     """Only what the journal records may change before a postponed migration runs."""
-    rollout = Rollout(project, {"slug": models.SlugField()}, rows=[])
+    rollout = BothReleases(project, {"slug": models.SlugField()}, rows=[])
     longer = models.SlugField(max_length=99, unique=True, db_comment="Unique")
     rollout.develop(migrations.AlterField("product", "slug", longer))
     rollout.begin()
@@ -292,16 +294,16 @@ def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
 def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
     books.deploy("'before'")
     key = {"to": "shop.Book", "related_name": "+", "on_delete": models.CASCADE}
-    keys = [Sample(each.field_class, models.F("id"), key) for each in FOREIGN_KEYS]
+    keys = [FieldSample(each.field_class, models.F("id"), key) for each in FOREIGN_KEYS]
     samples = [*VALUES, *keys]
     fields = {each.name: each.make(null=True, blank=True) for each in samples}
     books.add(*(migrations.AddField("Book", *item) for item in fields.items()))
     books.add(*(Backfill("Book", s.name, s.value) for s in samples), atomic=False)
-    migrate("--pre-deploy")
+    migrate_quietly("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     rows = MigrationLoader(None).project_state().apps.get_model("shop.Book").objects
     assert rows.filter(**{f"{name}__isnull": True for name in fields}).count() == 2
-    migrate()
+    migrate_quietly()
     assert rows.filter(**{f"{name}__isnull": False for name in fields}).count() == 2
 
 

@@ -23,7 +23,7 @@ from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.fields import char
 from tests.support.kills import run_killed
 from tests.support.project import Project
-from tests.support.rollout import Rollout, values
+from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -230,7 +230,9 @@ def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
 
 def test_conversion_renames_columns_while_both_releases_write(project: Project) -> None:
     fields = {"name": char(), "data": JSONField(null=True)}
-    both = Rollout(project, fields, [{"name": "a", "data": [1, None]}, {"name": "b"}])
+    both = BothReleases(
+        project, fields, [{"name": "a", "data": [1, None]}, {"name": "b"}]
+    )
     both.develop(
         m.AddField("product", "title", char(default=""), preserve_default=False),
         m.AddField("product", "info", JSONField(null=True)),

@@ -72,7 +72,7 @@ def unique(*fields: str, name: str = "u", **options: Any) -> UniqueConstraint:
     return UniqueConstraint(fields=fields, name=name, **options)
 
 
-def add(*fields: str, **options: Any) -> m.AddConstraint:
+def add_unique(*fields: str, **options: Any) -> m.AddConstraint:
     return m.AddConstraint("book", unique(*fields, **options))
 
 
@@ -81,7 +81,7 @@ def meta(*constraints: Any, together: tuple[str, ...] = ()) -> dict[str, Any]:
     return {"constraints": list(constraints), "unique_together": sets}
 
 
-def deploy(books: Books, options: dict[str, Any] | None) -> None:
+def deploy_constraint(books: Books, options: dict[str, Any] | None) -> None:
     """Without ``options``, the field "code" has ``unique=True``."""
     books.deploy(ROW, options=options, code=char(unique=not options), n=IntegerField())
     books.add(m.AddField("book", "legacy", char(null=True)))
@@ -89,7 +89,7 @@ def deploy(books: Books, options: dict[str, Any] | None) -> None:
     books.count_as_large()
 
 
-def make(options: dict[str, Any] | None) -> str:
+def make_with_constraints(options: dict[str, Any] | None) -> str:
     """Run makemigrations for other constraints, and for a new field."""
     step = {
         "Book": options or meta(),
@@ -111,7 +111,7 @@ def review() -> str:
     return output.getvalue()
 
 
-def refuse() -> str:
+def refuse_gap() -> str:
     before = schema()
     with pytest.raises(CommandError, match=r"error\[constraint-gap\]") as refusal:
         migrate("--pre-deploy")
@@ -120,7 +120,7 @@ def refuse() -> str:
     return str(refusal.value)
 
 
-def follow(books: Books, advice: str, choice: str) -> None:
+def make_advised_edit(books: Books, advice: str, choice: str) -> None:
     """Make the edit that the advice offers."""
     edits = re.findall(r'In shop\.(\w+), (?:set |add ")(.+?)"?\.\s', advice)
     [(name, line)] = [edit for edit in edits if choice in edit[1]]
@@ -198,8 +198,8 @@ LOOSER = [
 
 @pytest.mark.parametrize(("old", "new"), LOOSER)
 def test_looser_constraint_needs_no_edit(books: Books, old: Any, new: Any) -> None:
-    deploy(books, old)
-    output = make(new)
+    deploy_constraint(books, old)
+    output = make_with_constraints(new)
     assert output.count("pre-deploy: before") == 1
     assert "post-deploy" not in output
     assert "constraint-gap" not in review()
@@ -213,8 +213,8 @@ def test_looser_constraint_needs_no_edit(books: Books, old: Any, new: Any) -> No
 def test_makemigrations_announces_an_implied_constraint_as_pre_deploy(
     books: Books,
 ) -> None:
-    deploy(books, meta(unique("code")))
-    assert "post-deploy" not in make(
+    deploy_constraint(books, meta(unique("code")))
+    assert "post-deploy" not in make_with_constraints(
         meta(unique("code"), unique("code", "n", name="v"))
     )
     migrate("--pre-deploy")
@@ -222,29 +222,29 @@ def test_makemigrations_announces_an_implied_constraint_as_pre_deploy(
 
 
 def test_looser_constraint_overtakes_the_removal(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(REMOVE)
-    books.add(add("code", "n", name="v"))
+    books.add(add_unique("code", "n", name="v"))
     roll_out_and_back(books)
 
 
 def test_postponed_equal_constraint_is_not_dropped_early(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
-    books.add(REMOVE, add("code", name="v"))
+    books.add(REMOVE, add_unique("code", name="v"))
     roll_out_and_back(books)
 
 
 def test_replacement_in_the_state_alone_drops_nothing(books: Books) -> None:
-    deploy(books, meta(unique("code")))
-    in_state = m.SeparateDatabaseAndState(state_operations=[REMOVE, add("code")])
+    deploy_constraint(books, meta(unique("code")))
+    in_state = m.SeparateDatabaseAndState(state_operations=[REMOVE, add_unique("code")])
     books.add(in_state, m.RemoveField("book", "legacy"))
     roll_out_and_back(books)
 
 
 def test_postponed_removal_waits_for_the_pre_deploy_addition(books: Books) -> None:
-    deploy(books, meta(unique("code")))
-    books.add(add("code", "n", name="v"))
+    deploy_constraint(books, meta(unique("code")))
+    books.add(add_unique("code", "n", name="v"))
     books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
     books.add(REMOVE)
     roll_out_and_back(books)
@@ -252,8 +252,8 @@ def test_postponed_removal_waits_for_the_pre_deploy_addition(books: Books) -> No
 
 @only_postgresql
 def test_killed_command_leaves_the_old_constraint(books: Books) -> None:
-    deploy(books, None)
-    make(meta(unique("code", condition=Q(n=1))))
+    deploy_constraint(books, None)
+    make_with_constraints(meta(unique("code", condition=Q(n=1))))
     for statement in "CREATE UNIQUE INDEX CONCURRENTLY", "LOCK TABLE .*django_mig":
         with before_statement(statement, sys.exit), pytest.raises(SystemExit):
             migrate("--pre-deploy")
@@ -281,10 +281,10 @@ OTHER = [
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
 @pytest.mark.parametrize(("old", "new"), OTHER)
 def test_declared_stage_decides(books: Books, old: Any, new: Any, stage: str) -> None:
-    deploy(books, old)
-    assert "needs a decision" in make(new)
+    deploy_constraint(books, old)
+    assert "needs a decision" in make_with_constraints(new)
     call_command("check", tag=["syzygy"])
-    follow(books, refuse(), stage)
+    make_advised_edit(books, refuse_gap(), stage)
     assert "0 errors, 0 warnings" in review()
     roll_out_and_back(books)
 
@@ -296,8 +296,10 @@ def test_declared_stage_decides(books: Books, old: Any, new: Any, stage: str) ->
 def test_choice_has_the_announced_effect(
     books: Books, choice: str, accepts_old: bool, accepts_new: bool
 ) -> None:
-    deploy(books, meta(unique("code", "n")))
-    follow(books, make(meta(unique("code", "title"))), choice)
+    deploy_constraint(books, meta(unique("code", "n")))
+    make_advised_edit(
+        books, make_with_constraints(meta(unique("code", "title"))), choice
+    )
     assert not find_warnings(migrate("--pre-deploy"))
     assert accepts("'t', 'c', 2") == accepts_old
     assert accepts("'other', 'c', 1") == accepts_new
@@ -316,7 +318,7 @@ def test_one_to_one_field_is_replaced(books: Books, choice: str) -> None:
         m.AlterField("book", "n", refer("shop.Book", **key)),
         m.AddConstraint("book", UniqueConstraint(Abs("n"), name="u")),
     )
-    follow(books, refuse(), choice)
+    make_advised_edit(books, refuse_gap(), choice)
     migrate("--pre-deploy")
     assert accepts(ROW) == (choice == "ignore")
     migrate()
@@ -324,12 +326,12 @@ def test_one_to_one_field_is_replaced(books: Books, choice: str) -> None:
 
 
 def test_withdrawn_rollout_keeps_the_old_constraint(books: Books) -> None:
-    deploy(books, meta(unique("code", "n")))
+    deploy_constraint(books, meta(unique("code", "n")))
     for has_other_migration in False, True:
         if has_other_migration:
             books.add(m.AddField("book", "note", char(null=True)))
         else:
-            books.add(REMOVE, add("code"), stage="post_deploy")
+            books.add(REMOVE, add_unique("code"), stage="post_deploy")
         for options in [], ["--undo"], ["shop", "0002"]:
             migrate(*options, "--pre-deploy")
             assert not accepts(ROW)
@@ -337,62 +339,62 @@ def test_withdrawn_rollout_keeps_the_old_constraint(books: Books) -> None:
 
 
 def test_stage_that_breaks_a_release_is_not_offered(books: Books) -> None:
-    deploy(books, meta(unique("code", "n")))
-    books.add(REMOVE, m.RemoveField("book", "legacy"), add("code"))
-    assert "PRE_DEPLOY" not in refuse()
+    deploy_constraint(books, meta(unique("code", "n")))
+    books.add(REMOVE, m.RemoveField("book", "legacy"), add_unique("code"))
+    assert "PRE_DEPLOY" not in refuse_gap()
 
 
 def test_stage_that_the_schedule_refuses_is_not_offered(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(Backfill("book", "legacy", value=Value("x")), atomic=False)
-    books.add(REMOVE, add("code", "n"))
-    advice = refuse()
+    books.add(REMOVE, add_unique("code", "n"))
+    advice = refuse_gap()
     assert "PRE_DEPLOY" not in advice
-    follow(books, advice, "POST_DEPLOY")
+    make_advised_edit(books, advice, "POST_DEPLOY")
     roll_out_and_back(books)
 
 
 def test_two_files_have_to_become_one(books: Books) -> None:
-    deploy(books, meta(unique("code", "n")))
+    deploy_constraint(books, meta(unique("code", "n")))
     books.add(REMOVE)
-    books.add(add("code"))
-    advice = refuse()
+    books.add(add_unique("code"))
+    advice = refuse_gap()
     assert "Move the removal and the addition to one" in advice
     assert "set stage" not in advice
     books.project.path("shop", "0004_step").unlink()
     books.count -= 1
-    books.correct(REMOVE, add("code"), stage="post_deploy")
+    books.correct(REMOVE, add_unique("code"), stage="post_deploy")
     roll_out_and_back(books)
 
 
 def test_file_without_a_transaction_has_a_gap(books: Books) -> None:
-    deploy(books, meta(unique("code")))
-    books.add(REMOVE, add("code", "n"), atomic=False)
-    assert "Put the addition before the removal" in refuse()
-    books.correct(add("code", "n", name="v"), REMOVE, atomic=False)
+    deploy_constraint(books, meta(unique("code")))
+    books.add(REMOVE, add_unique("code", "n"), atomic=False)
+    assert "Put the addition before the removal" in refuse_gap()
+    books.correct(add_unique("code", "n", name="v"), REMOVE, atomic=False)
     migrate("--pre-deploy")
     assert not accepts(ROW)
 
 
 def test_two_files_with_one_name_have_a_gap(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(REMOVE)
-    books.add(add("code", "n"))
-    assert "Move the removal to the start of shop.0004_step" in refuse()
+    books.add(add_unique("code", "n"))
+    assert "Move the removal to the start of shop.0004_step" in refuse_gap()
     books.project.path("shop", "0004_step").unlink()
     books.count -= 1
     books.correct()
     books.project.forget("shop", "0004_step")
-    books.add(REMOVE, add("code", "n"))
+    books.add(REMOVE, add_unique("code", "n"))
     roll_out_and_back(books)
 
 
 @pytest.mark.parametrize("field", [refer("shop.Book"), char()], ids=["null", "default"])
 def test_removed_key_defeats_the_old_constraint(books: Books, field: Any) -> None:
     books.deploy(options=meta(unique("title", "parent")), parent=field)
-    operations = REMOVE, m.RemoveField("book", "parent"), add("title")
+    operations = REMOVE, m.RemoveField("book", "parent"), add_unique("title")
     books.add(*operations)
-    advice = refuse()
+    advice = refuse_gap()
     assert "Keep shop.book.parent until a later release" in advice
     assert "POST_DEPLOY" not in advice
     books.correct(*operations, stage="post_deploy")
@@ -400,55 +402,56 @@ def test_removed_key_defeats_the_old_constraint(books: Books, field: Any) -> Non
 
 
 def test_generated_field_stands_for_its_source(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     lower = GeneratedField(
         expression=Lower("code"), output_field=char(), db_persist=True
     )
     books.add(m.AddField("book", "lower", lower))
-    books.add(REMOVE, add("lower", name="v"))
-    refuse()
+    books.add(REMOVE, add_unique("lower", name="v"))
+    refuse_gap()
 
 
 def test_one_to_one_field_implies_a_unique_pair(books: Books) -> None:
     books.deploy(parent=refer("shop.Book", OneToOneField))
     books.add(
-        m.AlterField("book", "parent", refer("shop.Book")), add("parent", "title")
+        m.AlterField("book", "parent", refer("shop.Book")),
+        add_unique("parent", "title"),
     )
     assert "constraint-gap" not in review()
 
 
 def test_looser_constraint_on_a_renamed_field(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(
         m.AlterField("book", "code", char(db_column="code")),
         REMOVE,
         m.RenameField("book", "code", "isbn"),
-        add("isbn", "n"),
+        add_unique("isbn", "n"),
     )
     roll_out_and_back(books)
 
 
 def test_rollback_of_a_conversion_warns_of_its_constraint(books: Books) -> None:
-    deploy(books, None)
+    deploy_constraint(books, None)
     books.add(
         m.AddField("book", "isbn", char(null=True)),
         ConvertFields("book", {"isbn": F("code")}, {"code": F("isbn")}),
         m.RemoveField("book", "code"),
-        add("isbn", "n"),
+        add_unique("isbn", "n"),
     )
     migrate()
     assert "[constraint-gap]" in migrate("--undo", "--pre-deploy", "--plan")
 
 
 def test_key_that_the_old_release_leaves_null_needs_a_decision(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(m.AddField("book", "site", IntegerField(null=True)))
-    books.add(REMOVE, add("code", "site"))
+    books.add(REMOVE, add_unique("code", "site"))
     books.add(Backfill("book", "site", value=Value(1)), atomic=False)
     books.add(m.AlterField("book", "site", IntegerField()))
-    advice = refuse()
+    advice = refuse_gap()
     assert "PRE_DEPLOY" not in advice
-    follow(books, advice, "POST_DEPLOY")
+    make_advised_edit(books, advice, "POST_DEPLOY")
     with without_gap():
         migrate("--pre-deploy")
     migrate()
@@ -456,25 +459,25 @@ def test_key_that_the_old_release_leaves_null_needs_a_decision(books: Books) -> 
 
 
 def test_unrelated_constraints_need_no_decision(books: Books) -> None:
-    deploy(books, meta(unique("code")))
-    assert "decision" not in make(meta(unique("title", name="v")))
+    deploy_constraint(books, meta(unique("code")))
+    assert "decision" not in make_with_constraints(meta(unique("title", name="v")))
     assert not find_warnings(migrate("--pre-deploy"))
     assert accepts(ROW)
 
 
 def test_check_constraint_gets_a_warning(books: Books) -> None:
-    deploy(books, meta(CheckConstraint(condition=Q(n__gte=0), name="u")))
-    make(meta(CheckConstraint(condition=Q(n__gte=1), name="u")))
+    deploy_constraint(books, meta(CheckConstraint(condition=Q(n__gte=0), name="u")))
+    make_with_constraints(meta(CheckConstraint(condition=Q(n__gte=1), name="u")))
     assert "[constraint-gap]" in migrate("--pre-deploy", "--plan")
     advice = review()
     assert find_diagnostics(advice, "warning", "constraint-gap")
-    follow(books, advice, "POST_DEPLOY")
+    make_advised_edit(books, advice, "POST_DEPLOY")
     roll_out_and_back(books, row="'t', 'c', -1")
 
 
 def test_third_party_app_gets_a_warning(books: Books) -> None:
-    deploy(books, meta(unique("code", "n")))
-    books.add(REMOVE, m.AddField("book", "note", char(null=True)), add("code"))
+    deploy_constraint(books, meta(unique("code", "n")))
+    books.add(REMOVE, m.AddField("book", "note", char(null=True)), add_unique("code"))
     books.monkeypatch.setattr(conf, "is_third_party", lambda label: True)
     assert "[constraint-gap]" in review()
     assert "[constraint-gap]" in migrate("--pre-deploy")
@@ -488,10 +491,10 @@ def test_exclusion_constraint_needs_a_decision(books: Books) -> None:
 
     bounds = Func("n", "n", Value("[]"), function="int4range")
     span = ExpressionWrapper(bounds, output_field=IntegerField())
-    deploy(books, meta(unique("n")))
+    deploy_constraint(books, meta(unique("n")))
     exclusion = ExclusionConstraint(name="v", expressions=[(span, "&&")])
     books.add(REMOVE, m.AddConstraint("book", exclusion))
-    follow(books, refuse(), "POST_DEPLOY")
+    make_advised_edit(books, refuse_gap(), "POST_DEPLOY")
     roll_out_and_back(books)
 
 
@@ -500,14 +503,14 @@ def test_rollback_keeps_the_replacement_while_there_are_duplicates(
     books: Books, shape: str
 ) -> None:
     old = {"field": None, "together": meta(together=("code",))}
-    deploy(books, old.get(shape, meta(unique("code"))))
+    deploy_constraint(books, old.get(shape, meta(unique("code"))))
     before = schema()
     books.add(m.AddField("book", "pages", IntegerField(default=0)))
     if shape == "two-files":
         books.add(REMOVE)
-        books.add(add("code", "n", name="v"))
+        books.add(add_unique("code", "n", name="v"))
     else:
-        make(meta(unique("code", "n")))
+        make_with_constraints(meta(unique("code", "n")))
     migrate("--pre-deploy")
     execute(f"{INSERT} ('t', 'c', 2)")
     migrate()
@@ -532,8 +535,8 @@ def test_rollback_keeps_the_replacement_while_there_are_duplicates(
 
 
 def test_first_command_of_a_rollback_only_warns_of_duplicates(books: Books) -> None:
-    deploy(books, meta(unique("code")))
-    books.add(REMOVE, add("code", "n"), stage="post_deploy")
+    deploy_constraint(books, meta(unique("code")))
+    books.add(REMOVE, add_unique("code", "n"), stage="post_deploy")
     migrate()
     execute(f"{INSERT} ('t', 'c', 2)")
     assert "Rows violate u." in read_warnings(
@@ -549,9 +552,9 @@ def test_first_command_of_a_rollback_only_warns_of_duplicates(books: Books) -> N
 
 @pytest.mark.skipif(VENDOR == "mysql", reason="MySQL can't roll back the exchange.")
 def test_reverse_code_may_remove_the_duplicates(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     reverse = m.RunSQL("", "DELETE FROM shop_book WHERE n = 2")
-    books.add(REMOVE, add("code", "n"), reverse)
+    books.add(REMOVE, add_unique("code", "n"), reverse)
     migrate()
     execute(f"{INSERT} ('t', 'c', 2), ('t', 'c', 3)")
     with pytest.raises(CommandError, match=r"(?i)unique"):
@@ -568,7 +571,7 @@ def test_only_the_gap_has_no_lock_timeout(books: Books) -> None:
     books.add(
         m.AlterUniqueTogether("book", set()),
         m.AddField("book", "a", char(null=True)),
-        add("code", "n"),
+        add_unique("code", "n"),
         m.AddField("book", "b", char(null=True)),
     )
     assert "Clients may queue" in migrate("--pre-deploy", "--plan")
@@ -586,13 +589,13 @@ def test_only_the_gap_has_no_lock_timeout(books: Books) -> None:
 
 @only_mysql
 def test_another_table_keeps_its_lock_timeout_in_the_gap(books: Books) -> None:
-    deploy(books, meta(together=("code", "n")))
+    deploy_constraint(books, meta(together=("code", "n")))
     books.add(m.CreateModel("Shelf", [("id", IntegerField(primary_key=True))]))
     migrate()
     books.add(
         m.AlterUniqueTogether("book", set()),
         m.AddField("shelf", "a", char(null=True)),
-        add("code", "n"),
+        add_unique("code", "n"),
     )
     with CaptureQueriesContext(connection) as queries:
         migrate("--pre-deploy")
@@ -606,7 +609,7 @@ def test_another_table_keeps_its_lock_timeout_in_the_gap(books: Books) -> None:
 
 @only_mysql
 def test_failure_in_the_gap_names_the_missing_constraint(books: Books) -> None:
-    deploy(books, meta(together=("code",)))
+    deploy_constraint(books, meta(together=("code",)))
     books.add(m.AlterUniqueTogether("book", {("code", "n")}))
     missing = r"constraint is missing now.* neither UNIQUE \(code\) nor"
     with (
@@ -630,10 +633,10 @@ def test_rollback_resumes_after_a_duplicate_in_djangos_gap(
     books: Books, is_named: bool
 ) -> None:
     if is_named:
-        deploy(books, meta(unique("code", "n")))
-        books.add(REMOVE, add("code", "n", "title"))
+        deploy_constraint(books, meta(unique("code", "n")))
+        books.add(REMOVE, add_unique("code", "n", "title"))
     else:
-        deploy(books, meta(together=("code", "n")))
+        deploy_constraint(books, meta(together=("code", "n")))
         books.add(m.AlterUniqueTogether("book", {("code", "n", "title")}))
     before = schema()
     migrate("--pre-deploy")
@@ -648,7 +651,7 @@ def test_rollback_resumes_after_a_duplicate_in_djangos_gap(
     assert schema() == before
 
 
-def add_check(minimum: int) -> m.AddConstraint:
+def add_minimum(minimum: int) -> m.AddConstraint:
     constraint = CheckConstraint(condition=Q(n__gte=minimum), name="u")
     return m.AddConstraint("book", constraint)
 
@@ -656,15 +659,15 @@ def add_check(minimum: int) -> m.AddConstraint:
 def test_replacement_that_a_later_file_takes_back_needs_a_decision(
     books: Books,
 ) -> None:
-    deploy(books, meta(unique("code", "n")))
-    books.add(REMOVE, add("code", "title"))
-    books.add(REMOVE, add("code", "n", name="v"))
+    deploy_constraint(books, meta(unique("code", "n")))
+    books.add(REMOVE, add_unique("code", "title"))
+    books.add(REMOVE, add_unique("code", "n", name="v"))
     assert find_diagnostics(review(), "error", "constraint-gap")
 
 
 def test_addition_of_a_replacement_is_not_skipped(books: Books) -> None:
-    deploy(books, meta(add_check(0).constraint))
-    books.add(REMOVE, add_check(1))
+    deploy_constraint(books, meta(add_minimum(0).constraint))
+    books.add(REMOVE, add_minimum(1))
     books.add(REMOVE)
     with pytest.raises(CommandError, match=r"shop\.0003_step"):
         migrate("--pre-deploy")
@@ -672,8 +675,8 @@ def test_addition_of_a_replacement_is_not_skipped(books: Books) -> None:
 
 
 def test_rollback_of_a_check_with_the_same_name_follows_its_plan(books: Books) -> None:
-    deploy(books, meta(add_check(0).constraint))
-    books.add(REMOVE, add_check(1))
+    deploy_constraint(books, meta(add_minimum(0).constraint))
+    books.add(REMOVE, add_minimum(1))
     for options in ["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]:
         migrate_as_planned(*options)
     assert accepts("'t', 'c', 0")
@@ -681,7 +684,7 @@ def test_rollback_of_a_check_with_the_same_name_follows_its_plan(books: Books) -
 
 
 def test_column_that_is_relaxed_and_restricted_again_is_a_warning(books: Books) -> None:
-    deploy(books, None)
+    deploy_constraint(books, None)
     books.add(m.AlterField("book", "n", IntegerField(null=True)))
     books.add(m.AlterField("book", "n", IntegerField()))
     assert "[constraint-gap]" in migrate("--pre-deploy")
@@ -690,7 +693,7 @@ def test_column_that_is_relaxed_and_restricted_again_is_a_warning(books: Books) 
 
 
 def test_null_in_a_converted_field_stops_the_second_stage(books: Books) -> None:
-    deploy(books, meta())
+    deploy_constraint(books, meta())
     books.add(*rename_by_conversion("n", "size", IntegerField(default=0)))
     migrate("--pre-deploy")
     execute(f"{INSERT} ('t', 'd', NULL)")
@@ -700,7 +703,7 @@ def test_null_in_a_converted_field_stops_the_second_stage(books: Books) -> None:
 
 
 def test_required_field_of_a_conversion_is_not_updated_to_null(books: Books) -> None:
-    deploy(books, meta())
+    deploy_constraint(books, meta())
     books.add(*rename_by_conversion("n", "size", IntegerField(default=0)))
     for options in [], ["--undo"]:
         migrate("--pre-deploy", *options)
@@ -724,11 +727,11 @@ def test_required_field_of_a_conversion_is_not_updated_to_null(books: Books) -> 
 def test_new_nullable_field_needs_a_decision(
     books: Books, new: Any, choice: str
 ) -> None:
-    deploy(books, None)
-    assert "needs a decision" in make(new)
-    advice = refuse()
+    deploy_constraint(books, None)
+    assert "needs a decision" in make_with_constraints(new)
+    advice = refuse_gap()
     assert "PRE_DEPLOY" not in advice
-    follow(books, advice, choice)
+    make_advised_edit(books, advice, choice)
     migrate("--pre-deploy")
     migrate("--pre-deploy", "--check")
     assert accepts(ROW) == (choice == "ignore")
@@ -738,9 +741,9 @@ def test_new_nullable_field_needs_a_decision(
 
 @not_mysql
 def test_constraint_for_the_null_rows_needs_no_decision(books: Books) -> None:
-    deploy(books, None)
+    deploy_constraint(books, None)
     for_nulls = unique("code", name="v", condition=Q(note__isnull=True))
-    make(meta(unique("code", "note"), for_nulls))
+    make_with_constraints(meta(unique("code", "note"), for_nulls))
     roll_out_and_back(books)
 
 
@@ -755,8 +758,8 @@ def test_constraint_for_the_null_rows_needs_no_decision(books: Books) -> None:
 def test_check_that_gains_a_choice_is_looser(
     books: Books, old: Q, new: Q, is_looser: bool
 ) -> None:
-    deploy(books, meta(CheckConstraint(condition=old, name="u")))
-    make(meta(CheckConstraint(condition=new, name="u")))
+    deploy_constraint(books, meta(CheckConstraint(condition=old, name="u")))
+    make_with_constraints(meta(CheckConstraint(condition=new, name="u")))
     assert ("constraint-gap" not in migrate("--pre-deploy")) == is_looser
     assert accepts("'t', 'c', 2")
     assert accepts("'t', 'c', 9") != is_looser
@@ -766,7 +769,7 @@ def test_check_that_gains_a_choice_is_looser(
 def test_looser_constraint_beside_a_conversion(
     books: Books, old: Any, new: Any
 ) -> None:
-    deploy(books, old)
+    deploy_constraint(books, old)
     fields: Any = [
         ("id", IntegerField(primary_key=True)),
         ("n", IntegerField(null=True)),
@@ -786,7 +789,7 @@ def test_looser_constraint_beside_a_conversion(
 
 
 def test_new_key_with_a_computed_default_needs_a_decision(books: Books) -> None:
-    deploy(books, meta(unique("code")))
+    deploy_constraint(books, meta(unique("code")))
     books.add(m.AddField("book", "added", DateTimeField(db_default=Now())))
-    books.add(REMOVE, add("code", "added"))
-    assert "constraint-gap" in refuse()
+    books.add(REMOVE, add_unique("code", "added"))
+    assert "constraint-gap" in refuse_gap()

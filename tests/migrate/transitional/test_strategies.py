@@ -18,13 +18,13 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.utils import timezone
 
-from tests.support.changes import BASE, CHANGES, PAIRS, Change, develop
+from tests.support.changes import BASE, CHANGES, PAIRS, ReleaseChange, develop
 from tests.support.project import Project
-from tests.support.rollout import migrate
+from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
 
-class Release:
+class ModelUser:
     """The models of a release, and what its code does with them."""
 
     numbers = itertools.count(1)
@@ -77,7 +77,7 @@ class Release:
         row.save(force_insert=True)
         return row
 
-    def refer(self, row: Any, other: Release) -> None:
+    def refer(self, row: Any, other: ModelUser) -> None:
         """Create rows that refer to this row, by the other release's relations."""
         for model in self.tables.values():
             for field in model._meta.local_concrete_fields:
@@ -139,7 +139,7 @@ def extreme(field: Any) -> Any:
             return example(field, 1)
 
 
-def exchange(one: Release, other: Release, mine: Any, kind: str) -> Any:
+def exchange(one: ModelUser, other: ModelUser, mine: Any, kind: str) -> Any:
     """Have the other release read and update a row; return the row as it sees it."""
     mine.refresh_from_db()
     model = other.tables.get(mine._meta.db_table, type(mine))
@@ -160,7 +160,7 @@ def exchange(one: Release, other: Release, mine: Any, kind: str) -> Any:
     return theirs
 
 
-def live(*releases: Release) -> None:
+def live(*releases: ModelUser) -> None:
     """Let each release create, read, update and delete its own and others' rows.
 
     The newest one comes last. An older one can't delete rows to which new tables refer.
@@ -194,13 +194,13 @@ def snapshot_of_django(*targets: tuple[str, str | None]) -> list[str]:
     return snapshot("other")
 
 
-class Deployment:
+class PreparedDeployment:
     """The old release is deployed, and the migrations of the new one are written."""
 
-    def __init__(self, change: Change, project: Project) -> None:
+    def __init__(self, change: ReleaseChange, project: Project) -> None:
         state = develop(project, ProjectState(), BASE | change.old)
-        self.old = Release(state)
-        migrate()
+        self.old = ModelUser(state)
+        migrate_quietly()
         live(self.old)
         self.origin, self.time = snapshot(), timezone.now()
         leaves = dict(MigrationLoader(None).graph.leaf_nodes())
@@ -211,24 +211,24 @@ class Deployment:
             state = develop(project, state, step, disable_syzygy=bool(change.refused))
         if change.has_gap:
             project.accept_gaps()
-        self.new = Release(state)
+        self.new = ModelUser(state)
 
     def roll_out(self) -> None:
-        migrate("--pre-deploy")
+        migrate_quietly("--pre-deploy")
         live(self.old, self.new)
-        migrate()
+        migrate_quietly()
         live(self.new)
         assert snapshot() == snapshot_of_django()
 
     def roll_back(self) -> None:
         undo = "--undo", self.time.isoformat()
-        migrate("--pre-deploy", *undo)
+        migrate_quietly("--pre-deploy", *undo)
         live(self.old, self.new)
-        migrate(*undo)  # It gets through, whatever the rows are.
+        migrate_quietly(*undo)  # It gets through, whatever the rows are.
         with connection.constraint_checks_disabled(), transaction.atomic():
             for model in self.old.tables.values():
                 model._base_manager.all()._raw_delete("default")
-        migrate(*undo)
+        migrate_quietly(*undo)
         live(self.old)
         found = snapshot()
         # Django gives a few constraints another name when they come back.
@@ -250,12 +250,12 @@ def _few_apps(settings: Any) -> None:
 
 @pytest.mark.parametrize("change", CASES, ids=attrgetter("id"))
 def test_both_releases_work_during_a_rollout_and_its_undo(
-    change: Change, project: Project, database: None
+    change: ReleaseChange, project: Project, database: None
 ) -> None:
-    deployment = Deployment(change, project)
+    deployment = PreparedDeployment(change, project)
     if change.refused:
         with pytest.raises(CommandError, match=change.refused):
-            migrate("--pre-deploy")
+            migrate_quietly("--pre-deploy")
         assert snapshot() == deployment.origin
     else:
         deployment.roll_out()

@@ -59,7 +59,7 @@ def price(digits: int, places: int) -> Any:
     return DecimalField(max_digits=digits, decimal_places=places)
 
 
-class Change(NamedTuple):
+class PostponedChange(NamedTuple):
     """The field "n", its model's options, a postponed operation, and what it needs."""
 
     field: Any
@@ -70,32 +70,32 @@ class Change(NamedTuple):
 
 REMOVE = m.RemoveField("Book", "n")
 CHANGES = {
-    "default": Change(IntegerField(), {}, REMOVE, {"temporary default"}),
-    "foreign-key": Change(
+    "default": PostponedChange(IntegerField(), {}, REMOVE, {"temporary default"}),
+    "foreign-key": PostponedChange(
         ForeignKey("shop.Book", CASCADE, db_column="n"),
         {},
         REMOVE,
         {"dropped NOT NULL", "dropped foreign key"},
     ),
-    "join-table": Change(
+    "join-table": PostponedChange(
         ManyToManyField("shop.Book"), {}, REMOVE, {"dropped foreign key"}
     ),
-    "unique": Change(
+    "unique": PostponedChange(
         IntegerField(unique=True, null=True),
         {},
         m.AlterField("Book", "n", IntegerField()),
         {"dropped UNIQUE"},
     ),
-    "decimal": Change(
+    "decimal": PostponedChange(
         price(6, 2), {}, m.AlterField("Book", "n", price(6, 3)), {"widened column"}
     ),
-    "sign": Change(
+    "sign": PostponedChange(
         PositiveIntegerField(null=True),
         {},
         m.AlterField("Book", "n", IntegerField()),
         {"widened column"},
     ),
-    "unique-together": Change(
+    "unique-together": PostponedChange(
         IntegerField(),
         {"unique_together": {("title", "id")}},
         m.AlterUniqueTogether("Book", {("n",)}),
@@ -113,7 +113,7 @@ def withdraw(books: Books, *numbers: int) -> None:
 
 @each_change
 def test_change_is_on_record_until_its_migration_is_applied(
-    books: Books, change: Change
+    books: Books, change: PostponedChange
 ) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)
@@ -140,7 +140,7 @@ def test_change_is_on_record_until_its_migration_is_applied(
     "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
 )
 def test_old_code_ends_the_changes_of_a_withdrawn_release(
-    books: Books, change: Change, command: list[str]
+    books: Books, change: PostponedChange, command: list[str]
 ) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)

@@ -100,9 +100,10 @@ class Build:
     """An index or a constraint to build. ``name`` is its final name.
 
     ``validation`` is the statement that reads the rows. A constraint is first added as
-    NOT VALID, by the statement ``addition``. If the constraint is a check that
-    stands in for NOT NULL, ``not_null_column`` is the column. The ``partitions``
-    inherit the constraint, and are validated first.
+    NOT VALID, by the statement ``addition``. If the constraint is a check that stands
+    in for NOT NULL, ``not_null_column`` is the column. If that is a shadow column,
+    ``replaced_column`` is its original. The ``partitions`` inherit the constraint, and
+    are validated first.
     """
 
     table: str
@@ -111,6 +112,7 @@ class Build:
     validation: str
     addition: str | None = None
     not_null_column: str | None = None
+    replaced_column: str | None = None
     partitions: Sequence[str] = ()
 
     @property

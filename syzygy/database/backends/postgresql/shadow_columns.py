@@ -484,7 +484,9 @@ def _get_not_null_build_plan(
         return None
     # When the build plan is finished, the shadow column has the name of its original.
     column = shadow.column
-    build = replace(build_plan.build, name=f"{column} IS NOT NULL")
+    build = replace(
+        build_plan.build, name=f"{column} IS NOT NULL", replaced_column=column
+    )
     finish = [sql.replace(shadow.name, column) for sql in build_plan.finish]
     return BuildPlan(build, finish)
 

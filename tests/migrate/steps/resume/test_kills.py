@@ -34,8 +34,9 @@ from syzygy.operations import Backfill, ConvertFields
 from tests.support.books import Books, execute, migrate, only_mysql, query
 from tests.support.databases import empty_database
 from tests.support.fields import char, refer
+from tests.support.interference import Killed
 from tests.support.kills import ROWS, TABLES
-from tests.support.resuming import Refusal
+from tests.support.resuming import ResumeRefusal
 from tests.support.schema import snapshot
 
 pytestmark = only_mysql
@@ -70,7 +71,7 @@ def multiply(apps: Any, editor: Any) -> None:
 
 
 @dataclass(frozen=True)
-class Scenario:
+class KillScenario:
     operations: list[Any]
     commands: list[list[str]]
     # Whether it has code of the project, so that some kills end in a refusal.
@@ -78,7 +79,7 @@ class Scenario:
 
 
 SCENARIOS = {
-    "new model": Scenario(
+    "new model": KillScenario(
         [
             m.CreateModel(
                 "Tag",
@@ -89,7 +90,7 @@ SCENARIOS = {
         ],
         PLAIN,
     ),
-    "new fields": Scenario(
+    "new fields": KillScenario(
         [
             m.AddField("Book", "stock", PositiveIntegerField(default=3)),
             m.AddField("Book", "sequel", refer("shop.Book", null=True)),
@@ -97,7 +98,7 @@ SCENARIOS = {
         ],
         BOTH_STAGES,
     ),
-    "altered fields": Scenario(
+    "altered fields": KillScenario(
         [
             m.AlterField("Book", "shelf", refer("shop.Shelf", null=True)),
             m.AlterField("Book", "n", IntegerField(default=7)),
@@ -105,7 +106,7 @@ SCENARIOS = {
         ],
         PLAIN,
     ),
-    "constraints": Scenario(
+    "constraints": KillScenario(
         [
             m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="c")),
             m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="u")),
@@ -115,10 +116,10 @@ SCENARIOS = {
         ],
         PLAIN,
     ),
-    "removals": Scenario(
+    "removals": KillScenario(
         [m.RemoveField("Book", "shelf"), REMOVE_N, m.DeleteModel("Shelf")], BOTH_STAGES
     ),
-    "renames": Scenario(
+    "renames": KillScenario(
         [
             m.RenameField("Book", "shelf", "place"),
             m.RenameModel("Shelf", "Place"),
@@ -126,23 +127,21 @@ SCENARIOS = {
         ],
         [[], ["shop", "0001"]],
     ),
-    "backfill": Scenario([ADD_M, Backfill("Book", "m", F("n")), REMOVE_N], PLAIN),
-    "conversion": Scenario([ADD_M, CONVERT, REMOVE_N], BOTH_STAGES),
-    "plain conversion": Scenario([ADD_M, CONVERT, REMOVE_N], [[], ["shop", "0001"]]),
-    "data migration": Scenario([m.RunPython(multiply)], PLAIN),
-    "python": Scenario(
+    "backfill": KillScenario([ADD_M, Backfill("Book", "m", F("n")), REMOVE_N], PLAIN),
+    "conversion": KillScenario([ADD_M, CONVERT, REMOVE_N], BOTH_STAGES),
+    "plain conversion": KillScenario(
+        [ADD_M, CONVERT, REMOVE_N], [[], ["shop", "0001"]]
+    ),
+    "data migration": KillScenario([m.RunPython(multiply)], PLAIN),
+    "python": KillScenario(
         [ADD_M, m.RunPython(multiply), m.AddField("Book", "a", char(default="x"))],
         PLAIN,
         may_ask=True,
     ),
-    "sql": Scenario([m.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
+    "sql": KillScenario([m.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
 }
 # Those that have other steps or other algorithms on a large table.
 ONLINE = ["new fields", "altered fields", "constraints"]
-
-
-class Killed(BaseException):
-    """No ``except Exception`` sees this."""
 
 
 class Killer:
@@ -183,7 +182,7 @@ def describe_database() -> list[object]:
     return [snapshot(), re.sub(r"'[0-9a-f-]{32,36}'", "token", repr(rows)), entries]
 
 
-def run_killed(commands: list[list[str]], killer: Killer) -> str | None:
+def run_with_killer(commands: list[list[str]], killer: Killer) -> str | None:
     """Run commands, and repeat the one that is killed. Return how that has ended."""
     outcome = None
     for arguments in commands:
@@ -203,7 +202,7 @@ def finish(arguments: list[str], killer: Killer) -> str:
     try:
         migrate(*arguments)
     except CommandError as error:
-        refusal = Refusal(str(error))
+        refusal = ResumeRefusal(str(error))
     else:
         return "finished"
     place = refusal.next_place
@@ -234,11 +233,11 @@ def test_killed_migration_ends_as_an_undisturbed_one(
     while True:
         start_again()
         killer = Killer(moment=outcomes.total())
-        outcome = run_killed(scenario.commands, killer)
+        outcome = run_with_killer(scenario.commands, killer)
         assert describe_database() == expected, killer.sent[-1]
         if outcome is None:
             break
         outcomes[outcome] += 1
-    print(f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked")  # noqa: T201
+    print((f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked"))  # noqa: T201
     assert outcomes["finished"]
     assert bool(outcomes["asked"]) == scenario.may_ask

@@ -39,7 +39,7 @@ from tests.support.books import (
 from tests.support.fields import char, refer
 from tests.support.moments import before, client
 from tests.support.planned import read_plan
-from tests.support.resuming import Refusal
+from tests.support.resuming import ResumeRefusal
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -84,7 +84,7 @@ def create_link(length: int, indexed: str, condition: Q | None = None) -> Operat
     return m.CreateModel("Link", fields, {"indexes": [index]})
 
 
-def fail(*arguments: str) -> str:
+def fail_to_migrate(*arguments: str) -> str:
     with pytest.raises(CommandError) as caught:
         migrate(*arguments)
     return str(caught.value)
@@ -95,7 +95,7 @@ def cancel_at(statement: str, *arguments: str) -> None:
         raise OperationalError(1317, "Query execution was interrupted")
 
     with before(statement, cancel):
-        fail(*arguments)
+        fail_to_migrate(*arguments)
 
 
 def interrupt_at(statement: str, *arguments: str, has_run: bool = False) -> None:
@@ -115,14 +115,14 @@ def interrupt_at(statement: str, *arguments: str, has_run: bool = False) -> None
 def reject(*arguments: str) -> str:
     """Return the message of a command that fails before any change."""
     state = schema(), column("title"), applied()
-    message = fail(*arguments)
+    message = fail_to_migrate(*arguments)
     assert (schema(), column("title"), applied()) == state
     return message
 
 
-def refuse(*arguments: str) -> Refusal:
+def refuse_to_resume(*arguments: str) -> ResumeRefusal:
     """Return the refusal to resume a migration."""
-    return Refusal(reject(*arguments))
+    return ResumeRefusal(reject(*arguments))
 
 
 def read_entry() -> Any:
@@ -160,7 +160,7 @@ def fail_on_duplicate(books: Books, *operations: Operation, **attributes: Any) -
     """Run operations and a unique constraint, which fails. Then correct the rows."""
     books.add(*operations, UNIQUE, **attributes)
     execute(DUPLICATE)
-    assert "Duplicate" in fail()
+    assert "Duplicate" in fail_to_migrate()
     execute("DELETE FROM shop_book WHERE id = 2")
 
 
@@ -183,7 +183,7 @@ def test_corrected_rows(books: Books) -> None:
 @pytest.mark.parametrize("corrected", [[], [ADD_B, UNIQUE], [m.RunSQL(UPDATE)]])
 def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
     books.add(ADD_A, FAILING, m.AddField("Book", "c", char(default="")))
-    fail(PRE)
+    fail_to_migrate(PRE)
     books.correct(ADD_A, *corrected, stage="pre_deploy")
     migrate(PRE)
     migrate()
@@ -194,7 +194,7 @@ def test_lock_timeout(books: Books, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     books.add(create_link(200, "url"), ADD_B)
     with client("BEGIN", "SELECT title FROM shop_book"):
-        assert "Gave up waiting" in fail()
+        assert "Gave up waiting" in fail_to_migrate()
     migrate()
     assert_finished(books)
 
@@ -296,10 +296,10 @@ def test_another_process_recognizes_the_operations(books: Books) -> None:
 )
 def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> None:
     books.add(ADD_A, ADD_B, FAILING)
-    fail(PRE)
+    fail_to_migrate(PRE)
     books.correct(*edited)
     add_earlier_migration(books)
-    refusal = refuse(PRE)
+    refusal = refuse_to_resume(PRE)
     assert "was edited" in refusal.message
     assert set(refusal.statuses.values()) == {"unknown"}
     execute("ALTER TABLE shop_book DROP a, DROP b")
@@ -311,9 +311,9 @@ def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> Non
 def test_restored_file_is_resumed(books: Books) -> None:
     longer = char(20, default="x")
     books.add(ADD_A, FAILING)
-    fail()
+    fail_to_migrate()
     books.correct(m.AddField("Book", "a", longer))
-    assert "Restore that part of the file" in refuse().message
+    assert "Restore that part of the file" in refuse_to_resume().message
     books.correct(ADD_A, m.AlterField("Book", "a", longer))
     migrate()
     assert_finished(books)
@@ -321,10 +321,10 @@ def test_restored_file_is_resumed(books: Books) -> None:
 
 def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
     books.add(ADD_B, create_link(4000, "url"))
-    assert "too long" in fail()
-    assert "first revert by hand what it has done" in fail()
+    assert "too long" in fail_to_migrate()
+    assert "first revert by hand what it has done" in fail_to_migrate()
     books.correct(ADD_B, create_link(200, "url"))
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert "CREATE TABLE `shop_link`" in refusal.message
     assert "has no operation or statement 2.2" in reject(*refusal.resume_at("2.2"))
     execute("DROP TABLE shop_link")
@@ -340,7 +340,7 @@ def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
     books.correct(
         m.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
     )
-    refusal = refuse()
+    refusal = refuse_to_resume()
     books.correct(token)
     assert "has run in part" in reject(*refusal.resume_at("2"))
     migrate(*refusal.resume_at("1.1"))
@@ -349,9 +349,9 @@ def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
 
 def test_noop_that_has_got_code_is_not_skipped(books: Books) -> None:
     books.add(ADD_B, m.RunPython(m.RunPython.noop), FAILING)
-    fail()
+    fail_to_migrate()
     books.correct(ADD_B, m.RunPython(append))
-    migrate(*refuse().resume_at("2"))
+    migrate(*refuse_to_resume().resume_at("2"))
     assert_finished(books)
 
 
@@ -379,7 +379,7 @@ def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
 def test_changed_table_is_refused(books: Books, change: str, place: str) -> None:
     fail_on_duplicate(books, m.AlterField("Book", "title", char(90)), INDEX)
     execute(f"ALTER TABLE shop_book {change}")
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert "were changed since: shop_book." in refusal.message
     assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
     assert f"continues at operation {place}." in migrate(*refusal.resume_at(place))
@@ -431,7 +431,7 @@ def test_change_by_hand_is_not_taken_for_the_interrupted_statement(
     books.add(*operations, stage="post_deploy")
     interrupt_at(statement)
     execute(f"ALTER TABLE shop_book {change}")
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert refusal.statuses[f"{len(operations)}.1"] == "unknown"
 
 
@@ -440,7 +440,7 @@ def test_swap_is_not_taken_for_a_reversal(books: Books) -> None:
     names = [("title", "spare"), ("name", "title"), ("spare", "name")]
     books.add(*(m.RenameField("Book", *pair) for pair in names))
     interrupt_at(".* RENAME COLUMN .spare.", has_run=True)
-    migrate(*refuse().resume_at("4"))
+    migrate(*refuse_to_resume().resume_at("4"))
     assert (column("title"), column("name")) == (["b"], ["a"])
 
 
@@ -450,7 +450,7 @@ def test_changed_action_of_a_foreign_key_is_noticed(books: Books) -> None:
     execute(f"ALTER TABLE shop_book DROP FOREIGN KEY {name}")
     key = "FOREIGN KEY (sequel) REFERENCES shop_book (id) ON DELETE CASCADE"
     execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
-    refuse()
+    refuse_to_resume()
 
 
 def test_half_of_an_operation_is_not_left(books: Books) -> None:
@@ -461,7 +461,7 @@ def test_half_of_an_operation_is_not_left(books: Books) -> None:
         for place in "12":
             message = reject("--resume-at", f"shop.0002_step:{place}")
             assert "Operation 1 of shop.0002_step has run in part" in message
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert refusal.statuses == {
         "1": "partly done",
         "1.1": "done",
@@ -479,7 +479,7 @@ def test_operation_that_was_completed_by_hand_is_left(books: Books) -> None:
     cancel_at("ALTER TABLE .shop_book. MODIFY")
     for statement in read_entry()["statements"][1:]:
         execute(statement)
-    migrate(*refuse().resume_at("2"))
+    migrate(*refuse_to_resume().resume_at("2"))
     assert_finished(books)
 
 
@@ -515,11 +515,11 @@ def test_copy_is_not_skipped(books: Books, copy: Operation) -> None:
     books.add(ADD_B, copy, m.RemoveField("Book", "title"), stage="post_deploy")
     cancel_at(".* DROP COLUMN")
     books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
     # The user's word holds for one command.
     cancel_at(".* DROP COLUMN", *refusal.resume_at("3"))
-    migrate(*refuse().resume_at("2"))
+    migrate(*refuse_to_resume().resume_at("2"))
     assert column("b") == ["meanwhile"]
     assert_finished(books)
 
@@ -531,7 +531,7 @@ def test_code_is_not_repeated(books: Books, code: Operation) -> None:
     fail_on_duplicate(books, code)
     add_earlier_migration(books)
     for arguments in ([], ["--plan"]):
-        refusal = refuse(*arguments)
+        refusal = refuse_to_resume(*arguments)
     migrate(*refusal.resume_at("2"))
     assert_finished(books)
 
@@ -539,7 +539,7 @@ def test_code_is_not_repeated(books: Books, code: Operation) -> None:
 def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) -> None:
     fail_on_duplicate(books, m.RunSQL(UPDATE))
     books.correct(m.RunSQL(UPDATE))
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert "or 2 if none does" in refusal.message
     migrate(*refusal.resume_at("2"))
     assert_finished(books)
@@ -548,8 +548,8 @@ def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) ->
 @pytest.mark.parametrize("script", [m.RunSQL, Send])
 def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
     books.add(ADD_B, script([UPDATE, FAIL]), ADD_A)
-    fail()
-    refusal = refuse()
+    fail_to_migrate()
+    refusal = refuse_to_resume()
     assert refusal.statuses == {"1": "done", "2": "unknown", "3": "to do"}
     execute("UPDATE shop_book SET title = 'a'")
     books.correct(ADD_B, script([UPDATE, ADD_X]), ADD_A)
@@ -560,13 +560,13 @@ def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
 def test_operations_in_an_own_transaction_are_unknown(books: Books) -> None:
     locking = ["LOCK TABLES shop_book WRITE", UPDATE, FAIL, "UNLOCK TABLES"]
     books.add(ADD_B, *map(m.RunSQL, locking))
-    fail()
-    assert list(refuse().statuses.values()) == ["done", *4 * ["unknown"]]
+    fail_to_migrate()
+    assert list(refuse_to_resume().statuses.values()) == ["done", *4 * ["unknown"]]
 
 
 def test_code_that_the_server_rejects_has_not_run(books: Books) -> None:
     books.add(ADD_B, m.RunSQL([FAIL, UPDATE]))
-    fail()
+    fail_to_migrate()
     books.correct(ADD_B, m.RunSQL([UPDATE]))
     migrate()
     assert_finished(books)
@@ -588,7 +588,7 @@ def test_backfill_before_another_change_is_not_skipped(books: Books) -> None:
     books.add(ADD_B, COPY, ADD_A, m.RemoveField("Book", "title"), atomic=False)
     cancel_at(".* DROP COLUMN")
     execute("INSERT INTO shop_book (title, sequel, a) VALUES ('new', 1, '')")
-    refusal = refuse()
+    refusal = refuse_to_resume()
     execute("ALTER TABLE shop_book DROP a")
     migrate(*refusal.resume_at("2"))
     assert column("b") == ["a", "new"]
@@ -606,7 +606,7 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
     books.add(ADD_A, m.RunSQL("DO 1", UPDATE), ADD_B)
     migrate()
     cancel_at(".* DROP COLUMN .a.", "shop", "0001")
-    refusal = refuse("shop", "0001")
+    refusal = refuse_to_resume("shop", "0001")
     assert "Reverting shop.0002_step was interrupted" in refusal.message
     assert re.search(r"3 +to do +Add field a", refusal.message)
     migrate("shop", "0001", *refusal.resume_at("3"))
@@ -637,7 +637,7 @@ def test_wrong_place_changes_nothing(books: Books, argument: str, message: str) 
 def test_plan_begins_at_the_place(books: Books) -> None:
     fail_on_duplicate(books, ADD_B, m.RunSQL(UPDATE))
     entry = read_entry()
-    [step] = read_plan(*refuse().resume_at("2"))
+    [step] = read_plan(*refuse_to_resume().resume_at("2"))
     assert step["sql"][0] == UPDATE
     assert read_entry() == entry
 
@@ -656,14 +656,14 @@ def test_containers_of_both_releases_start(books: Books) -> None:
     path.unlink()
     assert "Interrupted, and only partially applied" in migrate()
     path.write_text(text)
-    migrate(*refuse().resume_at("3"))
+    migrate(*refuse_to_resume().resume_at("3"))
     assert_finished(books)
 
 
 def test_new_data_migration_corrects_the_rows(books: Books) -> None:
     books.add(ADD_B, UNIQUE)
     books.execute_in_both(DUPLICATE)
-    fail()
+    fail_to_migrate()
     books.project.add(
         "shop",
         "0001_other",
@@ -756,7 +756,7 @@ def test_entry_needs_the_old_key(
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     old_key = settings.SECRET_KEY
     settings.SECRET_KEY = "another key"
-    assert "SECRET_KEY_FALLBACKS" in refuse(PRE).message
+    assert "SECRET_KEY_FALLBACKS" in refuse_to_resume(PRE).message
     settings.SECRET_KEY_FALLBACKS = [old_key]
     migrate(PRE)
     migrate()
@@ -769,7 +769,7 @@ def test_place_is_accepted_without_the_key(
 ) -> None:
     fail_on_duplicate(books, ADD_B, INDEX)
     settings.SECRET_KEY = key
-    refusal = refuse()
+    refusal = refuse_to_resume()
     assert set(refusal.statuses.values()) == {"unknown"}
     migrate(*refusal.resume_at("3"))
     assert_finished(books)
@@ -779,7 +779,7 @@ def test_changed_table_of_a_temporary_change_is_refused(books: Books) -> None:
     books.add(m.RemoveField("Book", "sequel"))
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     execute(ADD_X)
-    migrate(PRE, *refuse(PRE).resume_at("1.2"))
+    migrate(PRE, *refuse_to_resume(PRE).resume_at("1.2"))
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
@@ -804,7 +804,7 @@ def test_forged_statement_does_not_run(
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     entry = read_entry()
     write_entry(entry | {"statements": [ATTACK, ATTACK]})
-    refusal = refuse(PRE)
+    refusal = refuse_to_resume(PRE)
     assert "untrusted" in refusal.message
     assert ATTACK not in refusal.message
     assert "has no operation or statement" in reject(PRE, *refusal.resume_at("1.2"))
@@ -868,4 +868,4 @@ def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
         migrate(PRE)
         migrate("--undo")
         execute(ADD_X)
-    assert "untrusted" in refuse(PRE).message
+    assert "untrusted" in refuse_to_resume(PRE).message
