@@ -1,4 +1,4 @@
-# Attach the files of a tag to a GitHub release. Nothing goes to PyPI, where the name is another project's.
+# Attach the files of a tag to a GitHub release. Nothing goes to PyPI.
 name: Release
 on: {push: {tags: ["*"]}}
 permissions: {}

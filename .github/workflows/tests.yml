@@ -7,9 +7,8 @@ on:
 permissions: {contents: read}
 
 jobs:
-  # tox.ini is the only list of the environments.
+  # The environments of tox.ini's env_list. The weekly run has the long ones instead.
   environments:
-    if: github.event_name != 'schedule'
     runs-on: ubuntu-latest
     outputs:
       names: ${{ steps.list.outputs.names }}
@@ -22,6 +21,9 @@ jobs:
           pipx install tox
           pipx inject tox tox-uv
           names=$(tox list -d --no-desc | jq -Rsc 'split("\n")[:-1]')
+          if [ "$GITHUB_EVENT_NAME" = schedule ]; then
+            names='["replay-wagtail", "replay-pretalx", "released-apps"]'
+          fi
           echo "names=$names" >>"$GITHUB_OUTPUT"
 
   # All tests of one environment.
@@ -46,11 +48,10 @@ jobs:
         env:
           ENVIRONMENT: ${{ matrix.environment }}
 
-  # The next version of Django. A failure is news, and blocks nobody.
+  # The next version of Django. It runs weekly, so a failure shows, but blocks no pull request.
   next-django:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-latest
-    continue-on-error: true
     steps:
       - uses: actions/checkout@v4
         with: {persist-credentials: false}
@@ -58,4 +59,4 @@ jobs:
         with: {python-version: "3.14"}
       - run: pip install -e ".[test]" https://github.com/django/django/archive/main.tar.gz
       - run: sudo apt-get update -q && sudo apt-get install -qy memcached redis-server
-      - run: pytest -n auto
+      - run: pytest -n auto --all-examples
