@@ -25,6 +25,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from uuid import uuid4
 
@@ -206,14 +207,32 @@ def measure_deployments(folder: Path) -> dict[str, Duration]:
     }
 
 
-def compare_with_plain(folder: Path, durations: dict[str, Duration]) -> bool:
-    """Print how long each deployment takes. Return whether all keep their limits.
+def measure_plain(folder: Path) -> dict[str, Duration]:
+    """Return how long each deployment takes with django-tenants alone, by title."""
+    return {
+        title: measure(folder / release, "plain", "migrate_schemas")
+        for title, release, _ in DEPLOYMENTS
+    }
 
-    ``durations`` has those of Syzygy, by title.
-    """
+
+def get_medians(runs: list[dict[str, Duration]]) -> dict[str, Duration]:
+    """Return the median duration of each deployment, by title."""
+    return {
+        title: Duration(
+            elapsed=median(run[title].elapsed for run in runs),
+            cpu=median(run[title].cpu for run in runs),
+        )
+        for title, _, _ in DEPLOYMENTS
+    }
+
+
+def compare_with_plain(
+    durations: dict[str, Duration], plain_durations: dict[str, Duration]
+) -> bool:
+    """Print how long each deployment takes. Return whether all keep their limits."""
     is_within_limits = True
-    for title, release, limit in DEPLOYMENTS:
-        plain = measure(folder / release, "plain", "migrate_schemas")
+    for title, _, limit in DEPLOYMENTS:
+        plain = plain_durations[title]
         staged = durations[title]
         ratio = staged.elapsed / plain.elapsed
         cpu_ratio = staged.cpu / plain.cpu
@@ -248,19 +267,25 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("--tenants", type=int, default=100)
     parser.add_argument("--more-tenants", type=int, default=500)
+    parser.add_argument("--runs", type=int, default=3, help="Their median counts.")
     options = parser.parse_args()
     few, many = options.tenants, options.more_tenants
     if many <= few:
         parser.error("--more-tenants has to be greater than --tenants.")
     if settings.VENDOR != "postgresql":
         parser.error("django-tenants needs PostgreSQL. Set SYZYGY_TEST_DB=postgresql.")
-    durations = {}
+    plain_runs = []
+    runs: dict[int, list[dict[str, Duration]]] = {few: [], many: []}
     with database_server():
-        with temporary_project(few) as folder:
-            durations[few] = measure_deployments(folder)
-            is_fast = compare_with_plain(folder, durations[few])
-        with temporary_project(many) as folder:
-            durations[many] = measure_deployments(folder)
+        # The sizes alternate, because the speed of a machine varies over time.
+        for _ in range(options.runs):
+            with temporary_project(few) as folder:
+                runs[few].append(measure_deployments(folder))
+                plain_runs.append(measure_plain(folder))
+            with temporary_project(many) as folder:
+                runs[many].append(measure_deployments(folder))
+    durations = {count: get_medians(runs[count]) for count in runs}
+    is_fast = compare_with_plain(durations[few], get_medians(plain_runs))
     is_steady = compare_sizes(durations, few, many)
     sys.exit(0 if is_fast and is_steady else 1)
 

@@ -18,7 +18,10 @@ from tests.support.example_shop import Shop, find_blocks, follow_story, succeed
 from tests.support.processes import ForkServer
 from tests.support.recipes import read_release
 
-pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
+pytestmark = [
+    pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite."),
+    pytest.mark.sampled,
+]
 
 PAGE = "".join(
     (ROOT / "docs" / name).read_text()

@@ -27,6 +27,8 @@ from tests.support.recipes import (
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
 
+pytestmark = pytest.mark.sampled
+
 OLD = ReleaseCode()
 UNAWARE = ReleaseCode(read="", write="row.save()")
 NOT_NULL = [Write.VALUE, Write.ZERO]

@@ -28,6 +28,8 @@ from tests.support.example_shop import Shop, follow_story
 from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
 
+pytestmark = pytest.mark.sampled
+
 PAGES = [
     *sorted((ROOT / "docs").glob("*.rst")),
     ROOT / "README.rst",

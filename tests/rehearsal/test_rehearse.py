@@ -58,6 +58,8 @@ from tests.support.fields import char, money
 from tests.support.plugin import require_program
 from tests.support.project import Project
 
+pytestmark = pytest.mark.sampled
+
 VENDOR = connection.vendor
 CONTRIB = ["django.contrib.contenttypes", "django.contrib.auth"]
 anywhere = pytest.mark.skipif(

@@ -9,7 +9,7 @@ A test is left out for one of three reasons:
 - It isn't in the sample that ``--sample`` selects. See ``tests.support.sampling``.
 
 On SQLite, the slowest tests get only some of their examples, unless ``--all-examples``
-is given. See the fixture ``examples``.
+is given. See the fixture ``examples``, and the mark ``sampled``.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from typing import NoReturn
 import pytest
 
 from tests.settings import VENDOR
-from tests.support.sampling import read_sample
+from tests.support.sampling import read_sample, select_examples
 from tests.support.servers import ServerUnavailable, database_server, find_programs
 
 # When an assertion in one of these helpers fails, pytest shows the values, as it does
@@ -87,8 +87,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         "--all-examples",
         action="store_true",
         default=VENDOR != "sqlite",
-        help="Also on SQLite, give each test all its examples instead of a fixed few: "
-        "the fixed seeds, the field classes, and the sequences of writes.",
+        help=(
+            "Also on SQLite, give each test all its examples instead of a fixed few: "
+            "the parameters of the slowest files, the fixed seeds, the field classes, "
+            "and the sequences of writes."
+        ),
     )
 
 
@@ -119,6 +122,10 @@ def pytest_collection_modifyitems(
 ) -> None:
     """Deselect the tests for other databases, and those outside of the sample."""
     selected = [item for item in items if applies(item)]
+    # A developer who asks for a test by its name gets it.
+    is_named = config.getoption("keyword") or any("::" in each for each in config.args)
+    if not (config.getoption("all_examples") or is_named):
+        selected = select_examples(selected)
     if sample := config.getoption("sample"):
         selected = sample.select(selected)
     config.hook.pytest_deselected(items=list(set(items) - set(selected)))

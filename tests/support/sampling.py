@@ -8,6 +8,7 @@ and find little more, so a sample has fewer of them.
 
 import re
 from argparse import ArgumentTypeError
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import groupby
@@ -20,6 +21,9 @@ from tests.settings import VENDOR
 
 # On a server, a sample keeps one in so many of its tests that run on any database.
 THINNING = 1 if VENDOR == "sqlite" else 6
+
+# Without --all-examples, a test with the mark "sampled" keeps one in so many examples.
+EXAMPLE_STEP = 4
 
 T = TypeVar("T")
 
@@ -45,6 +49,19 @@ class Sample:
         selected = specific[first :: self.count]
         selected += general[first :: self.count * THINNING]
         return selected or tests[-1:]
+
+
+def select_examples(tests: Sequence[pytest.Item]) -> list[pytest.Item]:
+    """Return all tests, with only some of the parameters of those that are sampled."""
+    counts: Counter[str] = Counter()
+    selected = []
+    for test in tests:
+        function, _, _ = test.nodeid.partition("[")
+        is_due = counts[function] % EXAMPLE_STEP == 0
+        counts[function] += 1
+        if is_due or not test.get_closest_marker("sampled"):
+            selected.append(test)
+    return selected
 
 
 def read_sample(text: str) -> Sample:

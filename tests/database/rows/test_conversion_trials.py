@@ -59,6 +59,8 @@ from tests.support.kills import before_each_change
 from tests.support.sampling import Examples
 from tests.support.schema import schema
 
+pytestmark = pytest.mark.sampled
+
 PRE = "--pre-deploy"
 LOSSY = "lossy-conversion"
 TEXT = char(null=True)

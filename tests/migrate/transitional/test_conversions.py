@@ -50,6 +50,8 @@ from tests.support.project import Project
 from tests.support.rollout import BothReleases, migrate_quietly, values
 from tests.support.schema import snapshot
 
+pytestmark = pytest.mark.sampled
+
 
 @pytest.fixture(autouse=True)
 def _few_apps(settings: Any, database: None) -> None:

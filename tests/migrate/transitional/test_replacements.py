@@ -61,6 +61,8 @@ from tests.support.interference import before_statement, other_session
 from tests.support.planned import migrate_as_planned
 from tests.support.schema import schema
 
+pytestmark = pytest.mark.sampled
+
 not_mysql = pytest.mark.skipif(VENDOR == "mysql", reason="MySQL omits the constraint.")
 
 INSERT = "INSERT INTO shop_book (title, code, n) VALUES "

@@ -23,6 +23,8 @@ from tests.support.project import Project
 from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
+pytestmark = pytest.mark.sampled
+
 
 class ModelUser:
     """The models of a release, and what its code does with them."""

@@ -238,6 +238,7 @@ def test_killed_migration_ends_as_an_undisturbed_one(
         if outcome is None:
             break
         outcomes[outcome] += 1
-    print((f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked"))  # noqa: T201
+    summary = f"{name}: {outcomes['finished']} finished, {outcomes['asked']} asked"
+    print(summary)  # noqa: T201
     assert outcomes["finished"]
     assert bool(outcomes["asked"]) == scenario.may_ask
