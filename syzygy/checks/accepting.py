@@ -206,4 +206,7 @@ def _describe_risks(acceptances: Sequence[Acceptance]) -> Iterator[str]:
             concerned.setdefault(risk, []).extend(names or own_name)
     for risk, names in concerned.items():
         listing = ", ".join(dict.fromkeys(names))  # Without duplicates.
-        yield f"- {risk.removesuffix('.')} ({listing})." if names else f"- {risk}"
+        if listing:
+            yield f"- {risk.removesuffix('.')} ({listing})."
+        else:
+            yield f"- {risk}"

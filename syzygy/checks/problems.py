@@ -80,5 +80,8 @@ def report_problems(
 def describe_errors(errors: Sequence[Finding]) -> str:
     """Return the first line of a refusal, followed by the errors by cause."""
     names = list(group_by_migration(errors))
-    subject = f"{names[0]} is" if len(names) == 1 else f"{len(names)} migrations are"
-    return "\n\n".join([f"{subject} refused.", *describe_by_cause(errors)])
+    if len(names) == 1:
+        summary = f"{names[0]} is refused."
+    else:
+        summary = f"{len(names)} migrations are refused."
+    return "\n\n".join([summary, *describe_by_cause(errors)])

@@ -1,4 +1,4 @@
-"""The checks on what affects a release, although the schema suits both."""
+"""The checks on what affects a release, although both can use the schema."""
 
 from collections.abc import Iterator
 
