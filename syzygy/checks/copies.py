@@ -39,9 +39,9 @@ SAFE_WAYS_TO_MOVE = (
 )
 WAYS_TO_MOVE = (
     f"{SAFE_WAYS_TO_MOVE}\n"
-    "If nothing is copied, or no client changes the data, keep the files, and run any "
-    "copy before the rollout. What clients write to copied data during the rollout is "
-    "then lost. To accept that, add:\n"
+    "If nothing is copied, or no client changes the data, you can run any copy before "
+    "the rollout. What clients write to copied data during the rollout is then lost. "
+    "To accept that, add:\n"
     f"  # syzygy: ignore[{COPY_THEN_DROP}]"
 )
 

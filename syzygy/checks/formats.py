@@ -106,7 +106,9 @@ def as_gitlab(report: Report) -> str:
 
 def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
     # Leave out the line, so that GitLab recognizes the finding in an edited file.
-    fingerprint = f"{finding.migration} {finding.code} {finding.operation}"
+    fingerprint = (
+        f"{finding.migration} {finding.code} {finding.position} {finding.operation}"
+    )
     return {
         "description": f"{get_headline(finding.code)} {finding.details}",
         "check_name": finding.code,

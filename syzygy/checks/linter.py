@@ -46,7 +46,9 @@ def lint(
     """
     findings: dict[tuple[MigrationKey, int], list[Finding]] = defaultdict(list)
     subjects = get_subjects(rollout, scheduled, get_backend(connection))
+    dropping_copied = set()
     for subject, finding in report_copies(subjects):
+        dropping_copied.add(subject.judged.key)
         findings[subject.judged.key, subject.position].append(finding)
     for subject in subjects:
         for finding in run_checks(subject):
@@ -57,7 +59,9 @@ def lint(
         for position in range(len(judged.operations)):
             distinct_findings = dict.fromkeys(findings[judged.key, position])
             yield from locate(distinct_findings, judged.migration, position)
-        yield from _report_conflicting_operations(judged)
+        yield from _report_conflicting_operations(
+            judged, drops_copied_data=judged.key in dropping_copied
+        )
 
 
 def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
@@ -86,12 +90,16 @@ def _is_accepted(finding: Finding, subject: LintedOperation) -> bool:
     return conf.is_overridden_by_name(*subject.judged.key)
 
 
-def _report_conflicting_operations(judged: JudgedMigration) -> Iterator[Finding]:
+def _report_conflicting_operations(
+    judged: JudgedMigration, *, drops_copied_data: bool
+) -> Iterator[Finding]:
     # An operation that is unsafe by itself is reported by check_unsafe() instead.
     for refusal in judged.refusals:
         if refusal.position is None:
             verdict = refusal.verdict
             fix = advise_on_refusal(judged, refusal)
+            if drops_copied_data:
+                fix = f"First decide on copy-then-drop, which no split fixes.\n{fix}"
             finding = Finding(verdict.reason, fix, is_error=True, code=verdict.code)
             yield from locate([finding], judged.migration)
 

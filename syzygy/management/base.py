@@ -27,7 +27,7 @@ class _Screen(OutputWrapper):
     def __init__(self, stream: OutputWrapper, command: BaseCommand) -> None:
         super().__init__(stream)  # type: ignore[arg-type]
         self.style_func = stream.style_func
-        self._stream = stream
+        self.stream = stream
         # Django sets its style later, from --no-color and --force-color.
         self._command = command
 
@@ -42,7 +42,7 @@ class _Screen(OutputWrapper):
             headline = self._wrap(first_line)
             details = self._wrap(msg).removeprefix(headline)
             msg = highlight(self.style_func(headline) + details, self._command.style)
-        self._stream.write(msg, style_func or str, ending)
+        self.stream.write(msg, style_func or str, ending)
 
     def _wrap(self, text: str) -> str:
         if not self.isatty():
@@ -72,6 +72,9 @@ class SyzygyCommand(BaseCommand):
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command. Its output may name tables and quote rows in any script."""
+        # An earlier call of this instance may have had other options.
+        self.stdout = _unwrap(self.stdout)
+        self.stderr = _unwrap(self.stderr)
         stdout = _get_stream(options.get("stdout"), default=self.stdout)
         stderr = _get_stream(options.get("stderr"), default=self.stderr)
         forces_color = options.get("force_color")
@@ -89,6 +92,10 @@ class SyzygyCommand(BaseCommand):
             at_verbosity(options.get("verbosity", 1)),
         ):
             return super().execute(*args, **options)
+
+
+def _unwrap(stream: OutputWrapper) -> OutputWrapper:
+    return stream.stream if isinstance(stream, _Screen) else stream
 
 
 def _get_stream(option: TextIO | None, default: OutputWrapper) -> OutputWrapper:

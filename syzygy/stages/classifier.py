@@ -61,6 +61,16 @@ from syzygy.stages.rules.verdicts import (
 from syzygy.stages.stops import refuse_postponed_stop
 from syzygy.utils.diagnostics import split_advice
 
+_REPLACE_FILES = (
+    "A fix in models.py doesn't change a migration that exists. Unless it is "
+    "deployed:\n"
+    "  1. If your own database has applied it, revert all migrations whose files you "
+    "delete.\n"
+    "  2. Delete its file, and those that depend on it. Keep a copy of anything that "
+    "was written by hand.\n"
+    "  3. Run makemigrations."
+)
+
 
 class Refusal(NamedTuple):
     """A reason why no stage is safe for a migration, and its place."""
@@ -577,14 +587,13 @@ def advise_on_file(
     app_label = migration.app_label
     if Trait.FIXED_IN_FILE in verdict.traits or conf.is_third_party(app_label):
         return verdict.fix
+    if Trait.NAME_TAKEN in verdict.traits:
+        # Its fixes are alternatives, and the removal may be in an earlier file.
+        return f"{verdict.fix}\n{_REPLACE_FILES}"
     earlier = [name for label, name in migration.dependencies if label == app_label]
     target = min(earlier, default="zero")
-    reverting = f'run "migrate {app_label} {target}"'
-    if Trait.NAME_TAKEN in verdict.traits:
-        # The removal may be in an earlier file.
-        reverting = "revert all migrations whose files you delete"
     steps = [
-        f"If your own database has applied it, {reverting}.",
+        f'If your own database has applied it, run "migrate {app_label} {target}".',
         "Delete its file, and those that depend on it. Keep a copy of anything that "
         "was written by hand.",
     ]
@@ -592,11 +601,9 @@ def advise_on_file(
         edit, _ = split_advice(fix)
         steps.append(edit)
     steps.append("Run makemigrations.")
-    goal = (
-        "Keep the name in the database"
-        if verdict.renamed_tables
-        else "Replace the migration"
-    )
+    goal = "Replace the migration"
+    if verdict.renamed_tables:
+        goal = "Keep the name in the database"
     lines = [f"{goal}. Unless the file is deployed:"]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, start=1)]
     _, notes = split_advice(verdict.fix)

@@ -61,12 +61,12 @@ def list_recipes() -> str:
 
 
 def describe_recipe(name: str) -> str:
-    """Return one of the ``RECIPES``, after the rules that apply to all of them."""
+    """Return one of the ``RECIPES``, and then the rules that apply to all of them."""
     texts = {}
     for text in _TEXTS.split("\n\n"):
         title, _, _ = text.partition(":")
         texts[slugify(title)] = text
-    return f"{_COMMON_RULES}\n\n{texts[name]}\n\n{_ENDING}"
+    return f"{texts[name]}\n\n{_COMMON_RULES}\n\n{_ENDING}"
 
 
 # These texts fit a terminal of 80 columns, apart from some of their code.

@@ -14,7 +14,7 @@ RULE_CODES = {
     "alter-target": "Changing a foreign key's target breaks one of the releases.",
     "alter-type": "One column can't store the values of both releases.",
     "ambiguous-plan": "These migrations can't run safely in one rollout.",
-    "ambiguous-stage": "A migration has no stage that is safe for both releases.",
+    "ambiguous-stage": "A migration can't be deployed safely as it is written.",
     "both-stages": "In either stage, the writes of one release may be rejected.",
     "convert-fields": "A conversion can't keep both releases' fields in sync.",
     "existing-table": "A new table can't be created, because its name is taken.",

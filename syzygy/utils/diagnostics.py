@@ -6,7 +6,7 @@
       --> path:line: The operation
         Why, with the names.
         help: The safest action.
-              Code or SQL, on lines of its own.
+                Code or SQL, on lines of its own.
         note: Anything else.
 
 The text has whole lines and no colors, as a log needs it. ``layout.py`` adapts it to a
@@ -127,7 +127,9 @@ def _format_places(related: Sequence[Diagnostic]) -> Iterator[str]:
     own_reasons: dict[str, list[str]] = {}
     for diagnostic, paragraphs in zip(related, reasons, strict=True):
         own = own_reasons.setdefault(diagnostic.place, [])
-        own += [each for each in paragraphs if each not in [*common, *own]]
+        text = "\n".join(each for each in paragraphs if each not in common)
+        if text and text not in own:
+            own.append(text)
     places_by_reason: dict[str, list[str]] = {}
     for place, own in own_reasons.items():
         places_by_reason.setdefault("\n".join(own), []).append(place)
@@ -143,7 +145,9 @@ def _format_places(related: Sequence[Diagnostic]) -> Iterator[str]:
 def _format_advice(label: str, paragraph: str) -> str:
     prefix = f"{DETAILS_INDENT}{label}: "
     sentences, newline, lines = paragraph.partition("\n")
-    return prefix + sentences + newline + indent(dedent(lines), " " * len(prefix))
+    if lines.lstrip().startswith(("- ", "1. ")):
+        lines = dedent(lines)  # Only code needs its indentation to stand out.
+    return prefix + sentences + newline + indent(lines, " " * len(prefix))
 
 
 def make_error(headline: str, advice: str, *, reason: str = "") -> CommandError:

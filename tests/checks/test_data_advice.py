@@ -66,6 +66,7 @@ def test_check_advises_no_split_that_is_then_refused_for_its_copy(shop: Books) -
     with pytest.raises(SystemCheckError, match="copy-then-drop") as error:
         call_command("check", tags=["syzygy"])
     assert "HINT: Move the values with a recipe" in str(error.value)
+    assert "help: First decide on copy-then-drop" in check_migrations()
 
 
 def test_seed_of_a_new_model_needs_no_stage(shop: Books) -> None:

@@ -7,7 +7,7 @@ from contextlib import suppress
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import call_command, load_command_class
 from django.db.models import IntegerField
 
 from tests.management.test_terminal import RENAME, Screen
@@ -145,3 +145,14 @@ def test_operation_is_named_by_its_code(shop: Books, operation: str, name: str) 
     write(shop, 2, operation, head=head)
     [place] = find_places(check_migrations(), "warning", "irreversible")
     assert place.endswith(f": {name}")
+
+
+def test_command_instance_forgets_its_colors(
+    shop: Books, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write(shop, 2, UPDATE)
+    command = load_command_class("syzygy", "check_migrations")
+    call_command(command, force_color=True)
+    assert "\x1b" in capsys.readouterr().out
+    call_command(command, format="markdown")
+    assert "\x1b" not in capsys.readouterr().out

@@ -33,8 +33,8 @@ UNDECLARED_STAGE = "undeclared-stage"
 _STAGES_BY_PURPOSE = (
     "  - To copy, fill or rewrite rows that clients write, no stage is enough. Follow "
     f'a recipe: "{EXPLAIN_RECIPES}".\n'
-    "  - To create fixed rows, or a view:  stage = Stage.PRE_DEPLOY\n"
-    "  - To correct rows for a constraint: stage = Stage.POST_DEPLOY"
+    "  - To create fixed rows, or a view:     stage = Stage.PRE_DEPLOY\n"
+    "  - To drop, or to prepare a constraint: stage = Stage.POST_DEPLOY"
 )
 _VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
 
