@@ -6,6 +6,7 @@ from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
 from syzygy import conf
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.checks.source import locate
 from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
@@ -37,11 +38,13 @@ def report_kept_fields(
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
     """Yield an error for each conversion to a field that the rollout doesn't add."""
+    added = {info.added for each in rollout for info in analyze_migration(each)}
     for migration in rollout:
         for located in find_conversions([migration]):
             operation = located.operation
             strategy = ConvertFieldsStrategy(operation, located.model)
-            if strategy.are_new_fields_added_by(rollout):
+            is_new_model = FieldOrModel(located.model) in added
+            if is_new_model or strategy.are_new_fields_added_by(rollout):
                 continue
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "

@@ -28,6 +28,7 @@ GUARDS = {
         "refuse_place",
         "refuse_undo_of_dependency",
         "refuse_undo_of_earlier_release",
+        "refuse_undo_of_later_release",
         "refuse_undo_of_other_history",
         "refuse_undo_without_files",
         "refuse_unknown_option",

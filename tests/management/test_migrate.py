@@ -6,6 +6,7 @@ import re
 from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -575,6 +576,9 @@ def test_undo_asks_at_a_terminal(
     with pytest.raises(CommandError, match="Nothing was undone"):
         call_migrate(undo=start)
     assert applied_in_shop() == ["0001", "0002", "0003"]
+    monkeypatch.setattr("builtins.input", Mock(side_effect=EOFError))
+    with pytest.raises(CommandError, match="Nothing was undone"):
+        call_migrate(undo=start)
     monkeypatch.setattr("builtins.input", lambda text: "yes")
     call_migrate(undo=start)
     assert applied_in_shop() == ["0001"]

@@ -957,11 +957,14 @@ class Backend:
         """
         return self.get_is_stored_sql(column, value, field)
 
-    def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
+    def store_temporarily(
+        self, table: str, columns: Mapping[str, str], query: str
+    ) -> None:
         """Insert the rows of a query into a temporary table, and drop the table.
 
-        ``columns`` has the definition of each column, by its quoted name. Raises
-        ``DatabaseError`` if the server rejects a row.
+        ``columns`` has the definition of each column, by its quoted name. Its texts are
+        stored as in a new column of ``table``. Raises ``DatabaseError`` if the server
+        rejects a row.
         """
         definitions = [f"{name} {definition}" for name, definition in columns.items()]
         definition_list = ", ".join(definitions)

@@ -259,6 +259,10 @@ class Conversion:
         """Raise ``CommandError`` if row-level security may hide rows of the table."""
         require_visible_rows(self.connection, self.table)
 
+    def has_rows(self) -> bool:
+        """Return whether the table exists, and isn't empty."""
+        return self.backend.has_table(self.table) and self._get_rows().exists()
+
     def require_time_zones(self) -> None:
         """Raise ``CommandError`` if an expression needs a time zone that is missing."""
         sides = {**self.forwards, **self.backwards}
@@ -319,7 +323,7 @@ class Conversion:
         table = self.backend.quote(self.table)
         where = self._compile_node(batch.query, batch.query.where)
         query = f"SELECT {select_list} FROM {table} WHERE {where}"
-        self.backend.store_temporarily(definitions, query)
+        self.backend.store_temporarily(self.table, definitions, query)
 
     def _get_column_definitions(self, side: Side) -> dict[str, str]:
         """Return the SQL that defines each column of a side, by its quoted name."""
@@ -383,7 +387,8 @@ class Conversion:
             options = format_database_options(self.connection.alias)
             advice += (
                 " An expression must always give the same result for a row. To change "
-                f'an expression, first run "migrate --undo{options}".'
+                f'an expression, first run "migrate --undo{options}". That drops the '
+                "values which only the new fields have."
             )
         return advice
 

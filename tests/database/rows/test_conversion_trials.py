@@ -1,5 +1,6 @@
 """A conversion that would lose values or fail is refused, and can then be undone."""
 
+import re
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from datetime import date
@@ -53,11 +54,13 @@ from tests.support.books import (
     read_status,
     rename_by_conversion,
 )
+from tests.support.diagnostics import find_diagnostics
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.kills import before_each_change
 from tests.support.sampling import Examples
 from tests.support.schema import schema
+from tests.support.sources import check_migrations
 
 pytestmark = pytest.mark.sampled
 
@@ -555,3 +558,54 @@ def test_generated_columns_follow_the_writes_of_both_releases(books: Books) -> N
     migrate(PRE, "--undo")
     migrate("--undo")
     assert column("twice_a") == [2, 4, 6]
+
+
+@pytest.mark.parametrize(("choice", "expected"), [(0, ["0001", "0002"]), (1, ["0001"])])
+def test_undo_of_the_live_release_asks_which_rollout_is_meant(
+    books: Books, choice: int, expected: list[str]
+) -> None:
+    deploy_field(books, TEXT, "'007'")
+    books.add(*TO_NUMBER)
+    with pytest.raises(CommandError, match=LOSSY):
+        migrate(PRE)
+    books.project.path("shop", "0003_step").unlink()
+    with pytest.raises(CommandError, match="belongs to a later release") as error:
+        migrate(PRE, "--undo")
+    arguments = re.findall('pass "(.+?)"', str(error.value))[choice].split()
+    migrate(PRE, *arguments)
+    migrate(*arguments)
+    assert applied() == expected
+
+
+@only_mysql
+@pytest.mark.usefixtures("_without_time_zones")
+def test_plain_migrate_of_an_empty_table_needs_no_time_zones(books: Books) -> None:
+    books.deploy(a=MOMENT)
+    books.add(*convert(MOMENT, in_zone("a", "UTC", "Europe/Berlin"), F("b")))
+    with pytest.raises(CommandError, match="time zone tables lack"):
+        migrate(PRE)
+    migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_mysql
+def test_rows_are_tried_in_the_character_set_of_their_table(books: Books) -> None:
+    deploy_field(books, TEXT, "'\N{GREEK SMALL LETTER OMEGA}'")
+    execute("ALTER TABLE shop_book DEFAULT CHARSET latin1")
+    before = schema()
+    books.add(*convert(TEXT, F("a"), F("b")))
+    with pytest.raises(CommandError, match="Incorrect string value"):
+        migrate(PRE)
+    assert schema() == before
+
+
+def test_review_accepts_a_conversion_in_a_new_model(books: Books) -> None:
+    books.deploy()
+    fields: Any = [("id", IntegerField(primary_key=True)), ("a", NUMBER), ("b", NUMBER)]
+    books.add(m.CreateModel("Pen", fields))
+    books.add(
+        ConvertFields("Pen", {"b": F("a")}, {"a": F("b")}), m.RemoveField("Pen", "a")
+    )
+    assert not find_diagnostics(check_migrations(), "error")
+    migrate(PRE)
+    migrate()

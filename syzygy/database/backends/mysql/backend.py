@@ -72,6 +72,10 @@ _FIND_INEXACT_COLUMNS = """
     WHERE table_schema = database() AND table_name = %s
         AND data_type IN ('bit', 'enum', 'float', 'set')
 """
+_READ_TABLE_COLLATION = """
+    SELECT table_collation FROM information_schema.tables
+    WHERE table_schema = database() AND table_name = %s AND table_collation IS NOT NULL
+"""
 _FIND_TRIGGERS = """
     SELECT trigger_name FROM information_schema.triggers
     WHERE trigger_schema = database() AND event_object_table = %s
@@ -472,7 +476,9 @@ class MySQLBackend(Backend):
     def get_is_stored_sql(self, column: str, value: str, field: Field) -> str:
         return values.get_is_stored_sql(self.connection, column, value, field)
 
-    def store_temporarily(self, columns: Mapping[str, str], query: str) -> None:
+    def store_temporarily(
+        self, table: str, columns: Mapping[str, str], query: str
+    ) -> None:
         definitions = [f"{name} {definition}" for name, definition in columns.items()]
         # Managed servers often set sql_require_primary_key.
         definitions.append("syzygy_row bigint AUTO_INCREMENT PRIMARY KEY")
@@ -480,9 +486,12 @@ class MySQLBackend(Backend):
         column_list = ", ".join(columns)
         # Without the word TEMPORARY, DROP TABLE would end the transaction.
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
-        # The database's default may have fewer characters than the real table.
+        # The database's default may have other characters than the real table.
+        collations = self.query_values(_READ_TABLE_COLLATION, table)
+        collation = collations[0] if collations else "utf8mb4_bin"
         self.execute(
-            f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list}) CHARSET utf8mb4"
+            f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list}) COLLATE "
+            f"{collation}"
         )
         self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
         self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")

@@ -201,12 +201,14 @@ def check_database(
     if selection.undo:
         refuse_undo_of_other_history(loader, selection.undo)
     refuse_undo_of_earlier_release(loader, selection)
+    if stage is Stage.PRE_DEPLOY:
+        refuse_undo_of_later_release(loader, selection)
     refuse_irreversible(selection)
     refuse_conversion_of_kept_field(loader, selection)
     refuse_empty_backfill(loader, selection, stage)
     refuse_losing_temporary_changes(schema, history, selection.schedule)
     refuse_index_on_text(history, selection.schedule)
-    refuse_missing_time_zones(history, selection.schedule)
+    refuse_missing_time_zones(history, selection.schedule, stage)
 
 
 def refuse_squash_of_unfinished(journal: Journal, loader: Loader) -> None:
@@ -278,6 +280,31 @@ def refuse_undo_of_earlier_release(loader: Loader, selection: Selection) -> None
                 "If the deployment has applied nothing, you need no undo.\n"
                 f'To revert that rollout anyway, pass "--undo {rollout.id}".',
             )
+
+
+def refuse_undo_of_later_release(loader: Loader, selection: Selection) -> None:
+    """Refuse a bare ``--undo`` if the next release's rollout has stopped at once.
+
+    A refused conversion leaves such a rollout. Undoing it would change nothing,
+    although the user may be about to start the release before this one.
+    """
+    undo = selection.undo
+    if undo is None or undo.argument != LAST or not undo.migrations:
+        return
+    [rollout] = undo.rollouts
+    if rollout.status is not Status.EXPANDING:
+        return
+    journal = loader.journal
+    owners = {entry.owner for entry in journal.get_entries()}
+    concerned = {*loader.get_known(), *loader.applied_migrations, *owners}
+    earlier = journal.get_last(before=rollout.id)
+    if earlier and concerned.isdisjoint(rollout.migrations):
+        raise make_error(
+            f"The last rollout, {rollout.id}, belongs to a later release, and has "
+            "applied nothing. Nothing was undone.",
+            f'To call off only that rollout, pass "--undo {rollout.id}".\n'
+            f'To also revert the rollout before it, pass "--undo {earlier.id}".',
+        )
 
 
 def refuse_irreversible(selection: Selection) -> None:
@@ -375,7 +402,9 @@ def refuse_index_on_text(history: History, schedule: Schedule) -> None:
             )
 
 
-def refuse_missing_time_zones(history: History, schedule: Schedule) -> None:
+def refuse_missing_time_zones(
+    history: History, schedule: Schedule, stage: Stage
+) -> None:
     """Refuse a conversion that would give NULL for lack of MySQL's time zone tables."""
     connection = history.connection
     if connection.vendor != "mysql" or not find_conversions(schedule.selected):
@@ -387,7 +416,8 @@ def refuse_missing_time_zones(history: History, schedule: Schedule) -> None:
         for operation in migration.operations:
             if isinstance(operation, ConvertFields):
                 conversion = operation.bind(connection, app_label, copy_models(state))
-                if conversion is not None:
+                # A plain "migrate" creates no triggers, so only rows can get NULL.
+                if conversion and (stage is Stage.PRE_DEPLOY or conversion.has_rows()):
                     conversion.require_time_zones()
             operation.state_forwards(app_label, state)
 
