@@ -12,8 +12,16 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from tests.settings import VENDOR
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    find_sync_triggers,
+    migrate,
+    roll_out,
+)
 from tests.support.fields import char, money
+from tests.support.schema import schema
 
 # A field whose cast to text isn't the text that Django reads.
 SPELLED_OTHERWISE = (
@@ -104,3 +112,30 @@ def test_postponed_constraint_is_announced(
     books.deploy(a=models.IntegerField(null=True))
     output = change_type(models.IntegerField(**options), db_column=None)
     assert output.count(f"can't rely on the new {kinds}") == bool(kinds)
+
+
+@pytest.mark.parametrize("null", [False, True])
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_generated_cast_is_undone_after_an_interrupted_backfill(
+    books: Books, null: bool, is_rollback: bool
+) -> None:
+    """Unlike a conversion by hand, its file also alters and renames the old field."""
+    books.deploy("'', 7", "'', 8", a=models.IntegerField(null=null))
+    before = schema()
+    change_type(char(null=null))
+    arguments = ["--pre-deploy"]
+    if is_rollback:
+        roll_out()
+        arguments.append("--undo")
+    with (
+        patch(
+            "syzygy.database.rows.conversions.Conversion.backfill",
+            side_effect=KeyboardInterrupt,
+        ),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate(*arguments)
+    migrate("--undo")
+    assert column("a") == [7, 8]
+    assert schema() == before
+    assert not find_sync_triggers()

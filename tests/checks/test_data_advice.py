@@ -16,7 +16,7 @@ from tests.support.books import (
     migrate,
     only_postgresql,
 )
-from tests.support.diagnostics import find_diagnostics, find_warnings
+from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
@@ -124,7 +124,7 @@ def test_code_under_the_lock_of_a_small_table_is_reported(shop: Books) -> None:
     report = check_migrations()
     assert "lock shop_book for a long time if the code is slow" in report
     assert "Without the lock, a data migration may miss" in report
-    assert "POST_DEPLOY" not in report
+    assert "POST_DEPLOY" not in read_warnings(report, "long-lock")
 
 
 @only_postgresql

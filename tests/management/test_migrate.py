@@ -31,6 +31,7 @@ from django.db.models.functions import Lower
 from django.utils import timezone
 
 from syzygy import Stage
+from tests.support.diagnostics import find_queries
 from tests.support.fields import char
 from tests.support.project import Project
 
@@ -183,9 +184,9 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.001)
     call_migrate("shop", PRE, verbosity=1)
     start = "not counted, because the table is large. This query finds them:"
-    _, _, query = capsys.readouterr().out.partition(start)
+    _, _, rest = capsys.readouterr().out.partition(start)
     with connection.cursor() as cursor:
-        cursor.execute(f"SELECT{query.splitlines()[0]}")
+        cursor.execute(find_queries(rest)[0])
         assert cursor.fetchone()
 
 

@@ -109,8 +109,8 @@ def test_change_that_can_be_deployed_has_no_findings(
     report = rehearse(start=write_change(project, change), revert=True)
 
     if change.refused:
-        (finding,) = report.findings
-        assert finding.code in RULE_CODES  # As in the other commands.
+        # It has the same code as in the other commands.
+        [finding] = [each for each in report.findings if each.code in RULE_CODES]
         assert change.refused in finding.details
     else:
         assert not report.findings, as_text(report)

@@ -140,5 +140,12 @@ class ConversionRunner:
 
         That is the case while the columns have NULL as their temporary default.
         """
-        fields = self.conversion.get_fields(side)
-        return all(is_null_default(field) for field in fields)
+        conversion = self.conversion
+        # The state doesn't show the default if the migration also alters the field.
+        recorded = {
+            entry.key.column
+            for entry in Journal(conversion.connection).get_entries()
+            if entry.key.table == conversion.table and entry.definition.get("is_null")
+        }
+        fields = conversion.get_fields(side)
+        return all(is_null_default(each) or each.column in recorded for each in fields)

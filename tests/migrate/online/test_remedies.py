@@ -21,7 +21,7 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
-from tests.support.diagnostics import find_diagnostics, find_warnings
+from tests.support.diagnostics import find_diagnostics, find_places, find_warnings
 from tests.support.interference import after_each_statement, other_session
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, split_as_advised, write
@@ -250,7 +250,7 @@ def test_long_lock_is_reported_with_the_other_problems(shop: Books) -> None:
     write(shop, 3, f'{ADD}, m.RemoveField("book", "pages")')
     message = refusal()
     assert find_diagnostics(message, "error", "ambiguous-stage")
-    assert "shop.0002_step: shop_book is locked" in message
+    assert find_places(message, "error", "long-lock") == ["shop.0002_step"]
 
 
 def test_override_does_not_accept_a_long_lock(shop: Books, settings: Any) -> None:
@@ -267,7 +267,7 @@ def test_plan_announces_no_lock_that_the_first_part_has_taken(
     write(shop, 2, f"{ADD}, {PYTHON}, {require}")
     plan = migrate("--pre-deploy", "--plan")
     assert plan.count("is locked while") == 1
-    assert 'third-party app. Migrate with "--allow-long-locks"' in plan
+    assert 'help: Migrate with "--allow-long-locks"' in plan
     migrate("--pre-deploy", "--allow-long-locks")
     execute("UPDATE shop_book SET total = 1")
     migrate()

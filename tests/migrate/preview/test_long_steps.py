@@ -26,7 +26,7 @@ from tests.support.books import (
     only_servers,
     query,
 )
-from tests.support.diagnostics import find_warnings
+from tests.support.diagnostics import find_places, find_warnings
 from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
@@ -66,7 +66,7 @@ def test_long_lock_is_refused_before_anything_is_applied(huge: Books) -> None:
         "shop.0003_step"
     ]
     with pytest.raises(
-        CommandError, match=r"(?s)0003_step: shop_book is locked.*--allow-long"
+        CommandError, match=r"(?s)0003_step\s+shop_book is locked.*--allow-long"
     ):
         migrate()
     assert applied() == ["0001"]
@@ -92,8 +92,8 @@ def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(get_locking_operation(), atomic=False)
     for arguments in ([PRE, "--plan"], [PRE]):
         [warning] = find_warnings(migrate(*arguments), "long-lock")
-        assert "After the rollout, " in warning
-        assert warning.startswith("shop.0003_step: shop_book is locked")
+        assert "After the rollout, shop_book is locked" in warning
+        assert find_places(warning, "warning", "long-lock") == ["shop.0003_step"]
         assert "will refuse" in warning
     assert applied() == ["0001", "0002"]
 

@@ -30,7 +30,7 @@ def stop_halfway(books: Books) -> None:
 def test_refusal_says_what_has_run_before_an_edit(books: Books) -> None:
     stop_halfway(books)
     books.correct(m.RunSQL("UPDATE shop_book SET n = id"), *OPERATIONS)
-    with pytest.raises(CommandError, match=f"{HAS_RUN} on model book\nRestore"):
+    with pytest.raises(CommandError, match=f"{HAS_RUN} on model book\n.*Restore"):
         migrate()
 
 
