@@ -84,7 +84,7 @@ def annotate_for_github(
     """Return a workflow command for each finding, and for ``others`` without a file."""
     commands = []
     for finding in findings:
-        title = f"{get_headline(finding.code)} [{finding.code}]"
+        title = f"{finding.code}: {get_headline(finding.code)}"
         properties = f"title={_escape_property(title)}"
         if finding.path:
             path = _escape_property(_get_repository_path(finding))

@@ -656,9 +656,8 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
         return run_review("--all", "--format", name, status=1)
 
     start = (
-        f"::error file={path},line=8,title="
-        "Renaming a field breaks one of the releases. [rename-field]::"
-        "Rename field name on product to title"
+        f"::error file={path},line=8,title=rename-field%3A Renaming a field breaks one "
+        "of the releases.::Rename field name on product to title"
     )
     assert report("github").startswith(f"{start}: {reason}%0AKeep the name")
     (issue,) = json.loads(report("gitlab"))

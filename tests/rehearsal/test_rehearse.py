@@ -288,7 +288,7 @@ def test_only_evidence_leads_to_blame(
         if blamed == "Unknown cause":
             assert blamed in find_places(as_text(report), "error", "rehearsal")
             assert "doesn't know which operation" in finding.fix
-            assert as_github(report).startswith("::error title=A query or a command")
+            assert as_github(report).startswith("::error title=rehearsal")
         else:
             assert finding.migration == "shop.0003_cause"
 

@@ -89,7 +89,7 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
     if _only_seeds_new_models(subject, old_models):
         return
     stage = judged.verdict.stage or subject.verdict.stage
-    reason = f"The migration declares no stage, so it runs {stage}."
+    reason = f"It runs {stage}. Either stage may miss or overwrite clients' writes."
     if subject.verdict.code == PREPARE.code:
         reason += " The new release starts on uncorrected rows."
     yield Finding(
