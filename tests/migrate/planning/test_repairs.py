@@ -263,8 +263,8 @@ def test_lost_record_of_a_data_migration_is_inconsistent(books: Books) -> None:
 
 BROKEN = """
 from django.core.management import execute_from_command_line
-from syzygy.analysis import description
-description.OperationInfo.__init__ = None
+from syzygy.analysis import operation_info
+operation_info.OperationInfo.__init__ = None
 execute_from_command_line()
 """
 
