@@ -15,6 +15,7 @@ from django.db.models import IntegerField
 from syzygy.database.backends.mysql.digests import DIGESTS_TABLE
 from tests.support.books import execute, migrate, only_mysql
 from tests.support.changes import develop
+from tests.support.diagnostics import find_warnings
 from tests.support.fields import brand, char
 from tests.support.own_server import own_server
 from tests.support.project import Project
@@ -55,10 +56,10 @@ def pre_deploy_wide_model(project: Project, operation: Any) -> Any:
 
 
 def find_blind_spots() -> list[str]:
-    """End the rollout, and return the lines about the wait."""
+    """End the rollout, and return the warnings about the wait."""
     output = migrate("--wait", "0.1")
     assert migrate("--check") == ""
-    return [line for line in output.splitlines() if "can't tell" in line]
+    return [text for text in find_warnings(output) if "can't tell" in text]
 
 
 def read_joined(products: Any) -> None:
@@ -103,7 +104,7 @@ def test_long_query_that_fits_is_no_reason_to_warn(project: Project) -> None:
     assert find_blind_spots() == []
 
 
-def test_full_table_of_digests_is_named_in_the_same_line(project: Project) -> None:
+def test_full_table_of_digests_is_named_in_the_same_warning(project: Project) -> None:
     read_joined(pre_deploy_wide_model(project, REMOVAL))
     for number in range(DIGESTS):
         execute(f"SELECT 1 AS name_{number}")
