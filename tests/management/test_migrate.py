@@ -173,16 +173,18 @@ def test_large_table_gets_a_query_instead_of_a_count_of_violations(
     shop: Project, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     insert(name="it's 1 %", old="")
-    with connection.cursor() as cursor:
-        for _ in range(15):
-            cursor.execute(
-                "INSERT INTO shop_product (name, old) "
-                "SELECT name, old FROM shop_product"
-            )
     check = CheckConstraint(condition=~Q(name="it's 1 %"), name="other")
     shop.add("shop", "0004_check", [m.AddConstraint("Product", check)])
-    monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.001)
-    call_migrate("shop", PRE, verbosity=1)
+    monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 0.05)
+    sleep = "pg_sleep(60)" if connection.vendor == "postgresql" else "SLEEP(60)"
+
+    def slow_down(run: Any, sql: str, *args: Any) -> Any:
+        """Stand in for many rows, which a server might count before its timer fires."""
+        slow_count = f"AS found WHERE CONCAT({sleep}, found.pk) <> ''"
+        return run(sql.replace("AS found", slow_count), *args)
+
+    with connection.execute_wrapper(slow_down):
+        call_migrate("shop", PRE, verbosity=1)
     start = "not counted, because the table is large. This query finds them:"
     _, _, rest = capsys.readouterr().out.partition(start)
     with connection.cursor() as cursor:
