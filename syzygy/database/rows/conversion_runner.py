@@ -105,8 +105,7 @@ class ConversionRunner:
             return
         conversion = self.conversion
         journal = Journal(conversion.connection)
-        is_abandoned = dropped is conversion.forwards and conversion.is_unused(journal)
-        if is_abandoned and conversion.has_triggers():
+        if dropped is conversion.forwards and conversion.is_disposable(journal):
             # The old fields have all data, and whatever has stopped the conversion
             # might also fail the verification.
             return

@@ -135,12 +135,23 @@ class Conversion:
     def is_unused(self, journal: Journal) -> bool:
         """Return whether the command that adds the new fields has never succeeded.
 
-        The new release hasn't started then, and the old fields are complete.
+        The new release shouldn't have started then. See :meth:`is_disposable`.
         """
         entry = self.find_entry(journal)
         if entry is None or entry.status is EntryStatus.BACKFILLED:
             return False
         return bool(entry.definition["unfilled"] == self.get_columns(self.forwards))
+
+    def is_disposable(self, journal: Journal) -> bool:
+        """Return whether the old fields have all data of an unfinished conversion.
+
+        The entry of the sync triggers is done only after a verification, if a client
+        may have written the new fields without them.
+        """
+        entry = self.find_entry(journal)
+        if entry is None or entry.status is not EntryStatus.DONE:
+            return False
+        return self.is_unused(journal) and self.has_triggers()
 
     def record_dropping(self, side: Side, journal: Journal) -> None:
         """Record that new rows may miss a side, because its triggers are dropped."""
@@ -383,12 +394,11 @@ class Conversion:
             "Correct each such row so that its old and its new fields agree, and run "
             "the command again."
         )
-        if dropped is self.backwards and self.is_unused(Journal(self.connection)):
+        if self.is_disposable(Journal(self.connection)):
             options = format_database_options(self.connection.alias)
             advice += (
                 " An expression must always give the same result for a row. To change "
-                f'an expression, first run "migrate --undo{options}". That drops the '
-                "values which only the new fields have."
+                f'an expression, first run "migrate --undo{options}".'
             )
         return advice
 

@@ -100,9 +100,14 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
         is_source_unfilled = entry.definition["unfilled"] == source_columns
 
     if not has_triggers(database, conversion):
-        entry = replace(entry, owner=owner)
+        entry = replace(entry, owner=owner, status=EntryStatus.INTENDED)
         yield _record_status(journal, entry, EntryStatus.INTENDED)
         yield _make_trigger_step(database, conversion, side, owner)
+    is_repeated = not is_new and conversion.is_unused(journal)
+    if is_repeated and entry.status is EntryStatus.INTENDED:
+        # The new release may have started, although the last command has failed. From
+        # here on, an undo drops the new fields without a verification.
+        yield make_verification(conversion, dropped=side, owner=owner)
     yield _record_status(journal, entry, EntryStatus.DONE)
 
     if conversion.may_need_backfill(side, journal):

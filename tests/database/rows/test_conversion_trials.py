@@ -324,6 +324,42 @@ def test_stopped_conversion_is_undone(
     assert_is_undone(before, first_step)
 
 
+@both_pipelines
+@pytest.mark.parametrize(
+    "write",
+    [
+        "INSERT INTO shop_book (title, b) VALUES ('new', 700)",
+        "UPDATE shop_book SET b = 700 WHERE a = 3",
+    ],
+    ids=["insert", "update"],
+)
+def test_undo_keeps_what_was_written_before_the_sync_triggers(
+    books: Books, write: str, first_step: list[str]
+) -> None:
+    """A pipeline starts the new release, although its first command has failed."""
+    deploy_field(books, NUMBER, "1", "3")
+    before = schema()
+    books.add(*convert(NUMBER, F("a") * 100, F("b") / 100))
+    with (
+        before_statement("CREATE (TRIGGER|OR REPLACE FUNCTION)", press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        migrate(PRE)
+    execute(write)
+    for _ in range(2):
+        with pytest.raises(CommandError, match=r"Correct each such row.*again\.$"):
+            migrate(PRE)
+    if first_step:
+        migrate(*first_step, "--undo")
+    with pytest.raises(CommandError, match="a doesn't contain the data of b"):
+        migrate("--undo")
+    execute("UPDATE shop_book SET a = 7 WHERE b = 700")
+    migrate("--undo")
+    assert column("a")[0] == 1
+    assert column("a")[-1] == 7
+    assert schema() == before
+
+
 @pytest.mark.parametrize(("null", "first_step"), [(False, [PRE]), (True, [])])
 def test_conversion_is_undone_after_each_of_its_changes(
     books: Books, examples: Examples, null: bool, first_step: list[str]
