@@ -26,6 +26,7 @@ GUARDS = {
         "refuse_irreversible",
         "refuse_losing_temporary_changes",
         "refuse_place",
+        "refuse_reverting_dependent_of_squash",
         "refuse_undo_of_dependency",
         "refuse_undo_of_earlier_release",
         "refuse_undo_of_later_release",

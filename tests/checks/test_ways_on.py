@@ -4,14 +4,24 @@ import re
 from unittest.mock import patch
 
 import pytest
-from django.core.management import call_command
-from django.db import IntegrityError
+from django.core.management import CommandError, call_command
+from django.db import IntegrityError, connection
+from django.db.migrations import CreateModel
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
 
 from tests.settings import VENDOR
-from tests.support.books import Books, applied, column, execute, migrate, only_servers
+from tests.support.books import (
+    Books,
+    applied,
+    both_pipelines,
+    column,
+    execute,
+    migrate,
+    only_servers,
+    query,
+)
 from tests.support.diagnostics import find_diagnostics
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, remove, write
@@ -144,6 +154,64 @@ def test_release_with_a_migration_and_its_squash_is_rolled_back(
         migrate(*target)
         assert schema() == before
     assert column("total") == [None, 1, 1]
+
+
+def add_press(shop: Books, dependency: str) -> None:
+    """Write the migration of another app, which needs nothing of the shop."""
+    fields = [("id", IntegerField(primary_key=True))]
+    shop.project.path("press", "0001_initial").unlink(missing_ok=True)
+    shop.project.forget("press", "0001_initial")
+    shop.project.add(
+        "press",
+        "0001_initial",
+        [CreateModel("Press", fields)],
+        dependencies=[("shop", dependency)],
+    )
+
+
+@pytest.fixture
+def squashed_shop(shop: Books) -> Books:
+    """Migrations 2 and 3 are applied and squashed, and a fourth follows the squash."""
+    write(shop, 2, ADD)
+    write(shop, 3, ADD.replace("total", "size"))
+    migrate()
+    squash = "shop 0002 0003 --noinput --squashed-name both"
+    call_command("squashmigrations", *squash.split(), verbosity=0)
+    shop.project.add("shop", "0004_step", [], dependencies=[("shop", "0002_both")])
+    return shop
+
+
+@both_pipelines
+@pytest.mark.parametrize("dependency", ["0002_both", "0004_step"])
+def test_target_within_a_squash_drops_no_table_that_django_keeps(
+    squashed_shop: Books, dependency: str, first_step: list[str]
+) -> None:
+    add_press(squashed_shop, dependency)
+    migrate()
+    execute("INSERT INTO press_press VALUES (1)")
+    before = schema()
+    with pytest.raises(CommandError, match=r"also revert press\.0001_initial"):
+        migrate("shop", "0002_step", *first_step)
+    assert schema() == before
+    add_press(squashed_shop, "0002_step")
+    migrate("shop", "0002_step", *first_step)
+    migrate("shop", "0002_step")
+    assert applied() == ["0001", "0001", "0002", "0002"]
+    assert query("SELECT id FROM press_press") == [(1,)]
+
+
+@pytest.mark.parametrize("dependency", ["0002_both", "0003_step"])
+def test_other_app_is_reverted_on_request_or_as_in_django(
+    squashed_shop: Books, dependency: str
+) -> None:
+    add_press(squashed_shop, dependency)
+    migrate()
+    if dependency == "0002_both":
+        with pytest.raises(CommandError, match='"migrate press NAME"'):
+            migrate("shop", "0002_step")
+        migrate("press", "zero")
+    migrate("shop", "0002_step")
+    assert "press_press" not in connection.introspection.table_names()
 
 
 def test_table_of_a_model_is_not_advised_to_be_dropped(shop: Books) -> None:

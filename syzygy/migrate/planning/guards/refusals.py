@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from django.core.management import CommandError
 from django.db.migrations import CreateModel, Migration
 from django.db.migrations.exceptions import InvalidMigrationPlan, IrreversibleError
+from django.db.migrations.executor import MigrationExecutor
 
 from syzygy.analysis.fields import has_table
 from syzygy.analysis.graph import find_exempt_migrations, find_squashes
@@ -69,6 +70,8 @@ def check_selection(loader: Loader, selection: Selection) -> None:
     if selection.undo:
         refuse_undo_without_files(loader, selection.undo)
         refuse_undo_of_dependency(loader, selection.undo, selection.migrations)
+    else:
+        refuse_reverting_dependent_of_squash(loader, selection)
 
 
 def refuse_both_directions(schedule: Schedule) -> None:
@@ -77,6 +80,34 @@ def refuse_both_directions(schedule: Schedule) -> None:
     if len(directions) > 1:
         raise InvalidMigrationPlan(
             "One command can't both apply and revert migrations."
+        )
+
+
+def refuse_reverting_dependent_of_squash(loader: Loader, selection: Selection) -> None:
+    """Refuse a target within a squash, if that reverts more of other apps than Django.
+
+    Django leaves the migrations that depend on the squash applied, with their rows,
+    and then rejects the history as inconsistent.
+    """
+    if loader.replace_migrations or not selection.schedule.is_backward:
+        return
+    connection = loader.journal.connection
+    django_plan = MigrationExecutor(connection).migration_plan(selection.targets)
+    expected = {get_key(migration) for migration, _ in django_plan}
+    target = selection.targets[0]
+    target_app, _ = target
+    for migration in selection.migrations:
+        if migration.app_label == target_app or get_key(migration) in expected:
+            continue
+        options = format_database_options(connection.alias)
+        raise make_error(
+            f"This command would also revert {migration}. Nothing was undone.",
+            f"If {migration} needs nothing after the target, change its dependency on "
+            f"{target_app} to the target.\n"
+            "Reverting it drops the columns and tables that it has added. To accept "
+            f'that, first run "migrate {migration.app_label} NAME{options}", where '
+            'NAME is the migration before it, or "zero".',
+            reason=f"It comes after a squash that replaces {format_migration(target)}.",
         )
 
 
