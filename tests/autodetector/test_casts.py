@@ -14,6 +14,7 @@ from django.db.migrations.state import ProjectState
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
+    both_pipelines,
     column,
     execute,
     find_sync_triggers,
@@ -139,3 +140,32 @@ def test_generated_cast_is_undone_after_an_interrupted_backfill(
     assert column("a") == [7, 8]
     assert schema() == before
     assert not find_sync_triggers()
+
+
+@both_pipelines
+@pytest.mark.parametrize(
+    ("old", "new", "values"),
+    [
+        (models.IntegerField(default=1), char(default="1"), [7, 8]),
+        (models.IntegerField(null=True, default=1), char(null=True), [7, 8]),
+        (models.TextField(default="1"), models.IntegerField(default=1), ["7", "8"]),
+    ],
+    ids=["required", "optional", "text"],
+)
+def test_generated_cast_is_undone_although_its_field_has_a_default(
+    books: Books,
+    old: models.Field,
+    new: models.Field,
+    values: list[object],
+    first_step: list[str],
+) -> None:
+    """In a plain undo, the old column returns with that default in each row."""
+    books.deploy("'', 7", "'', 8", a=old)
+    before = schema()
+    change_type(new)
+    roll_out()
+    if first_step:
+        migrate(*first_step, "--undo")
+    migrate("--undo")
+    assert column("a") == values
+    assert schema() == before

@@ -95,6 +95,13 @@ def has_temporary_default(field: Field) -> bool:
     return hasattr(field.db_default, "purpose")
 
 
+def is_null_default(field: Field) -> bool:
+    """Return whether a field has NULL as its temporary default."""
+    default = field.db_default
+    is_null = isinstance(default, Value) and default.value is None
+    return is_null and has_temporary_default(field)
+
+
 def _defaults_to_current_time(field: Field) -> bool:
     """Return whether the temporary default of a field reads the server's clock."""
     return getattr(field.db_default, "is_current_time", False)

@@ -10,9 +10,9 @@ from typing import NamedTuple
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 
+from syzygy.database.backends.editor import is_null_default
 from syzygy.database.journal.tables import Journal
 from syzygy.database.rows.conversions import Conversion, Side
-from syzygy.database.rows.defaults import is_null_default
 
 
 class ConversionRun(NamedTuple):
@@ -65,11 +65,14 @@ class ConversionRunner:
             return
         conversion = self.conversion
         old_side = conversion.backwards
-        if self.run.is_pre_deploy and self._null_means_unconverted(old_side):
+        # Only the state tells how the columns have returned. The journal already has
+        # the defaults that the rest of the migration is going to give them.
+        are_empty = all(map(is_null_default, conversion.get_fields(old_side)))
+        if self.run.is_pre_deploy and are_empty:
             # Before a rollback, a later step backfills the rows, once the sync triggers
             # exist.
             return
-        self._backfill(old_side)
+        conversion.backfill(old_side, only_empty=are_empty)
         conversion.verify(conversion.forwards, self.run.required, is_complete=True)
 
     def revert(self) -> None:

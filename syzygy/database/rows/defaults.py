@@ -60,9 +60,3 @@ TemporaryDefault: TypeAlias = TemporaryValue | TemporaryExpression
 def get_purpose(field: Field) -> DefaultPurpose | None:
     """Return why a field has a temporary default, or ``None`` if it has none."""
     return getattr(field.db_default, "purpose", None)
-
-
-def is_null_default(field: Field) -> bool:
-    """Return whether a field has NULL as its temporary default."""
-    default = field.db_default
-    return isinstance(default, TemporaryValue) and default.value is None

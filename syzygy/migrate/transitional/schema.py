@@ -15,9 +15,10 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.restrictions import find_restrictions
 from syzygy.analysis.states import ModelKey, copy_models, get_models_by_key
 from syzygy.database.backends import get_backend
+from syzygy.database.backends.editor import is_null_default
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.database.journal.tables import Journal
-from syzygy.database.rows.defaults import get_purpose, is_null_default
+from syzygy.database.rows.defaults import get_purpose
 from syzygy.migrate.transitional import catalog
 from syzygy.migrate.transitional.elements import (
     Element,

@@ -26,6 +26,7 @@ from syzygy.analysis.restrictions import (
     get_unique_sets,
 )
 from syzygy.analysis.states import ModelKey
+from syzygy.database.backends.editor import is_null_default
 from syzygy.database.journal.records import (
     DefaultPurpose,
     Definition,
@@ -33,7 +34,7 @@ from syzygy.database.journal.records import (
     EntryKey,
     EntryKind,
 )
-from syzygy.database.rows.defaults import get_purpose, is_null_default
+from syzygy.database.rows.defaults import get_purpose
 from syzygy.migrate.transitional.elements import (
     ElementKey,
     ElementName,

@@ -17,6 +17,7 @@ from syzygy.database.backends.editor import (
     EditorSQL,
     Params,
     has_temporary_default,
+    is_null_default,
     with_db_default,
 )
 from syzygy.database.backends.mysql import online, server
@@ -236,6 +237,9 @@ class MySQLEditor(Editor):
         ``build`` returns Django's own clause. ``fields`` are the old and the new field.
         """
         old_field, new_field = fields
+        if is_null_default(new_field) and not old_field.null:
+            # Django allows NULL only in its next statement, but this default needs it.
+            return self._get_modify_clause(model, new_field, new_field)
         # After DROP DEFAULT, a column that allows NULL has no default at all, not even
         # NULL.
         sets_null = drop and new_field.null

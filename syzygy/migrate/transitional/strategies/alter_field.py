@@ -8,8 +8,9 @@ from django.db.models import Field
 from syzygy.analysis.column_types import find_common, get_kind, get_size, widen
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field
+from syzygy.database.backends.editor import is_null_default
 from syzygy.database.journal.records import DefaultPurpose
-from syzygy.database.rows.defaults import get_purpose, is_null_default
+from syzygy.database.rows.defaults import get_purpose
 from syzygy.migrate.transitional.defaults import with_default
 from syzygy.migrate.transitional.elements import (
     Elements,
