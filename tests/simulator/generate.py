@@ -74,7 +74,8 @@ PIPELINE_WEIGHTS = {
     Pipeline.FAKED: 1,
     Pipeline.KILLED: 3,
     Pipeline.ROLLBACK: 1,
-    Pipeline.UNDO: 2,
+    Pipeline.UNDO: 1,
+    Pipeline.KILLED_UNDO: 1,
     Pipeline.ABANDONED_UNDO: 1,
 }
 
@@ -372,6 +373,8 @@ def _plan_rollout(
         return Rollout(
             pipeline, pull_requests, random.randint(1, 8), random.randint(1, 6)
         )
+    if pipeline is Pipeline.KILLED_UNDO:
+        return Rollout(pipeline, pull_requests, random.randint(1, 20))
     return Rollout(pipeline, pull_requests)
 
 

@@ -35,6 +35,9 @@ class Pipeline(StrEnum):
     ROLLBACK = "rollback"
     # A whole deployment, and both stages of migrate --undo.
     UNDO = "undo"
+    # A whole deployment. migrate --pre-deploy --undo is killed, the new release stops,
+    # and migrate --undo finishes the rollback.
+    KILLED_UNDO = "killed-undo"
     # The rollout fails, and migrate --undo reverts the pre-deploy stage.
     ABANDONED_UNDO = "abandoned-undo"
 
@@ -55,8 +58,8 @@ class Rollout:
 
     pipeline: Pipeline
     pull_requests: list[PullRequest]
-    # For Pipeline.KILLED: the number of the writing statement before which each stage
-    # is killed.
+    # For the pipelines with kills: the number of the writing statement before which
+    # each stage is killed.
     kill_pre_deploy_at: int = 0
     kill_post_deploy_at: int = 0
     # Whether backfill runs before the deployment, while both releases serve, and
@@ -97,7 +100,7 @@ def _dump_rollout(rollout: Rollout) -> dict[str, Any]:
         "pipeline": rollout.pipeline,
         "pull_requests": [_dump_changes(changes) for changes in rollout.pull_requests],
     }
-    if rollout.pipeline is Pipeline.KILLED:
+    if rollout.kill_pre_deploy_at or rollout.kill_post_deploy_at:
         data["kill_pre_deploy_at"] = rollout.kill_pre_deploy_at
         data["kill_post_deploy_at"] = rollout.kill_post_deploy_at
     if rollout.runs_backfill:

@@ -166,6 +166,7 @@ class Simulation:
             Pipeline.KILLED: lambda: self._deploy_killing_commands(rollout),
             Pipeline.ROLLBACK: self._deploy_and_roll_back,
             Pipeline.UNDO: self._deploy_and_undo,
+            Pipeline.KILLED_UNDO: lambda: self._deploy_and_kill_undo(rollout),
             Pipeline.ABANDONED_UNDO: self._abandon_and_undo,
         }
         try:
@@ -288,12 +289,34 @@ class Simulation:
     def _deploy_and_undo(self) -> None:
         self._deploy_and_revert(f"--undo={self.undo_time}")
 
-    def _deploy_and_revert(self, *target: str) -> None:
+    def _deploy_and_kill_undo(self, rollout: Rollout) -> None:
+        target = f"--undo={self.undo_time}"
+        self._deploy_before_rollback()
+        self._kill(["migrate", "--pre-deploy", target], rollout.kill_pre_deploy_at)
+        self.is_complete = False
+        self.traffic.stop("new")
+        report = self._try_migrate(target)
+        if report.status is Status.DECLINED:
+            raise RolloutRefused  # The team deploys the new release again.
+        if report.status is Status.ROWS_REJECTED:
+            # As in Django, all rows get one value if a required column returns.
+            raise Stop(Outcome.IMPOSSIBLE, report.error)
+        self._check_success(report)
+        self._start("old", self.deployed)
+        self.traffic.check_values("old")
+        self._correct_rows()
+        self._migrate(target)  # This restores the constraints that rows have violated.
+        self._check_reverted()
+
+    def _deploy_before_rollback(self) -> None:
         self._begin_rollout()
         self._stop("old")
         self._post_deploy()
         self.traffic.keys += self.reference.give_up_resting_rows()
         self._correct_rows()
+
+    def _deploy_and_revert(self, *target: str) -> None:
+        self._deploy_before_rollback()
         try:
             self._pre_deploy(*target)
         except RolloutRefused:  # The team keeps the new release.

@@ -19,6 +19,7 @@ from tests.simulator.release import (
 )
 from tests.simulator.restrictions import Restriction
 from tests.simulator.results import Outcome, Stop
+from tests.support.diagnostics import read_warnings
 
 TABLE = re.compile(r"\b(?:shop|crm)_\w+")
 
@@ -67,9 +68,8 @@ class Traffic:
 
     def note_warnings(self, output: str) -> None:
         """Take note of the gaps that the output of a command announces."""
-        for line in output.splitlines():
-            if "[constraint-gap]" in line:
-                self.tables_with_gaps.update(TABLE.findall(line))
+        warnings = read_warnings(output, "constraint-gap")
+        self.tables_with_gaps.update(TABLE.findall(warnings))
 
     def try_forbidden_rows(self) -> None:
         """Check that no live release can insert a row that both releases forbid."""
