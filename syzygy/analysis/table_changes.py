@@ -1,6 +1,6 @@
 """What an operation adds to a table or alters in it, as far as the models tell.
 
-This combines a ``OperationInfo`` with a project state. The backends predict long locks
+This combines an ``OperationInfo`` with a project state. The backends predict long locks
 from the result, without a query.
 """
 

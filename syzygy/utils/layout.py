@@ -21,8 +21,8 @@ _LABEL = re.compile(
 )
 _ITEM = re.compile(r" +(-|\d+\.) (?! )")
 _SENTENCE = re.compile(r'[\w"].*[.:?]')
-# No line ends within a short quotation, such as a command, or within an assignment.
-_WORD = re.compile(r'(?:"[^"]{0,65}"| = |\S)+')
+# No line ends within a short quotation, such as a command, an assignment or "-v 2".
+_WORD = re.compile(r'(?:"[^"]{0,65}"| = |-v \d|\S)+')
 
 
 def wrap(text: str, width: int) -> str:

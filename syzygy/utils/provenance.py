@@ -11,7 +11,7 @@ Here, "the project" includes its third-party apps. There are three questions:
     May the operation read other models than its own? A subclass of the project that
     overrides none of Django's methods doesn't.
 
-A ``OperationInfo`` of ``analysis/operation_info.py`` also answers the first two
+An ``OperationInfo`` of ``analysis/operation_info.py`` also answers the first two
 questions.
 """
 

@@ -10,6 +10,7 @@ import pytest
 from django.core.management import call_command, load_command_class
 from django.db.models import IntegerField
 
+from syzygy.utils.layout import wrap
 from tests.management.test_terminal import RENAME, Screen
 from tests.support.books import Books, migrate
 from tests.support.diagnostics import (
@@ -79,6 +80,11 @@ def test_code_and_short_commands_stay_whole(shop: Books) -> None:
     screen = print_to(Screen(), "check_migrations", "--no-color")
     assert '"migrate shop 0001_step"' in screen
     assert "# syzygy: ignore[rename-field] Your reason." in screen
+
+
+@pytest.mark.parametrize("width", range(20, 32))
+def test_option_stays_with_its_value(width: int) -> None:
+    assert "-v 2" in wrap("note: There are 7 more (see -v 2).", width)
 
 
 def test_script_in_a_plan_stays_whole(shop: Books) -> None:
