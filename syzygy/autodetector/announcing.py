@@ -51,6 +51,8 @@ def describe_stages(
         elif stage:
             when = "before" if Stage(stage) is Stage.PRE_DEPLOY else "after"
             yield f"  {migration}  {Stage(stage)}: {when} the rollout"
+        elif subjects and _renames_model([migration]):
+            yield f"  {migration}  in either stage"
     yield from _describe_consequences(subjects)
     # The files are written, so the gaps are errors only for the other commands.
     warnings = [

@@ -2,12 +2,16 @@
 
 from collections.abc import Iterator, Sequence
 from itertools import product
+from typing import cast
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AlterField, Migration
+from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.operation_info import (
     FieldOrModel,
     OperationInfo,
+    analyze,
     analyze_migration,
 )
 from syzygy.database.rows.violations import (
@@ -38,53 +42,89 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
         ]
     for migration in schedule.postponed:
         for info in analyze_migration(migration):
-            fields = _find_fields(info)
-            is_filled = any(is_backfill_of(*pair) for pair in product(earlier, fields))
-            may_be_corrected = any(_may_correct(other, fields) for other in earlier)
-            earlier.append(info)
-            if is_filled or info.model is None:
-                continue
-            for counted in count_violations(
-                info.app_label, [info.operation], state, planner.connection
-            ):
+            for counted in _count_rows(info, earlier, state, planner.connection):
                 # In a preview, the new fields don't exist yet.
                 if has_run or counted.outcome is not Outcome.NO_QUERY:
-                    yield _diagnose(
-                        migration, counted, may_be_corrected=may_be_corrected
-                    )
+                    yield _diagnose(migration, info, counted, earlier)
+            earlier.append(info)
+
+
+def _count_rows(
+    info: OperationInfo,
+    earlier: Sequence[OperationInfo],
+    state: ProjectState,
+    connection: BaseDatabaseWrapper,
+) -> Iterator[CountedRows]:
+    """Count the violating rows, except for those that an earlier backfill is for."""
+    backfills = [
+        cast("Backfill", other.operation)
+        for other, field in product(earlier, _find_fields(info))
+        if is_backfill_of(other, field)
+    ]
+    # Without "where", a backfill changes only the NULLs.
+    if info.model and all(backfill.where is None for backfill in backfills):
+        yield from count_violations(
+            info.app_label,
+            [info.operation],
+            state,
+            connection,
+            skips_nulls=bool(backfills),
+        )
 
 
 def _find_fields(info: OperationInfo) -> list[FieldOrModel]:
     if info.model is None:
         return []
     names = find_restricted_fields(info.operation)
+    # A constraint can also name a foreign key by its column.
+    names |= {name.removesuffix("_id") for name in names}
     return [FieldOrModel(info.model, name) for name in names]
 
 
 def _diagnose(
-    migration: Migration, counted: CountedRows, *, may_be_corrected: bool
+    migration: Migration,
+    info: OperationInfo,
+    counted: CountedRows,
+    earlier: Sequence[OperationInfo],
 ) -> Diagnostic:
-    level = Level.WARNING
+    level = Level.NOTE
     advice = ""
+    fields = _find_fields(info)
     if counted.outcome is Outcome.ROUNDS:
+        level = Level.WARNING
         headline = f"{migration} will round existing values."
+    elif not _validates_rows(migration, info):
+        headline = f"Existing rows may violate a constraint of {migration}."
     elif counted.outcome is not Outcome.FAILS:
-        level = Level.NOTE
         headline = f"Existing rows may stop {migration}."
-    elif may_be_corrected:
-        level = Level.NOTE
+    elif any(_may_correct(other, fields) for other in earlier):
         headline = (
             f"Existing rows will stop {migration}, unless an operation before it "
             "corrects them."
         )
     else:
+        level = Level.WARNING
         headline = f"Existing rows will stop {migration}."
         advice = 'Correct these rows before you run "migrate".'
     return Diagnostic(level, headline, reason=counted.text, advice=advice)
+
+
+def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
+    """Return whether Django applies an operation's constraint to the existing rows."""
+    if info.is_instance("AddConstraintNotValid"):
+        return False
+    # If the operation only changes the state, any SQL may stand for it.
+    return any(
+        running.operation is info.operation
+        for each in analyze(migration.operations, migration.app_label)
+        for running in each.running_operations
+    )
 
 
 def _may_correct(info: OperationInfo, fields: Sequence[FieldOrModel]) -> bool:
     operation = info.operation
     if isinstance(operation, AlterField) and info.model:  # It may replace NULLs.
         return FieldOrModel(info.model, operation.name) in fields
-    return info.is_about_rows and not isinstance(operation, Backfill)
+    if isinstance(operation, Backfill):
+        return any(is_backfill_of(info, field) for field in fields)
+    return info.is_about_rows

@@ -12,7 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, migrate, query
+from tests.support.books import Books, column, execute, migrate, only_postgresql, query
 from tests.support.diagnostics import find_queries, read_warnings
 from tests.support.fields import money
 from tests.support.sources import check_migrations, write
@@ -24,6 +24,7 @@ FILL = 'm.RunSQL("UPDATE shop_book SET pages = id", "")'
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
 UNIQUE = 'm.AlterUniqueTogether("book", {("title",)})'
 CREATE = 'm.CreateModel("Shelf", [("id", models.IntegerField(primary_key=True))])'
+CHECK = 'models.CheckConstraint(condition=models.Q(pages__gt=1), name="valid")'
 POST = "stage = Stage.POST_DEPLOY"
 
 
@@ -79,6 +80,7 @@ def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
         call_command("makemigrations", "shop", interactive=False, stdout=written)
     for output in [written.getvalue(), *plan_and_run()]:
         assert output.count("stay broken for good") == 1
+    assert re.search(r"When they run:\n  shop\.0002\w+  in either", written.getvalue())
 
 
 @pytest.mark.parametrize("is_dropped", [True, False])
@@ -137,6 +139,49 @@ def test_rows_that_are_corrected_first_get_no_warning(
     for output in plan_and_run():
         assert re.findall(r"(\w+): Existing rows", output) == notes
         assert ("Rows with NULL" in output) == bool(notes)
+    migrate()
+
+
+def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
+    shop: Books,
+) -> None:
+    execute("INSERT INTO shop_book (title, pages) VALUES ('b', 1)")
+    write(shop, 2, 'Backfill("book", "pages", models.F("id"))', "atomic = False")
+    write(shop, 3, REQUIRE.replace("()", "(unique=True)"), POST)
+    for output in plan_and_run():
+        assert "Existing rows will stop shop.0003_step" in output
+        assert "Duplicates of pages in shop_book: 1." in output
+        assert "Rows with NULL" not in output
+    with pytest.raises(CommandError):
+        migrate()
+
+
+def test_backfill_of_a_foreign_key_counts_for_its_column(shop: Books) -> None:
+    key = 'models.ForeignKey("shop.Book", models.CASCADE, null=True)'
+    write(shop, 2, f'm.AddField("book", "first", {key})')
+    write(shop, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
+    check = CHECK.replace("pages__gt=1", "first_id__isnull=False")
+    write(shop, 4, f'm.AddConstraint("book", {check})')
+    assert "Existing rows" not in migrate(PRE)
+    migrate()
+
+
+@pytest.mark.parametrize(
+    "template",
+    [
+        'm.RunSQL("SELECT 1", "", state_operations=[m.AddConstraint("book", {})])',
+        pytest.param('AddConstraintNotValid("book", {})', marks=only_postgresql),
+    ],
+    ids=["state", "not-valid"],
+)
+def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
+    shop: Books, template: str
+) -> None:
+    head = "from django.contrib.postgres.operations import AddConstraintNotValid"
+    write(shop, 2, template.format(CHECK), POST, head if "Valid" in template else "")
+    for output in plan_and_run():
+        assert "note: Existing rows may violate" in output
+        assert "stop" not in output
     migrate()
 
 

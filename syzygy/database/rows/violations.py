@@ -92,6 +92,8 @@ class Violation:
     description: str
     rows: Rows
     outcome: Outcome = Outcome.FAILS
+    # Whether the rows may be at fault only because they have NULL.
+    concerns_nulls: bool = False
 
 
 def count_violations(
@@ -99,10 +101,13 @@ def count_violations(
     operations: Iterable[Operation],
     state: ProjectState,
     connection: BaseDatabaseWrapper,
+    *,
+    skips_nulls: bool = False,
 ) -> Iterator[CountedRows]:
     """Yield the existing rows that violate each new constraint.
 
-    ``state`` describes the current schema of the database.
+    ``state`` describes the current schema of the database. With ``skips_nulls``, leave
+    out the constraints that the rows may satisfy once their NULLs are replaced.
     """
     for operation in flatten(operations):
         if not isinstance(operation, AddConstraint | AlterField | AlterUniqueTogether):
@@ -114,7 +119,9 @@ def count_violations(
             continue
         model = state.apps.get_model(*key)
         if operation.allow_migrate_model(connection.alias, model):
-            yield from _count_for_operation(operation, model, connection)
+            yield from _count_for_operation(
+                operation, model, connection, skips_nulls=skips_nulls
+            )
 
 
 def find_queries(
@@ -152,11 +159,16 @@ def find_restricted_fields(operation: Operation) -> set[str]:
 
 
 def _count_for_operation(
-    operation: Operation, model: type[Model], connection: BaseDatabaseWrapper
+    operation: Operation,
+    model: type[Model],
+    connection: BaseDatabaseWrapper,
+    *,
+    skips_nulls: bool,
 ) -> Iterator[CountedRows]:
     try:
         for violation in _get_violations(operation, model):
-            yield from count_violation(violation, connection)
+            if not (skips_nulls and violation.concerns_nulls):
+                yield from count_violation(violation, connection)
     except _INVALID_QUERY as error:
         reason = get_reason(error)
         line = f"Rows that would stop this migration can't be counted yet: {reason}"
@@ -228,7 +240,11 @@ def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violat
             description = f"Duplicates violating {constraint.name}"
         else:
             return
-        yield Violation(description, find_violating_rows(rows, constraint))
+        yield Violation(
+            description,
+            find_violating_rows(rows, constraint),
+            concerns_nulls=isinstance(constraint, CheckConstraint),
+        )
 
 
 def _get_field_violations(
@@ -240,7 +256,7 @@ def _get_field_violations(
     becomes_required = old_field.null and not new_field.null
     if becomes_required and not _can_replace_nulls(new_field):
         null_keys = filter_nulls(rows, [name]).values("pk")
-        yield Violation(f"Rows with NULL for {column}", null_keys)
+        yield Violation(f"Rows with NULL for {column}", null_keys, concerns_nulls=True)
 
     if new_field.unique and not old_field.unique:
         duplicates = find_duplicates(rows, [name])
