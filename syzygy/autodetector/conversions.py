@@ -77,7 +77,7 @@ def _rewrite_alteration(
             operation, "An index, a constraint or a foreign key refers to the field."
         )
     if not can_cast(old_field, operation.field):
-        raise _refuse(operation, "No cast converts between the two types.")
+        raise _refuse(operation, "No cast between the two types keeps the values.")
     return _make_conversion(operation, old_field)
 
 

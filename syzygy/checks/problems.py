@@ -9,7 +9,6 @@ from syzygy import conf
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.findings import Finding, describe_by_cause, group_by_migration
 from syzygy.checks.source import locate
-from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.operations import find_conversions
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.kept_fields import find_kept_fields
@@ -42,9 +41,8 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
     for migration in rollout:
         for located in find_conversions([migration]):
             operation = located.operation
-            strategy = ConvertFieldsStrategy(operation, located.model)
-            is_new_model = FieldOrModel(located.model) in added
-            if is_new_model or strategy.are_new_fields_added_by(rollout):
+            targets = {FieldOrModel(located.model, name) for name in operation.forwards}
+            if FieldOrModel(located.model) in added or added.issuperset(targets):
                 continue
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "

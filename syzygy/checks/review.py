@@ -72,6 +72,10 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     has_old_release = bool(applied)
     if has_old_release:
         checked |= _find_pending_squashes(loader, applied)
+    else:
+        # The checks take a squash for deployed, and so also what it depends on.
+        squashes = loader.replacements.keys() & loader.graph.nodes.keys()
+        checked.difference_update(get_ancestry(loader.graph, squashes))
     review = _Review(connection, loader, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
     if has_old_release and loader.graph.nodes.keys() - applied:

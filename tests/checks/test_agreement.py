@@ -11,7 +11,7 @@ from tests.checks.test_lint import commit, git
 from tests.support import ROOT
 from tests.support.books import Books, migrate
 from tests.support.plugin import require_program
-from tests.support.sources import refusal, write
+from tests.support.sources import check_migrations, refusal, write
 
 # Each guard of the package, by what it needs besides the files of the rollout.
 GUARDS = {
@@ -122,6 +122,25 @@ def test_ordinary_rollout_is_green(shop: Books) -> None:
     assert is_green("--all")
     migrate("--pre-deploy")
     assert is_green()
+
+
+def test_conversion_to_a_field_of_a_nested_operation_is_green(shop: Books) -> None:
+    write(shop, 2, f"m.SeparateDatabaseAndState([{ADD}], [{ADD}])")
+    write(shop, 3, f"{CONVERT.replace('X', 'total')}, {DROP}")
+    assert is_green("--since", "HEAD")
+    migrate("--pre-deploy")
+
+
+def test_later_squash_is_green_on_an_empty_database(shop: Books) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, DROP)
+    call_command(
+        "squashmigrations", "shop", "0002", "0003", interactive=False, verbosity=0
+    )
+    migrate("shop", "zero")
+    assert is_green()
+    write(shop, 4, ADD.replace("total", "sum"))
+    assert "1 migration checked" in check_migrations()
 
 
 @pytest.mark.parametrize("name", ROLLOUTS)

@@ -554,7 +554,7 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
     if not can_cast(old, new):
         return unsafe(
             "alter-type",
-            "No cast converts between the two types.",
+            "No cast between the two types keeps the values.",
             "Give the new field another name, and write a ConvertFields operation.\n"
             f"{_OVERRIDE_TYPE}",
         )
