@@ -158,13 +158,12 @@ def test_release_with_a_migration_and_its_squash_is_rolled_back(
 
 def add_press(shop: Books, dependency: str) -> None:
     """Write the migration of another app, which needs nothing of the shop."""
-    fields = [("id", IntegerField(primary_key=True))]
     shop.project.path("press", "0001_initial").unlink(missing_ok=True)
     shop.project.forget("press", "0001_initial")
     shop.project.add(
         "press",
         "0001_initial",
-        [CreateModel("Press", fields)],
+        [CreateModel("Press", [("id", IntegerField(primary_key=True))])],
         dependencies=[("shop", dependency)],
     )
 
