@@ -44,6 +44,7 @@ def describe_stages(
         for judged in schedule.judged:
             if judged.verdict.safe and not judged.first_part:
                 stages[judged.migration] = schedule.verdicts[judged.key].stage
+    renames = list(diagnose_renamed_models(subjects))
     for migration, stage in stages.items():
         findings = [gap for gap in gaps if gap.migration == str(migration)]
         if any(finding.is_error for finding in findings):
@@ -51,7 +52,7 @@ def describe_stages(
         elif stage:
             when = "before" if Stage(stage) is Stage.PRE_DEPLOY else "after"
             yield f"  {migration}  {Stage(stage)}: {when} the rollout"
-        elif subjects and _renames_model([migration]):
+        elif any(warning.location == str(migration) for warning in renames):
             yield f"  {migration}  in either stage"
     yield from _describe_consequences(subjects)
     # The files are written, so the gaps are errors only for the other commands.
@@ -64,7 +65,7 @@ def describe_stages(
         )
         for gap in gaps
     ]
-    yield from render([*warnings, *diagnose_renamed_models(subjects)])
+    yield from render([*warnings, *renames])
 
 
 def _describe_consequences(subjects: Sequence[LintedOperation]) -> Iterator[str]:

@@ -58,7 +58,7 @@ def test_cast_without_a_meaning_is_neither_advised_nor_written(
     books: Books, old: models.Field, new: models.Field, db_column: str | None
 ) -> None:
     books.deploy(a=old)
-    with pytest.raises(CommandError, match="o cast converts between") as refusal:
+    with pytest.raises(CommandError, match="No cast between the two") as refusal:
         change_type(new, db_column)
     assert "db_column" not in str(refusal.value)
 

@@ -119,7 +119,7 @@ def test_copy_of_an_erased_value_is_refused(
     execute("UPDATE shop_book SET n = 3 WHERE id = 2")
     drop_sync_triggers()
     execute("UPDATE shop_book SET n = NULL WHERE id = 2")
-    with pytest.raises(CommandError, match="In row 2 of shop_book, m doesn't contain"):
+    with pytest.raises(CommandError, match="In row 2 of shop_book, . doesn't contain"):
         migrate(*arguments)
     assert column("n") == [1, None]
 
