@@ -90,13 +90,13 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
     journal = database.journal
     table = conversion.table
     source_side = conversion.get_other_side(side)
+    source_columns = conversion.get_columns(source_side)
     entry = conversion.find_entry(journal)
     # An interrupted run in the other direction may have left the source incomplete.
     is_source_unfilled = False
     if entry is None or is_new:
         entry = _make_entry(conversion, side, owner, is_new=is_new)
     else:
-        source_columns = conversion.get_columns(source_side)
         is_source_unfilled = entry.definition["unfilled"] == source_columns
 
     if not has_triggers(database, conversion):
@@ -118,7 +118,12 @@ def synchronize(  # noqa: PLR0913 - the last one is optional
             table=table,
             sql=conversion.get_backfill_sql(side),
         )
-    yield make_verification(conversion, dropped=source_side, owner=owner)
+    # An interrupted rollback may have restored the old fields empty, without an entry.
+    is_unknown = set(entry.definition["unfilled"]) > set(source_columns)
+    may_be_empty = is_unknown and source_side is conversion.backwards
+    yield make_verification(
+        conversion, dropped=source_side, owner=owner, is_complete=may_be_empty
+    )
     if not is_source_unfilled:
         entry = replace(entry, definition={"unfilled": []})
         yield _record_status(journal, entry, EntryStatus.BACKFILLED)
@@ -168,11 +173,13 @@ def make_verification(
     dropped: Side,
     owner: MigrationKey,
     required: Collection[str] = (),
+    *,
+    is_complete: bool = False,
 ) -> Step:
     """Return the step that verifies that dropping one side loses no data.
 
-    The other side has to contain the data of the ``dropped`` side. For ``required``,
-    see ``Conversion.verify``.
+    The other side has to contain the data of the ``dropped`` side. For ``required``
+    and ``is_complete``, see ``Conversion.verify``.
     """
     table = conversion.table
     kept = conversion.get_other_side(dropped)
@@ -181,7 +188,7 @@ def make_verification(
     description = (
         f"Verify that {table}.{kept_columns} contains the data of {dropped_columns}"
     )
-    run = partial(conversion.verify, dropped, required)
+    run = partial(conversion.verify, dropped, required, is_complete=is_complete)
     return make_check_step(description, run, owner, table)
 
 

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import patch
 from uuid import UUID, uuid4
 
 import pytest
@@ -31,7 +32,7 @@ from tests.support.books import (
     read_status,
     rename_by_conversion,
 )
-from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.interference import Killed, before_statement, press_ctrl_c
 from tests.support.moments import before, client
 
 PRE = "--pre-deploy"
@@ -119,9 +120,32 @@ def test_copy_of_an_erased_value_is_refused(
     execute("UPDATE shop_book SET n = 3 WHERE id = 2")
     drop_sync_triggers()
     execute("UPDATE shop_book SET n = NULL WHERE id = 2")
-    with pytest.raises(CommandError, match="In row 2 of shop_book, . doesn't contain"):
+    with pytest.raises(CommandError, match=r"In row 2 of shop_book, . doesn't contain"):
         migrate(*arguments)
     assert column("n") == [1, None]
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_old_field_that_has_returned_empty_is_not_taken_for_complete(
+    books: Books, start: str, is_finished: bool
+) -> None:
+    """A rollback is interrupted before its triggers, and the release goes out again."""
+    books.add(CONVERT, REMOVE)
+    migrate(PRE)
+    migrate()
+    with (
+        patch("syzygy.migrate.planning.conversions.synchronize", side_effect=Killed),
+        pytest.raises(Killed),
+    ):
+        migrate(PRE, "--undo")
+    with pytest.raises(CommandError, match="In row 1 of shop_book"):
+        migrate(PRE)
+    if is_finished:
+        migrate()
+    else:
+        migrate(PRE, "--undo", start)
+        assert column("n") == [1, 2]
+    assert column("m") == [100, 200]
 
 
 @pytest.mark.parametrize("arguments", [[PRE], [], ["--undo"], ["--undo", PRE]])
