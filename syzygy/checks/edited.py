@@ -16,7 +16,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.checks.findings import Finding
 from syzygy.checks.git import ChangedFile, find_changed
 from syzygy.checks.registry import check
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 
 FINDING_CODE = "edited-migration"
 
@@ -92,7 +92,7 @@ def _report_edits(
         fix="Restore the migration, and make the change in a new one.",
         code=FINDING_CODE,
     )
-    return list(locate([finding], migration))
+    return list(add_locations([finding], migration))
 
 
 def _report_deletion(file: ChangedFile) -> Finding:

@@ -30,7 +30,7 @@ class Finding:
     # Whether values are changed without an error. A declared stage doesn't accept that.
     rounds_values: bool = False
 
-    # source.locate() sets the remaining fields.
+    # source.add_locations() sets the remaining fields.
     operation: str = ""  # Its name, or "" if the finding is about a whole file.
     migration: str = ""
     position: int | None = None  # That of the operation, or None for the whole file.

@@ -6,7 +6,7 @@ from itertools import chain
 from syzygy.analysis.fields import get_column
 from syzygy.checks.findings import Finding
 from syzygy.checks.registry import check
-from syzygy.checks.source import is_ignored, locate
+from syzygy.checks.source import add_locations, is_ignored
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
@@ -75,7 +75,7 @@ def report_gaps(
                 is_error=_needs_decision(schedule, replacement),
                 code=CONSTRAINT_GAP,
             )
-            yield from locate([finding], addition.migration, addition.position)
+            yield from add_locations([finding], addition.migration, addition.position)
 
 
 def is_decided_by_stage(

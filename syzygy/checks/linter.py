@@ -15,7 +15,7 @@ from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.per_operation.backfills import ATOMIC_BACKFILL
 from syzygy.checks.per_operation.data import report_copies
 from syzygy.checks.registry import CHECKS
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.database.backends import get_backend
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import Trait, Verdict
@@ -58,7 +58,7 @@ def lint(
     for judged in rollout:
         for position in range(len(judged.operations)):
             distinct_findings = dict.fromkeys(findings[judged.key, position])
-            yield from locate(distinct_findings, judged.migration, position)
+            yield from add_locations(distinct_findings, judged.migration, position)
         yield from _report_conflicting_operations(
             judged, drops_copied_data=judged.key in dropping_copied
         )
@@ -101,7 +101,7 @@ def _report_conflicting_operations(
             if drops_copied_data:
                 fix = f"First decide on copy-then-drop, which no split fixes.\n{fix}"
             finding = Finding(verdict.reason, fix, is_error=True, code=verdict.code)
-            yield from locate([finding], judged.migration)
+            yield from add_locations([finding], judged.migration)
 
 
 def run_checks(subject: LintedOperation) -> Iterator[Finding]:

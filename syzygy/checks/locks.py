@@ -9,7 +9,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import flatten_infos
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import find_table
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.preview.dry_run import (
     LongLock,
@@ -70,7 +70,7 @@ def _report(
         if (estimate.locked_table, estimate.lock_cause) == (lock.table, lock.cause):
             return [replace(estimate, reason=finding.reason, fix=finding.fix)]
     position = _find_position(judged, lock.table)
-    return locate([finding], judged.migration, position)
+    return add_locations([finding], judged.migration, position)
 
 
 def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:

@@ -8,7 +8,7 @@ from django.db.migrations.graph import MigrationGraph
 from syzygy import conf
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.checks.findings import Finding, describe_by_cause, group_by_migration
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.operations import find_conversions
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.kept_fields import find_kept_fields
@@ -32,7 +32,7 @@ def report_kept_fields(
             Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
             for error in find_kept_fields(graph, judged.migration)
         ]
-        yield from locate(kept, judged.migration, may_ignore=False)
+        yield from add_locations(kept, judged.migration, may_ignore=False)
 
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
@@ -54,7 +54,7 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
                 code=CONVERT.code,
             )
             position = list(migration.operations).index(operation)
-            yield from locate([finding], migration, position)
+            yield from add_locations([finding], migration, position)
 
 
 def report_problems(
@@ -75,7 +75,7 @@ def report_problems(
         if refusal and conf.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
         finding = Finding(error.reason, fix, is_error=True, code=code)
-        yield from locate([finding], problem.migration, may_ignore=False)
+        yield from add_locations([finding], problem.migration, may_ignore=False)
 
 
 def describe_errors(errors: Sequence[Finding]) -> str:

@@ -32,7 +32,7 @@ from syzygy.checks.git import find_new
 from syzygy.checks.problems import report_deployed_targets
 from syzygy.checks.registry import CHECKS, check
 from syzygy.checks.rollout import examine
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.tables import Journal
@@ -131,7 +131,7 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
         if reasons:
             fix = "\n".join(filter(None, advice))
             finding = Finding("\n".join(reasons), fix, bool(problems), code=THIRD_PARTY)
-            yield from locate([finding], migration, may_ignore=not problems)
+            yield from add_locations([finding], migration, may_ignore=not problems)
 
 
 def _summarize(risk: Diagnostic) -> str:

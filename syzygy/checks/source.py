@@ -26,7 +26,7 @@ class _Span:
     all_lines: range
 
 
-def locate(
+def add_locations(
     findings: Collection[Finding],
     migration: Migration,
     position: int | None = None,

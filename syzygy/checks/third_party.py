@@ -16,7 +16,7 @@ from syzygy.checks.operation import (
     describe_failing_release,
     get_subjects,
 )
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.records import Status
@@ -52,7 +52,7 @@ def report_third_party_copies(
         if len(pairs) == 1 or is_verbose():
             reason = "\n".join(pair.describe() for pair in related)
         finding = Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
-        yield from locate([finding], migration, may_ignore=False)
+        yield from add_locations([finding], migration, may_ignore=False)
 
 
 def find_refused(

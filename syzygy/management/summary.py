@@ -30,7 +30,7 @@ from syzygy.migrate.preview.long_locks import (
     find_postponed_locks,
 )
 from syzygy.migrate.steps.concerned_tables import may_concern_large_table
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.skipping import Skipped
 from syzygy.utils.diagnostics import Diagnostic, Level, count_diagnostics, render
@@ -305,7 +305,7 @@ class Summary:
         for entry in self.executor.journal.get_entries():
             if entry.owner in known:
                 continue
-            if locate(self.planner.state, entry.key):
+            if find_element(self.planner.state, entry.key):
                 foreign.append(entry)
         return foreign
 

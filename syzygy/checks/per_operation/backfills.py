@@ -13,7 +13,7 @@ from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
 from syzygy.checks.shared_keys import find_shared_keys
-from syzygy.checks.source import locate
+from syzygy.checks.source import add_locations
 from syzygy.constants import Stage
 from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
 from syzygy.operations import (
@@ -64,7 +64,7 @@ def report_empty_backfills(
     """
     for error in find_empty_backfills(graph, [judged.key for judged in rollout]):
         finding = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
-        yield from locate([finding], error.migration, may_ignore=False)
+        yield from add_locations([finding], error.migration, may_ignore=False)
 
 
 @check(ATOMIC_BACKFILL)

@@ -89,10 +89,19 @@ class EditorOptions:
     forecast: Forecast = field(default_factory=Forecast)
 
 
+class TemporaryDefaultMixin:
+    """Marks an expression as a temporary default. See ``database/rows/defaults.py``."""
+
+    # Whether a function has returned the value, such as a field's callable default.
+    is_computed = False
+    # Whether the expression reads the server's clock. The schema editor then gives
+    # Django's value to the existing rows before it sets the default.
+    is_current_time = False
+
+
 def has_temporary_default(field: Field) -> bool:
     """Return whether the ``db_default`` of a field is a temporary change."""
-    # Only temporary defaults have a purpose. Their classes are in a higher layer.
-    return hasattr(field.db_default, "purpose")
+    return isinstance(field.db_default, TemporaryDefaultMixin)
 
 
 def is_null_default(field: Field) -> bool:
@@ -104,7 +113,14 @@ def is_null_default(field: Field) -> bool:
 
 def _defaults_to_current_time(field: Field) -> bool:
     """Return whether the temporary default of a field reads the server's clock."""
-    return getattr(field.db_default, "is_current_time", False)
+    default = field.db_default
+    return isinstance(default, TemporaryDefaultMixin) and default.is_current_time
+
+
+def _has_computed_temporary_default(field: Field) -> bool:
+    """Return whether a function has returned the temporary default of a field."""
+    default = field.db_default
+    return isinstance(default, TemporaryDefaultMixin) and default.is_computed
 
 
 def with_db_default(field: Field, db_default: object) -> Field:
@@ -167,7 +183,7 @@ class Editor(EditorHooks):
 
     def db_default_sql(self, field: Field) -> Any:
         """Return the SQL of a column's default, and its parameters."""
-        if getattr(field.db_default, "is_computed", False):
+        if _has_computed_temporary_default(field):
             self._note_computed_default(field)
         return super().db_default_sql(field)
 

@@ -10,6 +10,7 @@ from typing import TypeAlias
 
 from django.db.models import Field, Func, Value
 
+from syzygy.database.backends.editor import TemporaryDefaultMixin
 from syzygy.database.journal.records import DefaultPurpose
 
 # Stands for NULL as a temporary default, where None would mean "no default". NULL tells
@@ -17,11 +18,8 @@ from syzygy.database.journal.records import DefaultPurpose
 NULL = object()
 
 
-class TemporaryValue(Value):
+class TemporaryValue(TemporaryDefaultMixin, Value):
     """A constant as a temporary default."""
-
-    # Whether a function has returned the value, such as a field's callable default.
-    is_computed = False
 
     def __init__(self, value: object, purpose: DefaultPurpose) -> None:
         if value is NULL:
@@ -39,13 +37,10 @@ class TemporaryValue(Value):
         return (*super().identity, type(self.value))
 
 
-class TemporaryExpression(Func):
+class TemporaryExpression(TemporaryDefaultMixin, Func):
     """An expression as a temporary default."""
 
     template = "%(expressions)s"
-    # Whether the expression reads the server's clock. The schema editor then gives
-    # Django's value to the existing rows before it sets the default.
-    is_current_time = False
 
     def __init__(self, expression: Func, purpose: DefaultPurpose) -> None:
         # With a decimal field as the output, SQLite would add another cast each time
@@ -59,4 +54,5 @@ TemporaryDefault: TypeAlias = TemporaryValue | TemporaryExpression
 
 def get_purpose(field: Field) -> DefaultPurpose | None:
     """Return why a field has a temporary default, or ``None`` if it has none."""
-    return getattr(field.db_default, "purpose", None)
+    default = field.db_default
+    return default.purpose if isinstance(default, TemporaryDefault) else None

@@ -25,7 +25,7 @@ from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntrySta
 from syzygy.migrate.online import conflicts
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import JournalUpdate, Steps
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.utils.output import format_database_options, say
 
 # For how many seconds the cleanup after a failure retries to get a lock. The failure is
@@ -233,7 +233,7 @@ def clean_up(
     """
 
     def is_declared(entry: Entry) -> bool:
-        return locate(models, entry.key) is not None
+        return find_element(models, entry.key) is not None
 
     yield from forget_taken_over_columns(database, is_declared)
     abandoned = []

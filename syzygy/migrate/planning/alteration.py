@@ -42,7 +42,7 @@ from syzygy.migrate.steps.step import (
     StepsToState,
 )
 from syzygy.migrate.transitional.elements import get_state_field
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import find_conversions
 from syzygy.stages.replacements import Replacement
 
@@ -217,7 +217,7 @@ class AlterationPlanner:
 
     def _is_declared(self, entry: Entry) -> bool:
         """Return whether a model has a prebuilt column even without the migration."""
-        return locate(self.alteration.state, entry.key) is not None
+        return find_element(self.alteration.state, entry.key) is not None
 
     def _is_obsolete(self, leftover: Entry) -> bool:
         """Return whether an unused object was built for an older form of the migration.
@@ -231,7 +231,7 @@ class AlterationPlanner:
             return False
         if leftover.key.kind is EntryKind.PREBUILT_COLUMN:
             # A column that the migration gives to a model may already be in use.
-            return locate(self.runner.resulting_state, leftover.key) is None
+            return find_element(self.runner.resulting_state, leftover.key) is None
         return True
 
     def _find_obstacle(self) -> Obstacle | None:
@@ -357,7 +357,7 @@ class AlterationPlanner:
             state = self.runner.resulting_state
             if key not in alteration.after:
                 continue
-            location = locate(state, key)
+            location = find_element(state, key)
             if location is None:
                 continue
             model_field = get_state_field(state, location)

@@ -41,7 +41,7 @@ from syzygy.migrate.transitional.recording import with_origins
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.strategies.adapter import Adapter
 from syzygy.migrate.transitional.strategies.base import StrategyContext
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import find_conversions
 from syzygy.stages.replacements import Replacement, put_additions_first
 from syzygy.stages.split import get_first_part_key, get_graph_key, get_key
@@ -127,9 +127,9 @@ class Reverter:
         def is_ending(entry: Entry) -> bool:
             if entry.owner not in self._reverted:
                 return False
-            if locate(final_state, entry.key):
+            if find_element(final_state, entry.key):
                 return True
-            key = locate(schema.models, entry.key)
+            key = find_element(schema.models, entry.key)
             if self.database.backend.copies_tables:
                 return True
             if key and key.is_field and self._lets_inserts_omit(entry, key):

@@ -24,7 +24,7 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step, Steps, make_check_step
 from syzygy.migrate.transitional.elements import locate_constraints
 from syzygy.migrate.transitional.schema import TransitionalSchema
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.stages.replacements import (
     CONSTRAINT_GAP,
     ConstraintChange,
@@ -124,7 +124,10 @@ def restore(
     keys = locate_constraints([replacement.old], schema.changed_keys, schema.models)
 
     def is_ending(entry: Entry) -> bool:
-        return entry.key.kind in _DROPPED and locate(schema.models, entry.key) in keys
+        return (
+            entry.key.kind in _DROPPED
+            and find_element(schema.models, entry.key) in keys
+        )
 
     elements = schema.get_restored_elements(is_ending)
     rejected = yield from temporary.restore(database, schema, elements)

@@ -28,7 +28,7 @@ from syzygy.analysis.states import ModelKey
 from syzygy.database.journal.records import Entry, EntryKind
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.transitional.elements import get_state_field
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 
 
 def may_concern_large_table(
@@ -70,7 +70,7 @@ def _is_about_large_table(
     kind = entry.key.kind
     if kind is EntryKind.UNFINISHED_STATEMENT:
         return True  # Only its statements name the table.
-    key = locate(state, entry.key) if kind.is_transitional else None
+    key = find_element(state, entry.key) if kind.is_transitional else None
     if key is None:
         return False
     tables = {entry.key.table}

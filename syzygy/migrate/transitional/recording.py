@@ -22,7 +22,7 @@ from syzygy.migrate.transitional.translation import (
     TemporaryChange,
     TemporaryChanges,
     find_earlier_place,
-    locate,
+    find_element,
 )
 
 
@@ -87,7 +87,7 @@ def with_origins(
     later_keys = ending_keys if is_backward else new_keys
     changes = dict(after)
     for later_key in later_keys:
-        element = locate(later_models, later_key)
+        element = find_element(later_models, later_key)
         if element is None:
             continue
         earlier_key = find_earlier_place(later_key, element, migration, before=models)

@@ -32,8 +32,8 @@ from syzygy.migrate.transitional.translation import (
     TemporaryChanges,
     build_elements,
     find_earlier_place,
+    find_element,
     find_temporary_changes,
-    locate,
 )
 
 # With these statuses, the statement of an entry may or may not have run.
@@ -116,7 +116,7 @@ class TransitionalSchema:
         """
         if place.kind is EntryKind.SYNC_TRIGGER:
             return
-        key = self._locate(place)
+        key = self._find_element(place)
         if key is not None:
             self.entries.append((key, entry))
 
@@ -124,13 +124,13 @@ class TransitionalSchema:
         elements = self._build_elements(self.entries)
         self.assume(elements)
 
-    def _locate(self, place: EntryKey) -> ElementKey | None:
+    def _find_element(self, place: EntryKey) -> ElementKey | None:
         """Return the element of a temporary change, if the models declare it."""
-        return locate(self.models, place)
+        return find_element(self.models, place)
 
     def _is_declared(self, entry: Entry) -> bool:
         """Return whether the models have the element of an entry."""
-        return self._locate(entry.key) is not None
+        return self._find_element(entry.key) is not None
 
     def _build_elements(self, entries: Iterable[tuple[ElementKey, Entry]]) -> Elements:
         return build_elements(self.models, entries, self._get_default)
@@ -155,7 +155,7 @@ class TransitionalSchema:
 
     def _render_models(self, entries: Iterable[Entry]) -> dict[ModelKey, type[Model]]:
         """Return the classes of the declared models that these entries are about."""
-        keys = [self._locate(entry.key) for entry in entries]
+        keys = [self._find_element(entry.key) for entry in entries]
         return get_models_by_key(self.models, {key.model for key in keys if key})
 
     def _find_discrepancy(
@@ -165,7 +165,7 @@ class TransitionalSchema:
         if entry.key.kind is EntryKind.SYNC_TRIGGER:
             # If a trigger is missing, the verification finds the rows that it missed.
             return None
-        key = self._locate(entry.key)
+        key = self._find_element(entry.key)
         if key is None:
             return None
         model = classes[key.model]

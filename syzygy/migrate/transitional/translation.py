@@ -170,21 +170,21 @@ def _join_columns(model: ModelState, names: Iterable[str]) -> str:
 # From the journal to states.
 
 
-def locate(declared: ProjectState, key: EntryKey) -> ElementKey | None:
+def find_element(declared: ProjectState, key: EntryKey) -> ElementKey | None:
     """Return the element of a temporary change, or ``None`` if no model declares it."""
     for model, model_state in declared.models.items():
         if not has_table(model_state.options):
             continue
         if get_table(model, declared.models) != key.table:
             continue
-        name = _locate_in_model(model_state, key)
+        name = _find_in_model(model_state, key)
         if name is not None:
             app_label, model_name = model
             return ElementKey(app_label, model_name, name)
     return None
 
 
-def _locate_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
+def _find_in_model(model: ModelState, key: EntryKey) -> ElementName | None:
     # What the journal stores as the "column" depends on the kind of entry.
     names_by_column: dict[str, ElementName] = {}
     if key.kind is EntryKind.DROPPED_CONSTRAINT:

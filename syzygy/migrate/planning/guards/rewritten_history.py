@@ -24,7 +24,7 @@ from syzygy.migrate.planning.columns import (
     format_names,
     get_name,
 )
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import format_migration, name_shell
 
@@ -46,7 +46,7 @@ def find_stranded(history: History) -> list[Entry]:
     return [
         entry
         for entry in candidates
-        if locate(models, entry.key) is None and not _will_end(history, entry)
+        if find_element(models, entry.key) is None and not _will_end(history, entry)
     ]
 
 
@@ -90,7 +90,7 @@ def _will_end(history: History, entry: Entry) -> bool:
     pending = set(loader.get_unapplied())
     migrations = history.get_all_in_order()
     applied = [migration for migration in migrations if migration not in pending]
-    if locate(loader.replay(applied), entry.key):
+    if find_element(loader.replay(applied), entry.key):
         return True  # A pending migration removes or renames the field.
     is_own = entry.owner in loader.get_known()
     return is_own and not _exists(loader, _get_subject(entry))

@@ -19,7 +19,7 @@ from syzygy.migrate.planning.columns import ColumnOrTable, find_tables_and_colum
 from syzygy.migrate.transitional import strategies
 from syzygy.migrate.transitional.elements import ElementKey
 from syzygy.migrate.transitional.schema import TransitionalSchema
-from syzygy.migrate.transitional.translation import locate
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import FirstPart
 
@@ -117,7 +117,7 @@ def _is_relaxed(
     ``state`` is the state without the migrations, and ``schema`` is the current one.
     """
     for _, entry in schema.entries:
-        key = locate(state, entry.key)
+        key = find_element(state, entry.key)
         if key is not None and key.model == model:
             return True
     # A reverted migration leaves the same temporary changes as a postponed one needs.

@@ -23,7 +23,7 @@ from syzygy.database.journal.tables import Journal
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume import advice
 from syzygy.migrate.steps.resume.definitions import find_altered_tables
-from syzygy.migrate.steps.resume.locating import compare_with_catalog, locate
+from syzygy.migrate.steps.resume.locating import compare_with_catalog, find_progress
 from syzygy.migrate.steps.resume.outline import Outline
 from syzygy.migrate.steps.resume.progress import (
     Progress,
@@ -138,7 +138,7 @@ def settle(
             progress = Progress()
         elif is_named or subject in continued or subject.key is None:
             outline = _get_outline(subject, running.get(subject), loader)
-            progress = locate(point, outline, resume_at)
+            progress = find_progress(point, outline, resume_at)
         else:
             progress = compare_with_catalog(point)
         if subject.key and subject not in running:

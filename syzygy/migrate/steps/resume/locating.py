@@ -15,7 +15,7 @@ from syzygy.migrate.steps.resume.progress import (
 )
 
 
-def locate(
+def find_progress(
     point: ResumePoint, outline: Outline, resume_at: ResumeAt | None
 ) -> Progress:
     """Return the progress from which an interrupted migration continues.

@@ -12,7 +12,7 @@ from syzygy.migrate.steps.alteration import Alteration
 from syzygy.migrate.steps.collecting import CollectedSQL
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume import interrupted
-from syzygy.migrate.steps.resume.locating import locate
+from syzygy.migrate.steps.resume.locating import find_progress
 from syzygy.migrate.steps.resume.outline import Outline
 from syzygy.migrate.steps.resume.progress import (
     Place,
@@ -71,7 +71,7 @@ class Resumption:
                 others.append(point)
         point = self.point
         if self.is_resumed:
-            point.progress = locate(point, self.outline, database.resume_at)
+            point.progress = find_progress(point, self.outline, database.resume_at)
         if others:
             statements = collect(self.get_remaining()).statements
             interrupted.refuse_altering(others, statements)
