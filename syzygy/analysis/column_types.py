@@ -5,6 +5,7 @@ from collections.abc import Collection
 from typing import NamedTuple, cast
 
 from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import AutoField, BigIntegerField, Field, GeneratedField, Value
 
 from syzygy.analysis.field_copies import get_class, with_options, with_type
@@ -181,15 +182,31 @@ def has_capacity_of(field: Field, other: Field) -> bool:
     return all(limit >= other_limit for limit, other_limit in pairs)
 
 
+def get_item_field(field: Field) -> Field:
+    """Return the field of an array's innermost items, or any other field itself."""
+    while hasattr(field, "base_field"):
+        field = field.base_field
+    return field
+
+
 def may_round(field: Field, other: Field) -> bool:
     """Return whether the column of ``field`` may round values of ``other`` silently."""
-    items = getattr(field, "base_field", field)
-    other_items = getattr(other, "base_field", other)
+    items = get_item_field(field)
+    other_items = get_item_field(other)
     if get_kind(items) in {"DateField", "TimeField"}:
         return get_kind(other_items) == "DateTimeField"
     if get_kind(items) not in {"integer", "decimal"}:
         return False
     return _get_decimal_places(items) < _get_decimal_places(other_items)
+
+
+def may_lose_values(old: Field, new: Field, connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a change of type may round or cast values without an error."""
+    if may_round(new, old) or get_kind(new) not in {get_kind(old), "text"}:
+        return True
+    # Nothing is known about a cast to a custom type, such as bit(n) or timestamp(0).
+    is_custom = bool(find_custom_classes(new, {"db_type"}))
+    return is_custom and old.db_type(connection) != new.db_type(connection)
 
 
 def _get_decimal_places(field: Field) -> float:

@@ -307,6 +307,10 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         """Return the clause that changes a default. ``build`` returns Django's."""
         return build()
 
+    def omits_cast(self, old_field: Any, new_field: Any) -> bool:
+        """Return whether a change of type on PostgreSQL leaves out USING."""
+        return False
+
     def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
         """Return the clause that changes the type or the nullability of a column."""
         return sql
@@ -378,6 +382,11 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         method = self._django._alter_column_type_sql
         (sql, params), other_actions = method(model, old_field, *args, **options)
         return (self.amend_column_change(model, old_field, sql), params), other_actions
+
+    def _using_sql(self, new_field: Any, old_field: Any) -> str:
+        if self.omits_cast(old_field, new_field):
+            return ""
+        return str(self._django._using_sql(new_field, old_field))
 
     def _set_field_new_type(self, field: Any, new_type: str) -> str:
         return self.amend_column_type(

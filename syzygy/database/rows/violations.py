@@ -24,6 +24,7 @@ from django.db.models import (
     Expression,
     F,
     Field,
+    Func,
     Model,
     OrderBy,
     Q,
@@ -33,7 +34,7 @@ from django.db.models import (
 from django.db.models.expressions import ExpressionList
 from django.db.models.functions import Cast, Length, Round
 
-from syzygy.analysis.column_types import can_store, get_kind, get_size
+from syzygy.analysis.column_types import can_store, get_item_field, get_kind, get_size
 from syzygy.analysis.constraints import Constraint
 from syzygy.analysis.operation_info import flatten
 from syzygy.analysis.states import model_key
@@ -203,7 +204,11 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
         return None
     new_places = _get_decimal_places(new_field)
     name = old_field.name
-    rounded_value = Round(name, precision=new_places)
+    rounded_value: Func = Round(name, precision=new_places)
+    if get_kind(old_field) != "decimal":
+        # ROUND() accepts no array. PostgreSQL's largest precision is 1000.
+        template = f"CAST(%(expressions)s AS numeric(1000, {new_places})[])"
+        rounded_value = Func(name, template=template)
     is_null = Q((name, None))
     is_exact = Q((name, rounded_value))
     rounded_rows = rows.exclude(is_null).exclude(is_exact)
@@ -211,14 +216,15 @@ def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
 
 
 def loses_decimal_places(old_field: Field, new_field: Field) -> bool:
-    """Return whether a change gives a decimal field fewer decimal places."""
-    if get_kind(old_field) != "decimal" or get_kind(new_field) != "decimal":
+    """Return whether a change gives decimals, or an array of them, fewer places."""
+    kind = get_kind(old_field)
+    if not kind.endswith("decimal") or get_kind(new_field) != kind:
         return False
     return _get_decimal_places(new_field) < _get_decimal_places(old_field)
 
 
 def _get_decimal_places(field: Field) -> int:
-    return get_size(field, "decimal_places")
+    return get_size(get_item_field(field), "decimal_places")
 
 
 def _get_violations(operation: Operation, model: type[Model]) -> Iterator[Violation]:

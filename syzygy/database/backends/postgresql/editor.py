@@ -1,5 +1,6 @@
 """What Syzygy adds to Django's schema editor on PostgreSQL."""
 
+import re
 from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any
@@ -32,6 +33,10 @@ _FIND_RELATION_IN_SCHEMA = """
     SELECT 1 FROM pg_class other JOIN pg_class c USING (relnamespace)
     WHERE other.relname = %s AND c.oid = to_regclass(%s)
 """
+# The types of texts with a maximum length, and the arrays of these types.
+_LIMITED_TEXT = re.compile(
+    r"(varchar|char|bpchar|character|character varying) ?\(\d+\)", re.IGNORECASE
+)
 
 
 class PostgreSQLEditor(Editor):
@@ -40,6 +45,18 @@ class PostgreSQLEditor(Editor):
     def omits_inline_unique(self) -> bool:
         """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
         return self.syzygy_options.separates_constraints
+
+    def omits_cast(self, old_field: Field, new_field: Field) -> bool:
+        """Return whether Django's explicit cast would truncate longer values.
+
+        Without the cast, PostgreSQL converts any value to a text as an assignment does,
+        and rejects a text that is too long.
+        """
+        old_type = str(old_field.db_type(self.connection))
+        new_type = str(new_field.db_type(self.connection))
+        if new_type.endswith("]") and not old_type.endswith("]"):
+            return False  # Only an explicit cast parses a text as an array.
+        return bool(_LIMITED_TEXT.match(new_type))
 
     def add_field(self, model: type[Model], field: Field) -> None:
         """Add a column, and then its check and its unique constraint."""

@@ -59,6 +59,10 @@ _FIND_CONSTRAINT = r"""
     FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND conname = %s AND contype IN ('p', 'u')
 """
+_COUNT_CATEGORIES = """
+    SELECT count(DISTINCT typcategory) FROM pg_type
+    WHERE oid IN (%s::regtype, %s::regtype)
+"""
 # The columns are the fields of _Definition.
 _FIND_COLUMN = """
     SELECT
@@ -423,6 +427,9 @@ def fits_current_type(
     expected = f"({value})::{new_type}::text"
     is_unchanged_sql = f"SELECT {stored} = {expected}"
     try:
+        # An UPDATE doesn't cast between categories of types, such as flags and numbers.
+        if backend.query_value(_COUNT_CATEGORIES, old.type, new_type) > 1:
+            return False
         return bool(backend.query_value(is_unchanged_sql))
     except (DataError, ProgrammingError):
         # The value is out of range, or there is no such cast.

@@ -5,7 +5,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.column_types import find_common, get_kind, get_size, widen
+from syzygy.analysis.column_types import find_common, get_kind, may_lose_values, widen
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field
 from syzygy.database.backends.editor import is_null_default
@@ -63,8 +63,8 @@ class AlterFieldStrategy(Strategy):
         if old.generated or new.generated:
             return False
         if is_backward:
-            return _loses_values(new, old)
-        return _loses_values(old, new)
+            old, new = new, old
+        return may_lose_values(old, new, context.connection)
 
     def _alter(
         self, context: StrategyContext, *, may_be_omitted: bool
@@ -101,15 +101,6 @@ class AlterFieldStrategy(Strategy):
         return operations
 
 
-def _loses_values(old: Field, new: Field) -> bool:
-    """Return whether changing the type of a column may round or cast its values."""
-    old_kind = get_kind(old)
-    new_kind = get_kind(new)
-    if old_kind == new_kind == "decimal":
-        return get_size(new, "decimal_places") < get_size(old, "decimal_places")
-    return new_kind not in {old_kind, "text"}
-
-
 def _can_keep_temporary_default(declared: Field, actual: Field, altered: Field) -> bool:
     """Return whether a column has a temporary default that fits the altered field."""
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
@@ -125,7 +116,8 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
 
     ``migration`` is already adapted, and ``actual`` is the state of the database before
     it. A large table gets the NOT NULL check before the migration's transaction. From
-    then on, an INSERT that omits the column needs the default.
+    then on, an INSERT that omits the column needs the default. A column that changes to
+    another kind of type gets no early default, which its old type may reject or round.
     """
     elements: Elements = {}
     for operation in migration.operations:
@@ -138,7 +130,7 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
         new = operation.field
         becomes_required = old.null and not new.null
         gets_default = new.has_db_default() and not old.has_db_default()
-        if becomes_required and gets_default:
+        if becomes_required and gets_default and get_kind(old) == get_kind(new):
             key = field_key(model, operation.name)
             elements[key] = with_options(old, db_default=new.db_default)
     return elements

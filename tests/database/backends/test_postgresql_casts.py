@@ -1,0 +1,205 @@
+"""On PostgreSQL, a new type truncates no value, unless the plan announces a loss."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import migrations as m
+from django.db.models import (
+    BooleanField,
+    DateField,
+    DateTimeField,
+    Field,
+    FloatField,
+    IntegerField,
+    JSONField,
+    SlugField,
+    TextField,
+    UUIDField,
+)
+
+from tests.support.books import (
+    Books,
+    both_pipelines,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_postgresql,
+    roll_out,
+)
+from tests.support.fields import char, money
+from tests.support.schema import schema
+
+pytestmark = only_postgresql
+
+PRE = "--pre-deploy"
+each_size = pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
+
+
+class Sized(Field):  # type: ignore[type-arg]
+    """A field whose column has a type such as char(3)."""
+
+    def __init__(self, name_of_type: str, **options: Any) -> None:
+        self.name_of_type = name_of_type
+        super().__init__(**options)
+
+    def deconstruct(self) -> Any:
+        name, path, _, options = super().deconstruct()
+        return name, path, [self.name_of_type], options
+
+    def db_type(self, connection: Any) -> str:
+        return self.name_of_type
+
+
+def array(item: Field) -> Field:
+    # This import needs psycopg.
+    from django.contrib.postgres.fields import ArrayField
+
+    return ArrayField(item)
+
+
+# The old field, the new field, a value that is too long, and a value that fits.
+SHORTER: dict[str, Any] = {
+    "text": lambda: (TextField(), char(5), "'too long'", "'fits'"),
+    "slug": lambda: (char(9), SlugField(max_length=5), "'too-long'", "'fits'"),
+    "number": lambda: (IntegerField(), char(5), "123456", "12345"),
+    "flag": lambda: (BooleanField(), char(4), "false", "true"),
+    "json": lambda: (JSONField(), char(5), "'[1, 2]'", "'[1]'"),
+    "date": lambda: (DateField(), char(9), "'2026-01-02'", "'infinity'"),
+    "array": lambda: (array(TextField()), array(char(2)), "'{abc}'", "'{ab}'"),
+    "array-to-text": lambda: (array(TextField()), char(4), "'{abc}'", "'{ab}'"),
+    "char": lambda: (Sized("char(9)"), Sized("char(5)"), "'too long'", "'fits'"),
+}
+
+
+@pytest.mark.parametrize(
+    ("case", "is_large"),
+    [*((case, False) for case in SHORTER), ("text", True), ("array", True)],
+)
+def test_value_that_django_would_truncate_stops_the_migration(
+    books: Books, case: str, is_large: bool
+) -> None:
+    old, new, too_long, fitting = SHORTER[case]()
+    books.deploy(f"'', {too_long}", a=old)
+    if is_large:
+        books.count_as_large()
+    before = column("a")
+    books.add(m.AlterField("Book", "a", new))
+    with pytest.raises(CommandError, match="too long"):
+        migrate()
+    assert column("a") == before
+    books.execute_in_both(f"UPDATE shop_book SET a = {fitting}")
+    assert ("shadow column" in migrate()) == is_large
+    books.assert_same_as_django()
+
+
+def test_text_is_still_parsed_as_an_array(books: Books) -> None:
+    books.deploy("'', '{a,b}'", a=TextField())
+    books.add(m.AlterField("Book", "a", array(char(5))))
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_announced_stop_happens(books: Books) -> None:
+    books.deploy("'', 'too long'", a=TextField())
+    books.add(m.AlterField("Book", "a", char(5)))
+    assert "Existing rows will stop" in migrate(PRE)
+    with pytest.raises(CommandError, match="too long"):
+        migrate()
+    migrate_with_django()
+    assert (column("a"), column("a", "other")) == (["too long"], ["too l"])
+
+
+@each_size
+@pytest.mark.parametrize("is_postponed", [False, True])
+def test_rollback_keeps_a_longer_text(
+    books: Books, is_large: bool, is_postponed: bool
+) -> None:
+    books.deploy("'', 'fits'", a=char(5, null=True))
+    if is_large:
+        books.count_as_large()
+    books.add(m.AlterField("Book", "a", TextField(null=not is_postponed, default="")))
+    migrate(PRE)
+    execute("UPDATE shop_book SET a = 'too long'")
+    migrate(PRE, "--undo")
+    assert "Destroys data: no" in migrate("--undo", "--plan")
+    # The backfill of a shadow column stops at the row, and names it.
+    with pytest.raises(CommandError, match="Row 1") if is_large else nullcontext():
+        migrate("--undo")
+    assert column("a") == ["too long"]
+
+
+# A coarse field, and a field with more detail.
+COARSER: dict[str, Any] = {
+    "float": lambda: (IntegerField(), FloatField()),
+    "time-of-day": lambda: (DateField(), DateTimeField()),
+    "bits": lambda: (Sized("bit(2)"), Sized("bit(4)")),
+    "seconds": lambda: (Sized("timestamp(0)"), Sized("timestamp(6)")),
+}
+
+
+@pytest.mark.parametrize("case", COARSER)
+def test_plan_announces_a_cast_that_rounds(books: Books, case: str) -> None:
+    coarse, detailed = COARSER[case]()
+    books.deploy(a=coarse)
+    books.add(m.AlterField("Book", "a", detailed))
+    migrate()
+    assert "DESTROYS DATA" in migrate("shop", "0001", "--plan")
+    books.add(m.AlterField("Book", "a", coarse))
+    assert "DESTROYS DATA" in migrate("--plan")
+
+
+@pytest.mark.parametrize("is_rounded", [False, True])
+def test_rollback_rounds_no_item_of_an_array(books: Books, is_rounded: bool) -> None:
+    books.deploy("'', '{1.5, NULL}'", a=array(money(8, 1)))
+    before = schema()
+    books.add(m.AlterField("Book", "a", array(money(9, 2))))
+    roll_out()
+    if is_rounded:
+        execute("UPDATE shop_book SET a = '{1.25}'")
+    values = column("a")
+    migrate("shop", "0001")
+    assert column("a") == values
+    assert (schema() == before) != is_rounded
+
+
+def test_rounding_of_an_array_is_announced(books: Books) -> None:
+    books.deploy("'', '{1.25}'", "'', '{1.5}'", a=array(money(9, 2)))
+    books.add(m.AlterField("Book", "a", array(money(8, 1))))
+    assert "more than 1 decimal places in shop_book: 1." in migrate(PRE)
+    assert "DESTROYS DATA" in migrate("--plan")
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_default_that_needs_a_cast_replaces_nulls_in_a_large_table(
+    books: Books,
+) -> None:
+    books.deploy("'', 1", "'', NULL", a=IntegerField(null=True))
+    books.count_as_large()
+    books.add(m.AlterField("Book", "a", BooleanField(default=False)))
+    migrate()
+    books.assert_same_as_django()
+    books.add(m.AlterField("Book", "a", IntegerField(null=True)))
+    migrate()
+    execute("UPDATE shop_book SET a = NULL WHERE id = 2")
+    migrate("shop", "0002")
+    assert column("a") == [True, False]
+
+
+@both_pipelines
+@pytest.mark.parametrize("option", ["default", "db_default"])
+def test_large_table_gets_no_default_before_its_type(
+    books: Books, first_step: list[str], option: str
+) -> None:
+    books.deploy("''")
+    books.count_as_large()
+    books.add(m.AddField("Book", "a", UUIDField(null=True)))
+    books.add(m.AlterField("Book", "a", char(**{option: "none"})))  # type: ignore[arg-type]
+    migrate(*first_step)
+    roll_out()
+    books.assert_same_as_django()
