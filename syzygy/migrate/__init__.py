@@ -18,5 +18,5 @@ runs each of them. Each folder imports only from those below it:
 record of the rollout, and ``reversals.py`` that of an unfinished rollback.
 ``status.py`` is ``migrate --status``. ``backfill.py`` selects the work of the
 ``backfill`` command, and ``workers.py`` hands that work to a task queue.
-``passing.py`` ends the wait for the migration lock, if a command has nothing to do.
+``passing.py`` lets the live release pass a newer release's ``migrate --pre-deploy``.
 """

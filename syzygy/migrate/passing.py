@@ -1,25 +1,22 @@
-"""Lets a command that has nothing to do pass the slow work of another command.
+"""Lets the live release pass the slow ``migrate --pre-deploy`` of a newer release.
 
-"Nothing is pending" isn't enough. An old release mustn't start while its column
-is being dropped, nor a new one before ``migrate --pre-deploy`` has succeeded. Each
-command records what it is about to do before its first change, so the journal decides.
+That work is meant to run beside the live release. Any other command is waited for, even
+if nothing is pending: it may drop a column, or have ``post_migrate`` still to send.
+Each command records what it is about to do before its first change, so the journal
+decides.
 """
 
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from django.core.management import CommandError
-from django.db import Error
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.recorder import MigrationRecorder
 
 from syzygy.analysis.graph import MigrationKey
-from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Entry, Rollout, Status
 from syzygy.database.journal.tables import Journal
-from syzygy.exceptions import StageError
 
 # Work is slow if it records nothing for this many seconds. Other work is waited for.
 SLOW_SECONDS = 3.0
@@ -35,7 +32,7 @@ class _Records(NamedTuple):
 
 
 class LockWatcher:
-    """Watches the holder of the migration lock, for a waiting command of a ``stage``.
+    """Watches the holder of the migration lock, for a command that waits for it.
 
     ``has_nothing_to_do`` plans the waiting command, and may raise its refusals.
     """
@@ -43,11 +40,9 @@ class LockWatcher:
     def __init__(
         self,
         connection: BaseDatabaseWrapper,
-        stage: Stage,
         has_nothing_to_do: Callable[[], bool],
     ) -> None:
         self.connection = connection
-        self.stage = stage
         self.has_nothing_to_do = has_nothing_to_do
         self._next_look = time.monotonic()
         self._last_seen: _Records | None = None
@@ -59,9 +54,9 @@ class LockWatcher:
             return False
         try:
             return self._judge_records()
-        except (CommandError, Error, StageError):
-            # The other command's changes may cause this. If they don't, the error is
-            # raised again when this command has the lock.
+        except Exception:  # noqa: BLE001 - a real error is raised again under the lock
+            # The other command changes the schema while this command plans, which can
+            # cause any error.
             return False
         finally:
             self.connection.close()  # The server may close it while it is idle.
@@ -77,19 +72,9 @@ class LockWatcher:
         if records.reversals or not records.open_rollouts:
             return False
         known = Loader(None).get_known()
-        if not all(self._is_compatible(each, known) for each in records.open_rollouts):
+        if not all(_is_newer_pre_deploy(each, known) for each in records.open_rollouts):
             return False
         return self.has_nothing_to_do() and self._read_records() == records
-
-    def _is_compatible(self, rollout: Rollout, known: set[MigrationKey]) -> bool:
-        """Return whether a release with these migrations can ignore a rollout."""
-        if rollout.status is Status.EXPANDING:
-            # That work is meant to run beside an older release.
-            return known.isdisjoint(rollout.migrations)
-        if rollout.status is Status.EXPANDED and self.stage is Stage.PRE_DEPLOY:
-            # The post-deploy work may drop what an older release uses.
-            return known.issuperset(rollout.migrations)
-        return False
 
     def _read_records(self) -> _Records:
         journal = Journal(self.connection)
@@ -99,3 +84,8 @@ class LockWatcher:
             entries=journal.get_entries(),
             applied=set(MigrationRecorder(self.connection).applied_migrations()),
         )
+
+
+def _is_newer_pre_deploy(rollout: Rollout, known: set[MigrationKey]) -> bool:
+    """Return whether a rollout is in its pre-deploy stage, with unknown migrations."""
+    return rollout.status is Status.EXPANDING and known.isdisjoint(rollout.migrations)

@@ -1,4 +1,4 @@
-"""Slow work holds up no urgent fix, and lets no release start too early."""
+"""Only the live release passes the lock, and only a newer release's --pre-deploy."""
 
 import re
 import shutil
@@ -36,6 +36,12 @@ passing.LockWatcher.can_pass = lambda self: (
 )
 runpy.run_path({manage!r}, run_name="__main__")
 """
+# Planning fails as it can if a column appears between two queries of the catalog.
+FAILING_PLAN = """
+from syzygy.management.commands.migrate import Command
+
+Command._has_nothing_to_do = lambda self, options: {}["token"]
+"""
 batches: list[None] = []
 
 
@@ -52,16 +58,22 @@ def deploy_books(books: Books, count: int) -> None:
     shutil.copytree(folder, books.project.folder / "old")
 
 
+def add_tokens(books: Books) -> None:
+    """Deploy the old release, and write a migration that fills a column early."""
+    deploy_books(books, 1)
+    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+
+
 def add_backfill(books: Books) -> None:
     books.add(m.AddField("Book", "place", IntegerField(null=True)))
     books.add(Backfill("Book", "place", 7), atomic=False)
     books.add(m.RemoveField("Book", "pages"))
 
 
-def passes(books: Books, *arguments: str, is_old: bool) -> bool:
+def passes(books: Books, *arguments: str, is_old: bool, preamble: str = "") -> bool:
     """Return whether a command succeeds, although this process has the lock."""
     script = books.project.folder / "impatient.py"
-    script.write_text(IMPATIENT.format(manage=MANAGE))
+    script.write_text(preamble + IMPATIENT.format(manage=MANAGE))
     environment = {"SYZYGY_TEST_APPS": "syzygy tests.shop"}
     if is_old:
         environment["SYZYGY_TEST_MIGRATIONS"] = '{"shop": "old"}'
@@ -102,11 +114,10 @@ OWN_LOCKS = (
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="It starts dozens of processes.")
 def test_command_arrives_at_each_statement_of_another(books: Books) -> None:
-    deploy_books(books, 1)
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+    add_tokens(books)
     add_backfill(books)
     assert all(each == {"old pre", "old post"} for each in find_passing(books, PRE))
-    assert set().union(*find_passing(books)) == {"new pre"}
+    assert not any(find_passing(books))
     assert not any(find_passing(books, PRE, "--undo"))
     assert not any(find_passing(books, "--undo"))
 
@@ -114,8 +125,7 @@ def test_command_arrives_at_each_statement_of_another(books: Books) -> None:
 def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
     books: Books,
 ) -> None:
-    deploy_books(books, 1)
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+    add_tokens(books)
     books.add(m.RemoveField("Book", "pages"))
     count = "SELECT COUNT.*token"
     with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
@@ -126,6 +136,41 @@ def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
     ):
         migrate()
     assert answers == [False]
+
+
+def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> None:
+    add_tokens(books)
+    answers = []
+
+    def arrive() -> None:
+        answers.append(passes(books, PRE, is_old=True))
+        answers.append(passes(books, PRE, is_old=True, preamble=FAILING_PLAN))
+
+    with before_statement("SELECT COUNT.*token", arrive):
+        migrate(PRE)
+    assert answers == [True, False]
+
+
+def test_live_release_passes_in_each_cluster(
+    books: Books, clusters: Clusters, tmp_path: Path
+) -> None:
+    books.project.path("shop", "0001_initial").unlink()
+    add_tokens(books)
+    cache = "django.core.cache.backends.filebased.FileBasedCache"
+    shared = {
+        "CACHES": {"default": {"BACKEND": cache, "LOCATION": str(tmp_path / "cache")}},
+        "MIGRATION_QUORUM_BACKEND": "syzygy.quorum.backends.cache.CacheQuorum",
+        "MIGRATION_MODULES": {"shop": "old"},
+    }
+
+    def arrive() -> None:
+        fixes = [clusters.start(PRE, "--quorum", "2", **shared) for _ in range(2)]
+        for fix in fixes:
+            fix.says(PASSES)
+            assert fix.end() == 0
+
+    with before_statement("SELECT COUNT.*token", arrive):
+        migrate(PRE)
 
 
 def start_slow_job(clusters: Clusters) -> Migrate:
@@ -149,19 +194,8 @@ def job(books: Books, clusters: Clusters) -> Migrate:
 
 
 @pytest.mark.usefixtures("job")
-def test_urgent_fix_passes_a_backfill_in_each_cluster(
-    clusters: Clusters, tmp_path: Path
-) -> None:
-    cache = "django.core.cache.backends.filebased.FileBasedCache"
-    shared = {
-        "CACHES": {"default": {"BACKEND": cache, "LOCATION": str(tmp_path / "cache")}},
-        "MIGRATION_QUORUM_BACKEND": "syzygy.quorum.backends.cache.CacheQuorum",
-    }
-    fixes = [clusters.start(PRE, "--quorum", "2", **shared) for _ in range(2)]
-    for fix in fixes:
-        fix.says(PASSES)
-        assert fix.end() == 0
-    assert None in column("place")
+def test_release_with_the_same_migrations_waits_for_the_job(books: Books) -> None:
+    assert not passes(books, PRE, is_old=False)
 
 
 def test_pipeline_of_the_manual_deploys_during_a_backfill(
@@ -186,6 +220,8 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
         return job
 
     job = deploy(job)  # An urgent fix.
+    # That fix has no rollout of its own, so a bare --undo would revert the job's.
+    assert "Undo Add field place" in migrate("--undo", "--plan")
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]
@@ -194,3 +230,18 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
     assert clusters.start("--wait", "0").end() == 0
     assert column("place") == [7] * 450 + [1, 1]
     assert column("size") == [3] * 452
+
+
+def test_live_release_resumes_its_job_after_a_failed_deployment(
+    books: Books, clusters: Clusters, job: Migrate
+) -> None:
+    job.interrupt(signal.SIGTERM)
+    shutil.copytree(
+        books.project.path("shop", "").parent, books.project.folder / "live"
+    )
+    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add_pre_deploy(m.RunSQL("SELECT * FROM missing_table", ""))
+    assert clusters.start(PRE).end() == 1
+    live = clusters.start("--wait", "0", MIGRATION_MODULES={"shop": "live"})
+    assert live.end() == 0
+    assert column("place") == [7] * 450

@@ -507,26 +507,28 @@ def hold(book):
 """
 
 
-def test_urgent_fix_passes_the_backfill_of_a_tenant(shop: Shop) -> None:
+def test_live_release_passes_the_pre_deploy_backfill_of_a_tenant(shop: Shop) -> None:
     shop.write("shop/holding.py", HOLD)
     backfill = (
-        'Backfill("customer", "email", from_row="shop.holding.hold", where=models.Q())'
+        'Backfill("customer", "email", from_row="shop.holding.hold", where=models.Q(), '
+        "stage=Stage.PRE_DEPLOY)"
     )
     succeed(shop, "migrate")
     add_migration(shop, "0004_fill", backfill)
     path = shop.folder / "shop/migrations/0004_fill.py"
-    path.write_text(
-        path.read_text().replace("ConvertFields", "Backfill") + "    atomic = False\n"
-    )
+    source = path.read_text().replace("ConvertFields", "Backfill")
+    source = f"from syzygy import Stage\n{source}    atomic = False\n"
+    path.write_text(source)
     execute_outside("INSERT INTO acme.shop_customer (name, email) VALUES ('a', '')")
-    succeed(shop, "migrate --pre-deploy")
     (shop.folder / "hold").touch()
     with ThreadPoolExecutor() as pool:
-        job = pool.submit(succeed, shop, "migrate")
+        job = pool.submit(succeed, shop, "migrate --pre-deploy")
         try:
             wait_until((shop.folder / "holding").exists)
+            path.unlink()  # The live release lacks the migration.
             assert "Not waiting any longer" in succeed(shop, "migrate --pre-deploy")
         finally:
+            path.write_text(source)
             (shop.folder / "hold").unlink()
         job.result()
     assert execute_outside("SELECT email FROM acme.shop_customer") == [("filled",)]

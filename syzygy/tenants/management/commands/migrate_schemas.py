@@ -337,7 +337,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             return not self._has_pending_work(self._survey())
 
         # The public schema asks for its lock again, and then decides for itself.
-        watcher = LockWatcher(self.connection, options["stage"], is_done)
+        watcher = LockWatcher(self.connection, is_done)
         with waiting_for_turn(
             self.connection, quorum, is_done, self._say, watcher.can_pass
         ):
