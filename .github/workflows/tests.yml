@@ -60,3 +60,19 @@ jobs:
       - run: pip install -e ".[test]" https://github.com/django/django/archive/main.tar.gz
       - run: sudo apt-get update -q && sudo apt-get install -qy memcached redis-server
       - run: pytest -n auto --all-examples
+
+  # The tests need Linux, so the demo is what runs on the other systems.
+  demo:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-latest, macos-latest]
+    timeout-minutes: 15
+    runs-on: ${{ matrix.system }}
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: actions/setup-python@v5
+        with: {python-version: "3.14"}
+      - run: pip install Django
+      - run: python docs/demo/run.py

@@ -122,6 +122,15 @@ TableChange: TypeAlias = (
 )
 
 
+def identify_change(change: TableChange) -> tuple[type, str, str]:
+    """Return what a change does, to which table, and to which field or index, if any.
+
+    Unlike the changes, the results are equal if two states describe one operation.
+    """
+    subject = change.definition if isinstance(change, NewIndexOrConstraint) else change
+    return type(change), change.table, getattr(subject, "name", "")
+
+
 def find_table_changes(
     info: OperationInfo, state: ProjectState
 ) -> Iterator[TableChange]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 
 from syzygy import conf
+from syzygy.database.backends.statements import Obstacle
 from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
@@ -22,7 +23,7 @@ class Finding:
     # The table, if the problem is a lock. Such a finding is dropped if the table is
     # small, unless Python code runs under the lock.
     locked_table: str = ""
-    lock_cause: str = ""  # The cause of an Obstacle.
+    obstacle: Obstacle | None = None  # Why, if the lock is only estimated.
     runs_python: bool = False
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.

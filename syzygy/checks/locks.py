@@ -2,11 +2,11 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import replace
 
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import flatten_infos
+from syzygy.analysis.table_changes import identify_change
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import find_table
 from syzygy.checks.source import add_locations
@@ -41,11 +41,8 @@ def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
     """Yield a migration's findings, with planned instead of estimated long locks."""
-    long_locks: dict[tuple[str, str], LongLock] = {}
-    for planned in steps:
-        for lock in planned.long_locks:
-            long_locks[lock.table, lock.cause] = lock
-    locked_tables = {lock.table for lock in long_locks.values()}
+    long_locks = [lock for planned in steps for lock in planned.long_locks]
+    locked_tables = {table for lock in long_locks for table in lock.tables}
     # The tables about which the plan knows better than the estimate.
     planned_tables = set(locked_tables)
     has_caveats = any(planned.caveats for planned in steps)
@@ -57,20 +54,9 @@ def revise_findings(
         known_tables = locked_tables if finding.runs_python else planned_tables
         if finding.locked_table not in known_tables:
             yield finding
-    for lock in long_locks.values():
-        yield from _report(lock, judged, findings)
-
-
-def _report(
-    lock: LongLock, judged: JudgedMigration, estimates: Sequence[Finding]
-) -> Iterable[Finding]:
-    """Return a planned lock as a finding at its operation, unless it is ignored."""
-    finding = _make_finding(lock)
-    for estimate in estimates:
-        if (estimate.locked_table, estimate.lock_cause) == (lock.table, lock.cause):
-            return [replace(estimate, reason=finding.reason, fix=finding.fix)]
-    position = _find_position(judged, lock.table)
-    return add_locations([finding], judged.migration, position)
+    for lock in long_locks:
+        position = _find_position(lock, judged, findings)
+        yield from add_locations([_make_finding(lock)], judged.migration, position)
 
 
 def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
@@ -85,19 +71,30 @@ def _make_finding(lock: LongLock) -> Finding:
     reason = lock.sentence
     if lock.is_refused:
         reason += ' At its current size, migrate requires "--allow-long-locks".'
-    return Finding(reason, lock.remedy, locked_table=lock.table, code="long-lock")
+    return Finding(reason, lock.remedy, locked_table=lock.tables[0], code="long-lock")
 
 
-def _find_position(judged: JudgedMigration, table: str) -> int | None:
-    """Return the index of the first operation on a table.
+def _find_position(
+    lock: LongLock, judged: JudgedMigration, estimates: Sequence[Finding]
+) -> int | None:
+    """Return the index of the operation that needs a lock.
 
-    Fall back to the first operation, or to ``None`` if the migration is empty.
+    The plan doesn't know that operation if it is SQL or Python code. Then fall back to
+    an estimate for the table, to the first operation on the table, and to the first
+    operation. Return ``None`` if the migration is empty.
     """
     if not judged.operations:
         return None
     for position, item in enumerate(judged.operations):
+        changes = map(identify_change, item.table_changes)
+        if lock.change and identify_change(lock.change) in changes:
+            return position
+    for estimate in estimates:
+        if estimate.locked_table in lock.tables:
+            return estimate.position
+    for position, item in enumerate(judged.operations):
         model = item.info.model
-        if model and get_table(model, judged.models) == table:
+        if model and get_table(model, judged.models) in lock.tables:
             return position
     return 0
 

@@ -29,6 +29,7 @@ from syzygy.checks.accepting import find_acceptances
 from syzygy.checks.edited import find_edited_migrations
 from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.checks.git import find_new
+from syzygy.checks.per_operation.long_locks import describe_once_for_all_tables
 from syzygy.checks.problems import report_deployed_targets
 from syzygy.checks.registry import CHECKS, check
 from syzygy.checks.rollout import examine
@@ -338,7 +339,7 @@ def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
         else:
             yield finding
     for group in groups.values():
-        reasons = dict.fromkeys(finding.reason for finding in group)
+        reasons = dict.fromkeys(describe_once_for_all_tables(group))
         yield replace(group[0], reason="\n".join(reasons))
 
 

@@ -18,6 +18,7 @@ import syzygy
 from syzygy.checks.explanations import read_rules, read_system_checks
 from syzygy.checks.review import get_explanations
 from syzygy.utils.codes import CHECK_CODES, RULE_CODES
+from tests.support.books import execute, only_postgresql
 from tests.support.diagnostics import (
     find_codes,
     find_diagnostics,
@@ -765,3 +766,41 @@ def test_staged_rename_gets_a_warning_if_it_breaks_a_release(
     report = run_review("--since", "HEAD")
     assert ("warning[staged-rename]" in report) == bool(warning)
     assert warning is None or warning in report
+
+
+@only_postgresql
+@pytest.mark.parametrize("scope", [["--all"], []], ids=["estimated", "planned"])
+def test_one_sentence_names_all_tables_of_a_lock(
+    shop: Project, database: None, monkeypatch: pytest.MonkeyPatch, scope: list[str]
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.base.LARGE_TABLE_BYTES", 0)
+    call_command("migrate", "shop", verbosity=0)
+    execute("INSERT INTO shop_product (name, stock) VALUES ('x', 1)")
+    execute("INSERT INTO shop_brand DEFAULT VALUES")
+    index = 'migrations.AddIndex("{0}", models.Index("id", name="of_{0}"))'
+    indexes = ", ".join(index.format(name) for name in ("product", "brand"))
+    write_bodies(shop, f"operations = [{indexes}, migrations.RunSQL('SELECT 1', '')]")
+    warning = read_warnings(run_review(*scope), "long-lock")
+    assert warning.count("its migration also runs") == 1
+    assert "shop_product, shop_brand" in warning
+
+
+@only_postgresql
+def test_planned_lock_is_reported_at_the_operation_that_needs_it(
+    shop: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.base.LARGE_TABLE_BYTES", 0)
+    call_command("migrate", "shop", verbosity=0)
+    execute("INSERT INTO shop_product (name, stock) VALUES ('x', 1)")
+    body = """
+        atomic = False
+        operations = [
+            migrations.AddField("product", "size", models.IntegerField(null=True)),
+            migrations.AddIndex("product", models.Index("name", name="i")),{}
+        ]
+    """
+    write_bodies(shop, body.format(""))
+    [place] = find_places(run_review(), "warning", "long-lock")
+    assert "Create index i" in place
+    write_bodies(shop, body.format("  # syzygy: ignore[long-lock]"))
+    assert codes() == set()

@@ -1,6 +1,7 @@
 """The ``long-lock`` check, which predicts the locks without a query."""
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import chain, product
 from typing import NamedTuple
@@ -32,6 +33,7 @@ from syzygy.migrate.online.obstacles import (
 )
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.separate_files import creates_target
+from syzygy.utils.output import format_names
 
 _SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
 
@@ -71,29 +73,53 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
             migrations.AlterField("product", "stock", models.BigIntegerField()),
         ]
 
-    Good::
+    Good on all servers, because a conversion fills a new column in batches::
 
         operations = [
-            migrations.AlterField("product", "name", models.CharField(max_length=200)),
+            migrations.AddField("product", "units", models.BigIntegerField(default=0)),
+            ConvertFields(
+                "product", {"units": models.F("stock")}, {"stock": models.F("units")}
+            ),
+            migrations.RemoveField("product", "stock"),
         ]
+
+    On PostgreSQL, it is enough to remove ``atomic = False`` from the bad example.
     """
     runs_python = subject.info.is_python
-    condition = "the code is slow" if runs_python else "it is large"
     is_accepted = getattr(subject.migration, "allow_long_locks", False)
     for table, obstacle in dict.fromkeys(_predict_long_locks(subject)):
-        reason = (
-            f"This can lock {table} for a long time if {condition}: {obstacle.cause}."
-        )
-        if obstacle.depends_on:
-            reason += f"\nThat depends on {obstacle.depends_on}."
         remedy = LOCK_IS_ACCEPTED if is_accepted else obstacle.remedy
         yield Finding(
-            reason,
+            _describe_lock([table], obstacle, runs_python=runs_python),
             remedy,
             locked_table=table,
-            lock_cause=obstacle.cause,
+            obstacle=obstacle,
             runs_python=runs_python,
         )
+
+
+def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[str]:
+    """Yield the reasons of findings, with one for all tables that share an obstacle."""
+    tables_by_cause = defaultdict(list)
+    for finding in findings:
+        if finding.obstacle:
+            cause = finding.obstacle, finding.runs_python
+            tables_by_cause[cause].append(finding.locked_table)
+        else:
+            yield finding.reason
+    for (obstacle, runs_python), tables in tables_by_cause.items():
+        yield _describe_lock(tables, obstacle, runs_python=runs_python)
+
+
+def _describe_lock(tables: list[str], obstacle: Obstacle, *, runs_python: bool) -> str:
+    condition = "it is large" if len(set(tables)) == 1 else "they are large"
+    if runs_python:
+        condition = "the code is slow"
+    names = format_names(tables)
+    reason = f"This can lock {names} for a long time if {condition}: {obstacle.cause}."
+    if obstacle.depends_on:
+        reason += f"\nThat depends on {obstacle.depends_on}."
+    return reason
 
 
 def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:

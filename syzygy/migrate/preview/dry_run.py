@@ -2,7 +2,8 @@
 
 import re
 import threading
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, field, replace
 from textwrap import shorten
@@ -18,6 +19,7 @@ from syzygy import conf
 from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Lock, Work
 from syzygy.analysis.sql.text import parse
+from syzygy.analysis.table_changes import TableChange
 from syzygy.database.backends.base import PROBE_TABLE, UNKNOWN_WORK, Backend
 from syzygy.database.backends.errors import get_reason, is_cancellation
 from syzygy.database.backends.forecast import Forecast
@@ -32,7 +34,7 @@ from syzygy.migrate.transitional.strategies import destroys_data
 from syzygy.migrate.transitional.strategies.base import StrategyContext
 from syzygy.stages.split import get_key
 from syzygy.utils.diagnostics import Diagnostic, Level
-from syzygy.utils.output import erasing_progress, show_progress
+from syzygy.utils.output import erasing_progress, format_names, show_progress
 
 # Matches a statement that changes the schema, rows or a sequence.
 _WRITES = re.compile(
@@ -54,8 +56,9 @@ class TableEffect:
 
     ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
     blocks other clients for as long as the step scans or rewrites a table, if there is
-    one. For ``assumption`` and ``obstacles``, see ``Access``. ``statement`` is the
-    first one that scans or rewrites the table while the step holds a blocking lock.
+    one. For ``assumption``, see ``Access``. ``obstacles`` has the first statement that
+    meets each obstacle. ``statement`` is the first one that scans or rewrites the table
+    while the step holds a blocking lock.
     """
 
     table: str
@@ -65,7 +68,9 @@ class TableEffect:
     work: Work = Work.NONE
     long_lock: Lock | None = None
     assumption: str = ""
-    obstacles: tuple[Obstacle, ...] = ()
+    obstacles: Mapping[Obstacle, Statement | None] = field(
+        default_factory=dict, compare=False
+    )
     statement: Statement | None = field(default=None, compare=False)
 
 
@@ -73,15 +78,30 @@ class TableEffect:
 class LongLock:
     """A lock that blocks clients while a step scans or rewrites a large table.
 
-    ``sentence`` names the locked table and the ``cause``, and ``remedy`` says how to
-    avoid the lock. If ``is_refused`` is true, ``migrate`` refuses to take the lock.
+    ``remedy`` says how to avoid the lock. If ``is_refused`` is true, ``migrate``
+    refuses to take the lock.
     """
 
-    table: str
+    tables: tuple[str, ...]
+    # The table that is scanned or rewritten, or "" if the locked tables themselves are.
+    other_table: str
+    work: Work
     cause: str
-    sentence: str
     remedy: str
     is_refused: bool
+    # What the operation that needs the lock does, if that is known.
+    change: TableChange | None = field(compare=False)
+
+    @property
+    def sentence(self) -> str:
+        """The locked tables, and the cause."""
+        locked, subject = f"{format_names(self.tables)} is", "it is"
+        if len(self.tables) > 1:
+            locked, subject = f"{format_names(self.tables)} are", "they are"
+        if self.other_table:
+            subject = f"{self.other_table} is"
+        verb = "rewritten" if self.work is Work.REWRITE else "scanned"
+        return f"{locked} locked while {subject} {verb}: {self.cause}."
 
     def diagnose(self) -> Diagnostic:
         """Return the warning about the lock, without its place."""
@@ -365,7 +385,7 @@ def _find_effects(database: Database, step: Step) -> list[TableEffect]:
             if access == UNKNOWN_WORK:
                 tracker.assume_the_worst(access.assumption)
             elif table:
-                tracker.add_access(table, access)
+                tracker.add_access(table, access, source)
         for access in accesses:
             if tracker.reads_existing_table(access):
                 tracker.mark_locks_as_long()
@@ -384,14 +404,16 @@ class _EffectTracker:
         self.effects: dict[str, TableEffect] = {}
         self.held_locks: dict[str, Lock] = {}
 
-    def add_access(self, table: str, access: Access) -> None:
-        """Add an access to the effect on a table, and hold its lock."""
+    def add_access(
+        self, table: str, access: Access, source: Statement | None = None
+    ) -> None:
+        """Add a statement's access to the effect on a table, and hold its lock."""
         effect = self.effects.get(table)
         if effect is None:
             effect = self._measure(table)
-        obstacles = effect.obstacles
-        if access.obstacle and access.obstacle not in obstacles:
-            obstacles += (access.obstacle,)
+        obstacles = dict(effect.obstacles)
+        if access.obstacle:
+            obstacles.setdefault(access.obstacle, source)
         self.effects[table] = replace(
             effect,
             lock=max(effect.lock, access.lock),
@@ -513,32 +535,39 @@ def _find_long_locks(
         long_locks += _make_long_locks(
             database, step, locked=locked_effect, scanned=scanned_effect
         )
-    return long_locks
+    return _merge_tables(long_locks)
+
+
+def _merge_tables(locks: Sequence[LongLock]) -> list[LongLock]:
+    """Return one lock for all those that differ only in their tables."""
+    tables_by_lock: dict[LongLock, tuple[str, ...]] = defaultdict(tuple)
+    for lock in locks:
+        tables_by_lock[replace(lock, tables=())] += lock.tables
+    return [replace(lock, tables=tables) for lock, tables in tables_by_lock.items()]
 
 
 def _make_long_locks(
     database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
 ) -> Iterator[LongLock]:
     """Yield a lock on one table for each cause of scanning it, or another table."""
-    subject = "it" if scanned is locked else scanned.table
-    verb = "rewritten" if scanned.work is Work.REWRITE else "scanned"
     is_accepted = database.allow_long_locks or step.allow_long_locks
-    obstacles = scanned.obstacles or [
-        _explain_long_lock(database.backend, step, scanned)
-    ]
-    for obstacle in obstacles:
-        cause = obstacle.cause
+    obstacles = scanned.obstacles or {
+        _explain_long_lock(database.backend, step, scanned): scanned.statement
+    }
+    for obstacle, statement in obstacles.items():
         remedy = obstacle.remedy
         if step.allow_long_locks:
             remedy = LOCK_IS_ACCEPTED
         elif step.owner and conf.is_third_party(step.owner[0]):
             remedy = f"{ACCEPT_LOCK} The migration belongs to a third-party app."
         yield LongLock(
-            table=locked.table,
-            cause=cause,
-            sentence=f"{locked.table} is locked while {subject} is {verb}: {cause}.",
+            tables=(locked.table,),
+            other_table="" if scanned is locked else scanned.table,
+            work=scanned.work,
+            cause=obstacle.cause,
             remedy=remedy,
             is_refused=not is_accepted and is_above_lock_limit(scanned.size),
+            change=statement.change if statement else None,
         )
 
 

@@ -77,9 +77,9 @@ class LongLockGuard:
         warnings = []
         for planned in plan:
             for lock in planned.long_locks:
-                key = planned.step.owner, lock.table
-                if key not in self._warned_of:
-                    self._warned_of.add(key)
+                keys = {(planned.step.owner, table) for table in lock.tables}
+                if not keys <= self._warned_of:
+                    self._warned_of |= keys
                     warnings.append(_diagnose(lock, planned.step))
         for text in render(warnings):
             say(text)

@@ -122,9 +122,10 @@ def summarize(
         yield "    (Syzygy can't tell what Python code does.)"
     locks = [*_describe_locked_tables(plan)]
     locks += [
-        f"{lock.table} ({when}, {planned.step.migration})"
+        f"{table} ({when}, {planned.step.migration})"
         for planned in postponed_locks
         for lock in planned.long_locks
+        for table in lock.tables
     ]
     runs = [planned.step.migration_run for planned in plan]
     migrations = [run.migration for run in runs if run]
@@ -169,7 +170,8 @@ def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:
     numbers_by_table = defaultdict(list)
     for number, planned in enumerate(plan, start=1):
         for lock in planned.long_locks:
-            numbers_by_table[lock.table].append(number)
+            for table in lock.tables:
+                numbers_by_table[table].append(number)
     for table, numbers in numbers_by_table.items():
         yield f"{table} ({_name_steps(numbers)})"
 

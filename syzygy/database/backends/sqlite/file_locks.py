@@ -1,6 +1,7 @@
 """The lock on a file that serves as the migration lock."""
 
 import os
+import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -97,8 +98,17 @@ def try_to_lock(path: Path) -> Iterator[bool]:
             yield True
         finally:
             if not _is_removed(file):
-                with suppress(PermissionError):  # Windows keeps a file that is open.
-                    path.unlink()
+                _remove_locked_file(file, path)
+
+
+def _remove_locked_file(file: TextIO, path: Path) -> None:
+    """Remove a lock file, unless that could give the lock to two processes."""
+    if sys.platform == "win32":
+        # Windows doesn't remove a file that a process has open. So this process has to
+        # close the file first, and the file stays if another one has opened it since.
+        file.close()
+    with suppress(FileNotFoundError, PermissionError):
+        path.unlink()
 
 
 def _open_lock_file(path: Path, flags: int) -> TextIO:
