@@ -23,8 +23,9 @@ About a whole rollout
     constraints, and ``foreign_keys.py`` about new keys. ``problems.py`` reports the
     errors of the stage classifier, and ``risks.py`` what a project has accepted.
 About rows
-    ``conversions.py`` finds the values that a conversion loses, and
-    ``rows_at_stake.py`` words the warnings that a deployment repeats.
+    ``conversions.py`` finds the values that a conversion loses, and ``missed_rows.py``
+    the rows that a data migration has missed. ``rows_at_stake.py`` words the warnings
+    that a deployment repeats.
 Advice
     ``mixed_migrations.py`` for a mixed migration, and ``accepting.py`` for accepting an
     error.

@@ -10,7 +10,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy import conf
 from syzygy.analysis.fields import find_model
-from syzygy.analysis.operation_info import FieldOrModel, Rename
+from syzygy.analysis.operation_info import Rename
 from syzygy.analysis.sql.actions import find_unique_indexes
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.operation import LintedOperation, get_subjects
@@ -356,7 +356,8 @@ def _find_uses(
     for other in [*reversed(later), *_look_back(subject)]:
         conversion = other.info.conversion
         if other.info.renamed:
-            target = _before_rename(target, other.info.renamed)
+            old, new = other.info.renamed
+            target = target.follow(Rename(old=new, new=old))
         elif conversion:
             if other.model != target.model or target.name not in conversion.backwards:
                 continue
@@ -384,14 +385,6 @@ def _look_back(subject: LintedOperation) -> Iterator[LintedOperation]:
     if subject.info.sql_drops and not has_archive:
         yield subject
     yield from reversed(subject.earlier)
-
-
-def _before_rename(target: Drop, rename: Rename) -> Drop:
-    if rename.new == FieldOrModel(target.model):
-        return target._replace(model=rename.old.model)
-    if rename.new == FieldOrModel(target.model, target.name):
-        return target._replace(name=rename.old.name)
-    return target
 
 
 def _names_addition(mentions: Mentions, judged: JudgedMigration) -> bool:

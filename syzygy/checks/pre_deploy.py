@@ -19,6 +19,7 @@ from syzygy.checks.accepting import find_acceptances, offer_acceptances
 from syzygy.checks.conversions import refuse_losses
 from syzygy.checks.findings import Finding
 from syzygy.checks.foreign_keys import diagnose_failing_deletions
+from syzygy.checks.missed_rows import KeyRecorder
 from syzygy.checks.problems import describe_errors
 from syzygy.checks.rollout import RolloutFindings, examine
 from syzygy.exceptions import StageError
@@ -28,6 +29,7 @@ from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.planning.request import Request
 from syzygy.migrate.preview.dry_run import make_plan
 from syzygy.migrate.preview.long_locks import describe_refused_locks
+from syzygy.migrate.steps.step import Step
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
 from syzygy.utils.diagnostics import Diagnostic, Level
@@ -51,6 +53,7 @@ class PreDeployExecutor(Executor):
     ) -> None:
         super().__init__(planner, progress_callback, stdout)
         self.refuses_errors = refuses_errors
+        self.key_recorder = KeyRecorder(planner)
         if refuses_errors:
             planner.refuse_losses = refuse_losses
 
@@ -66,6 +69,10 @@ class PreDeployExecutor(Executor):
         planner = self.planner
         if planner.schedule.judged and not planner.selection.only_records:
             yield from _find_warnings(planner)
+
+    def _run_step(self, step: Step) -> None:
+        with self.key_recorder.recording(step):
+            super()._run_step(step)
 
 
 def _find_errors(found: RolloutFindings) -> list[Finding]:

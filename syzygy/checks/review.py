@@ -24,6 +24,7 @@ from syzygy.analysis.states import State
 from syzygy.checks import (
     conversions,  # noqa: F401 - registers its check, for get_explanations()
     locks,
+    missed_rows,  # noqa: F401 - likewise
 )
 from syzygy.checks.accepting import find_acceptances
 from syzygy.checks.edited import find_edited_migrations

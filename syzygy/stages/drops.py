@@ -13,7 +13,7 @@ from syzygy.analysis.fields import (
     get_table,
     has_through_model,
 )
-from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, Rename
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
@@ -30,6 +30,14 @@ class Drop(NamedTuple):
     def __str__(self) -> str:
         """Return a label such as "shop.order" or "shop.order.coupon"."""
         return str(FieldOrModel(self.model, self.name))
+
+    def follow(self, rename: Rename) -> "Drop":
+        """Return the field or the model with the names that it has after a rename."""
+        if rename.old == FieldOrModel(self.model):
+            return self._replace(model=rename.new.model)
+        if rename.old == FieldOrModel(self.model, self.name):
+            return self._replace(name=rename.new.name)
+        return self
 
 
 def find_drops(info: OperationInfo, state: ProjectState, new: NewRelease) -> list[Drop]:

@@ -40,6 +40,7 @@ CHECK_CODES = {
     "long-lock": "A table may be locked for a long time.",
     "longer-array-items": "The old release may truncate an array's items.",
     "lossy-conversion": "The conversion would lose values.",
+    "missed-rows": "A data migration may have missed rows.",
     "missing-migration": "The database won't match the new release's models.",
     "new-foreign-key": "The old release can't delete some rows.",
     "nulls-not-filled": "NULLs will stop a migration after the rollout.",

@@ -17,6 +17,7 @@ from django.utils import timezone
 
 from tests.support import ROOT
 from tests.support.books import only_postgresql
+from tests.support.diagnostics import find_statements
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.postgresql import connect, driver, temporary_database
@@ -206,6 +207,21 @@ def find_tenants(columns: str) -> list[str]:
 
 def find_signalled(output: str) -> list[str]:
     return re.findall(r"post_migrate in (\w+)", output)
+
+
+def test_query_for_missed_rows_selects_its_tenant(shop: Shop) -> None:
+    shop.folder.joinpath("shop/migrations/0003_phone.py").unlink()
+    fill = 'migrations.RunSQL("UPDATE shop_customer SET email = name")'
+    add_migration(shop, "0003_fill", fill)
+    succeed(shop, "migrate --pre-deploy")
+    assert can_add_customer("name, phone", "acme")
+    plan = succeed(shop, "migrate --plan")
+    assert plan.count("warning[missed-rows]") == 1
+    assert succeed(shop, "migrate").count("warning[missed-rows]") == 1
+    with connect(DATABASE) as cursor:
+        for statement in find_statements(plan):
+            cursor.execute(statement)
+        assert len(cursor.fetchall()) == 1
 
 
 def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(

@@ -144,6 +144,9 @@ class Entry:
     status: EntryStatus
     since: datetime = field(default_factory=timezone.now)
     id: int | None = None
+    # For a temporary default: the table's highest primary key when a data migration
+    # began to fill the column, if it is known. It is stored with the definition.
+    highest_key: int | None = None
 
     def describe(self) -> str:
         """Name the entry, such as "shop_book.code: temporary default"."""

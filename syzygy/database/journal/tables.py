@@ -406,11 +406,14 @@ class Journal:
             if entry.owner in rollout.migrations:
                 rollout_id = rollout.id
         app_label, name = entry.owner
+        definition = dict(entry.definition)
+        if entry.highest_key is not None:
+            definition["highest_key"] = entry.highest_key
         return {
             "rollout": rollout_id,
             "app": app_label,
             "migration": name,
-            "definition": entry.definition,
+            "definition": definition,
             "status": entry.status.value,
             "version": VERSION,
         }
@@ -562,13 +565,16 @@ class _StoredMigration(TypedDict):
 
 def _to_entry(row: Row) -> Entry:
     kind = EntryKind(row["kind"])
+    definition = dict(row["definition"])
+    highest_key = definition.pop("highest_key", None)
     return Entry(
         key=EntryKey(kind, row["table_name"], row["column_name"]),
         owner=(row["app"], row["migration"]),
-        definition=row["definition"],
+        definition=definition,
         status=EntryStatus(row["status"]),
         since=row["since"],
         id=row["id"],
+        highest_key=highest_key,
     )
 
 

@@ -172,7 +172,8 @@ def _is_definition(kind: EntryKind, definition: object) -> bool:
 
 def _is_temporary_default(definition: Definition) -> bool:
     has_purpose = _is_value_of(DefaultPurpose, definition.get("purpose"))
-    return has_purpose and isinstance(definition.get("is_null"), bool)
+    has_valid_key = type(definition.get("highest_key", 0)) is int
+    return has_purpose and has_valid_key and isinstance(definition.get("is_null"), bool)
 
 
 def _is_type(definition: object) -> bool:

@@ -185,7 +185,7 @@ def count_violation(
         query = get_sql(violation.rows, connection)
     except EmptyResultSet:  # The condition matches no row.
         return
-    count = _describe_count(query, connection)
+    count = describe_count(query, connection)
     if count is not None:
         yield CountedRows(
             f"{violation.description} in {table}: {count}. This query finds them:\n"
@@ -395,7 +395,7 @@ def get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
     return get_backend(connection).interpolate(sql, params)
 
 
-def _describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
+def describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
     """Return the number of rows of a query, or the reason why it is unknown.
 
     Returns ``None`` if the query finds no rows.

@@ -1,0 +1,344 @@
+"""After the rollout, ``migrate`` names the rows that a data migration has missed."""
+
+import ast
+import json
+import re
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import DatabaseError
+from django.db.migrations import CreateModel
+from django.db.models import UUIDField
+
+from syzygy.database.rows import violations
+from syzygy.migrate.planning import waiting
+from syzygy.migrate.steps.step import Step, StepKind
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_postgresql,
+    query,
+)
+from tests.support.diagnostics import find_diagnostics, find_queries, read_warnings
+from tests.support.fields import char
+from tests.support.logins import as_role, get_user
+from tests.support.sources import check_migrations, write
+
+PRE = "--pre-deploy"
+CODE = "missed-rows"
+SLUG = 'models.CharField(max_length=20, default="")'
+ADD = f'm.AddField("book", "slug", {SLUG})'
+ADD_NULLABLE = 'm.AddField("book", "slug", models.CharField(max_length=20, null=True))'
+REQUIRE = f'm.AlterField("book", "slug", {SLUG})'
+# The book "flagless" keeps the default on purpose.
+FILL = "m.RunSQL(\"UPDATE shop_book SET slug = title WHERE title <> 'flagless'\", '')"
+FAILING = 'm.RunSQL("UPDATE shop_missing SET id = 1")'
+PYTHON = "m.RunPython(fill, m.RunPython.noop)"
+HEAD = """
+def fill(apps, editor):
+    books = apps.get_model("shop", "Book").objects.using(editor.connection.alias)
+    books.exclude(title="flagless").update(slug=models.F("title"))
+"""
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'early'", "'flagless'")
+    return books
+
+
+def write_files(books: Books, *files: str) -> None:
+    for number, operations in enumerate(files, start=2):
+        write(books, number, operations, head=HEAD)
+
+
+def insert(title: str = "late", alias: str = "default") -> None:
+    """Insert a book as the old release does."""
+    execute(f"INSERT INTO shop_book (title) VALUES ('{title}')", alias)
+
+
+def pre_deploy(books: Books, *files: str) -> None:
+    """Run the first command, and let the old release insert the book "late"."""
+    write_files(books, *files)
+    assert CODE not in migrate(PRE)
+    insert()
+
+
+def find_missed(output: str, alias: str = "default") -> Sequence[str]:
+    """Return the titles that the query of the only warning finds."""
+    warning = read_warnings(output, CODE)
+    [sql] = find_queries(warning)
+    titles = sorted(row[1] for row in query(sql, alias))
+    assert re.search(rf" in {len(titles)} rows?\b", warning)
+    return titles
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [f"{ADD}, {PYTHON}"],
+        [ADD, FILL],
+        [ADD_NULLABLE, FILL, REQUIRE],
+        [ADD, FILL, 'm.AlterField("book", "slug", models.TextField(default="x"))'],
+        [ADD, PYTHON, 'm.RenameField("book", "slug", "path")'],
+    ],
+    ids=["one-file", "later-file", "required-later", "altered", "renamed"],
+)
+def test_only_the_old_releases_later_rows_are_named(
+    shop: Books, files: list[str]
+) -> None:
+    pre_deploy(shop, *files)
+    name = "path" if "path" in files[-1] else "slug"
+    execute(f"INSERT INTO shop_book (title, {name}) VALUES ('new', 'new')")
+    migrate(PRE)  # Another host repeats the command.
+    insert("later")
+    output = migrate("-v0")
+    assert find_missed(output) == ["late", "later"]
+    assert f"shop.book.{name} " in output
+    assert f"000{min(len(files) + 1, 3)}_step.py:" in output
+    assert CODE not in migrate()
+
+
+def test_plan_shows_the_warning_and_the_help_ends_it(shop: Books) -> None:
+    pre_deploy(shop, ADD, FILL)
+    plan = migrate("--plan")
+    assert find_missed(plan) == ["late"]
+    assert "Warnings: 1." in plan
+    assert json.loads(migrate("--plan", "--format=json"))["steps"]
+    assert CODE not in migrate(PRE, "--plan") + migrate(PRE, "--check")
+    assert "temporary default" in check_migrations("--explain", CODE)
+
+    [sql] = find_queries(plan)
+    for key, title, _ in query(sql):
+        execute(f"UPDATE shop_book SET slug = '{title}' WHERE id = {key}")
+    assert CODE not in migrate()
+    insert(alias="other")
+    shop.assert_same_as_django()
+
+
+def test_advised_comment_ends_the_warning(shop: Books) -> None:
+    pre_deploy(shop, ADD, FILL)
+    [comment] = re.findall(r"# syzygy.*", migrate("--plan"))
+    write(shop, 3, f"\n        {comment}\n        {FILL}")
+    assert CODE not in migrate()
+
+
+def test_split_file_of_a_third_party_and_the_advised_setting(
+    shop: Books, settings: Any
+) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    unique = 'm.AlterUniqueTogether("book", {("title",)})'
+    pre_deploy(shop, f"{ADD}, {PYTHON}, {unique}")
+    assert "0002_step" in migrate(PRE).partition("will apply")[2]
+    plan = migrate("--plan")
+    assert find_missed(plan) == ["late"]
+    assert "--> shop.0002_step" in plan
+    item = re.findall(r"MIGRATION_IGNORED_CHECKS:\n(.*)", plan)[0]
+    settings.MIGRATION_IGNORED_CHECKS = ast.literal_eval(f"{{{item}}}")
+    assert CODE not in migrate()
+
+
+def test_declared_stage_and_other_database(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {PYTHON}", "stage = Stage.PRE_DEPLOY", HEAD)
+    migrate(PRE, "--database=other")
+    insert(alias="other")
+    output = migrate("--database=other")
+    assert find_missed(output, "other") == ["late"]
+    assert "dbshell --database other" in output
+
+
+def test_table_that_was_empty(books: Books) -> None:
+    books.deploy()
+    pre_deploy(books, ADD, FILL)
+    output = migrate()
+    assert find_missed(output) == ["late"]
+    assert "inserted since" in output
+
+
+def test_rows_count_from_the_start_of_the_data_migration(shop: Books) -> None:
+    def run_inserting(title: str) -> str:
+        return f"m.RunSQL(\"INSERT INTO shop_book (title) VALUES ('{title}')\")"
+
+    earlier = f"{ADD}, {run_inserting('flagless')}"
+    pre_deploy(shop, earlier, f"{FILL}, {run_inserting('meanwhile')}")
+    assert find_missed(migrate()) == ["late", "meanwhile"]
+
+
+@only_mysql
+def test_rows_before_a_migration_is_resumed_count(shop: Books) -> None:
+    write_files(shop, ADD, f"{FILL}, {FAILING}")
+    with pytest.raises((CommandError, DatabaseError)):
+        migrate(PRE)
+    insert()
+    migrate(PRE, "--resume-at=shop.0003_step:3")
+    assert "late" in find_missed(migrate())
+
+
+def test_row_that_is_inserted_during_the_wait_counts(shop: Books) -> None:
+    def wait(*arguments: object) -> list[Step]:
+        return [Step(StepKind.CHECK, "Wait", run=insert)]
+
+    write_files(shop, ADD, FILL)
+    migrate(PRE)
+    shop.monkeypatch.setattr(waiting, "wait_until_unused", wait)
+    assert find_missed(migrate("--wait=1")) == ["late"]
+
+
+def test_key_outlasts_a_later_failure(shop: Books) -> None:
+    write_files(shop, ADD, FILL, FAILING)
+    with pytest.raises((CommandError, DatabaseError)):
+        migrate(PRE)
+    insert("between")
+    pre_deploy(shop, ADD, FILL, 'm.RunSQL("UPDATE shop_book SET title = title")')
+    assert find_missed(migrate()) == ["between", "late"]
+
+
+def test_each_kind_of_default_is_recognized(shop: Books) -> None:
+    defaults = {
+        "BooleanField(default=False)": True,
+        "JSONField(default=dict)": True,
+        "JSONField(default={'b': [1], 'a': 'x'})": True,
+        "TextField(default='it\\'s 5 %')": True,
+        "CharField(max_length=9, default='né %s')": True,
+        "DecimalField(max_digits=5, decimal_places=2, default=1.5)": True,
+        "FloatField(default=0.1)": True,
+        "BinaryField(default=b'ab')": True,
+        "UUIDField(default=uuid.uuid4)": True,
+        "DateField(default=dt.date.today)": True,
+        "DateTimeField(default=dt.datetime(2020, 1, 2, tzinfo=dt.UTC))": True,
+        "DurationField(default=dt.timedelta(1))": True,
+        "DateTimeField(default=timezone.now)": False,
+        "DateField(auto_now=True)": False,
+        "UUIDField(default=uuid.uuid4, unique=True)": False,
+        "IntegerField(db_default=1)": False,
+        "IntegerField(null=True)": False,
+    }
+    fields = {f"f{number}": field for number, field in enumerate(defaults)}
+    additions = [f'm.AddField("book", "{n}", models.{f})' for n, f in fields.items()]
+    head = "import datetime as dt, uuid\nfrom django.utils import timezone"
+    write(shop, 2, ", ".join(additions), head=head)
+    assignments = ", ".join(f"{name} = {name}" for name in fields)
+    write(shop, 3, f'm.RunSQL("UPDATE shop_book SET {assignments}")')
+    migrate(PRE)
+    insert()
+    warning = read_warnings(migrate(), CODE)
+    named = re.findall(r"shop.book.(\w+) has its temporary default in 1 row ", warning)
+    assert named == [name for name, field in fields.items() if defaults[field]]
+    for sql in find_queries(warning):
+        assert [row[1] for row in query(sql)] == ["late"]
+
+
+def set_definition(**more: object) -> None:
+    definition = json.dumps({"purpose": "new", "is_null": False, **more})
+    execute(f"UPDATE syzygy_temporary_change SET definition = '{definition}'")
+
+
+def test_journal_without_the_key_and_with_a_forged_one(shop: Books) -> None:
+    pre_deploy(shop, ADD, FILL)
+    set_definition(highest_key="0; DROP TABLE shop_book")
+    with pytest.raises(CommandError, match="damaged or forged"):
+        migrate()
+    set_definition()
+    output = migrate()
+    assert find_missed(output) == ["flagless", "late"]
+    assert "inserted since" not in output
+
+
+def test_rows_with_random_keys_cannot_be_told_apart(books: Books) -> None:
+    fields = [("id", UUIDField(primary_key=True)), ("title", char())]
+    books.add(CreateModel("Book", fields))
+    migrate()
+    execute(f"INSERT INTO shop_book VALUES ('{'1' * 32}', 'flagless')")
+    write_files(books, ADD, FILL)
+    migrate(PRE)
+    execute(f"INSERT INTO shop_book (id, title) VALUES ('{'0' * 32}', 'late')")
+    output = migrate()
+    assert find_missed(output) == ["flagless", "late"]
+    assert "the data migration or the new release" in output
+
+
+@pytest.mark.parametrize(
+    ("operations", "attributes"),
+    [
+        (FILL, "stage = Stage.POST_DEPLOY"),
+        ('m.RemoveField("book", "slug")', "stage = Stage.POST_DEPLOY"),
+    ],
+    ids=["filled-again", "removed"],
+)
+def test_no_warning_if_a_postponed_migration_takes_care(
+    shop: Books, operations: str, attributes: str
+) -> None:
+    write(shop, 4, operations, attributes)
+    pre_deploy(shop, ADD, FILL)
+    assert CODE not in migrate("--plan") + migrate()
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        'm.RunSQL("UPDATE shop_book SET title = title")',
+        'm.RunSQL("CREATE INDEX by_slug ON shop_book (slug)")',
+    ],
+    ids=["other-field", "index"],
+)
+def test_no_warning_if_nothing_fills_the_field(shop: Books, operations: str) -> None:
+    pre_deploy(shop, ADD, operations)
+    assert CODE not in migrate()
+
+
+def test_no_warning_about_a_table_that_the_old_release_lacks(shop: Books) -> None:
+    shelf = 'm.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
+    fill = "m.RunSQL(\"UPDATE shop_shelf SET slug = 'a'\")"
+    pre_deploy(shop, shelf, ADD.replace("book", "shelf"), fill)
+    execute("INSERT INTO shop_shelf (slug) VALUES ('')")
+    assert CODE not in migrate()
+
+
+@pytest.mark.parametrize("arguments", [["--undo"], ["shop", "0001"], ["--fake"]])
+def test_no_warning_unless_the_rollout_is_completed(
+    shop: Books, arguments: list[str]
+) -> None:
+    pre_deploy(shop, ADD, FILL)
+    assert CODE not in migrate(*arguments, "--plan") + migrate(*arguments)
+
+
+def test_no_warning_without_the_pre_deploy_stage(shop: Books) -> None:
+    write_files(shop, ADD, FILL)
+    assert CODE not in migrate("--plan") + migrate()
+
+
+@only_postgresql
+def test_login_that_may_not_read_the_table(shop: Books) -> None:
+    write_files(shop, ADD, "m.RunSQL(\"UPDATE shop_book SET slug = 'a'\")")
+    with as_role(shop):
+        execute(f"REVOKE SELECT ON shop_book FROM {get_user()}")
+        migrate(PRE)
+        insert()
+        output = migrate()
+    [note] = find_diagnostics(output, "note", CODE)
+    assert "permission denied" in note
+    assert "\n" not in note
+    assert not read_warnings(output)
+    assert column("slug") == ["a", "a", ""]
+    assert not query("SELECT 1 FROM syzygy_temporary_change")
+
+
+@only_postgresql
+def test_slow_count_is_given_up(shop: Books) -> None:
+    pre_deploy(shop, ADD, FILL)
+    shop.monkeypatch.setattr(violations, "COUNT_TIMEOUT", 0.05)
+    with as_role(shop):
+        execute(
+            "ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;"
+            "CREATE POLICY slow ON shop_book USING (pg_sleep(60) IS NOT NULL)"
+        )
+        output = migrate()
+    [note] = find_diagnostics(output, "note", CODE)
+    assert "because the table is large" in note
+    [(_, title, _)] = query(note.partition("finds them: ")[2])
+    assert title == "late"
