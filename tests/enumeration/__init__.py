@@ -1,0 +1,25 @@
+"""Try every small change of a field or a model, with Syzygy and with plain Django.
+
+README.rst explains how to run the enumeration. These modules say what is tried:
+
+- ``alphabet``: the definitions of a field, what can refer to a field, and the changes
+  of a model. Begin here.
+- ``cases``: the families, which combine them in every way.
+- ``design``: the models of one release, and their source.
+- ``excluded``: what Django has, and the alphabet lacks on purpose.
+
+These modules play a case:
+
+- ``pipelines``: the orders in which the commands run. Read this next.
+- ``oracles``: what has to hold after them, with the help of ``comparisons``.
+- ``expected``: the differences from Django that the manual allows.
+- ``reference``: what plain Django does with the same files.
+- ``writers``: the migration files, from Django's ``makemigrations`` or from Syzygy's.
+- ``deployment``: the steps of a pipeline. ``rows`` has what the releases insert.
+- ``project``: the files, and management commands, which are the only way in which
+  Syzygy is used.
+- ``databases``: the schema and the rows of the database.
+
+``results`` has the findings, ``summary`` groups them, and ``cli`` is the command line.
+``test_enumeration`` plays a fixed sample in CI, and the cases of ``regressions.txt``.
+"""

@@ -1,0 +1,239 @@
+"""Try every small change of a field or a model, with Syzygy and with plain Django.
+
+SYZYGY_TEST_DB names the server. The exit code is 1 if a case has a fault.
+"""
+
+import argparse
+import functools
+import gc
+import logging
+import math
+import os
+import re
+import signal
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NoReturn
+
+import django
+import sqlparse
+from django.conf import settings
+
+from tests import settings as test_settings
+from tests.enumeration.cases import Case, Family, get_cases, scramble
+from tests.enumeration.databases import Database
+from tests.enumeration.expected import find_faults
+from tests.enumeration.pipelines import Tables, play
+from tests.enumeration.project import Project, create_app
+from tests.enumeration.results import Finding, Kind, Result
+from tests.enumeration.summary import summarize
+from tests.enumeration.writers import Writers, answer_questions
+from tests.support.clock import frozen_defaults
+from tests.support.processes import say
+from tests.support.sampling import read_sample
+from tests.support.servers import database_server
+
+TIMEOUT_SECONDS = 300
+
+
+def parse_families(text: str) -> list[Family]:
+    """Return the families for their names, separated by commas."""
+    return [Family(name) for name in text.split(",")]
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
+    parser = argparse.ArgumentParser(
+        prog="python -m tests.enumeration", description=__doc__
+    )
+    parser.add_argument(
+        "--only",
+        type=re.compile,
+        default=".*",
+        metavar="PATTERN",
+        help="a case's name, or a regular expression for whole names",
+    )
+    parser.add_argument(
+        "--family",
+        type=parse_families,
+        default=list(Family),
+        help=f"some of {','.join(Family)}",
+    )
+    parser.add_argument(
+        "--shard", type=read_sample, default="1/1", metavar="K/N", help="such as 1/4"
+    )
+    parser.add_argument(
+        "--names", type=Path, metavar="FILE", help="only the cases that this file lists"
+    )
+    parser.add_argument(
+        "--tables",
+        type=Tables,
+        choices=list(Tables),
+        default=Tables.MIXED,
+        help="whether they count as large, on a server (default: in half of the runs)",
+    )
+    parser.add_argument(
+        "--minutes", type=float, default=math.inf, help="begin no case after this time"
+    )
+    parser.add_argument(
+        "--save",
+        type=Path,
+        metavar="FILE",
+        help="append each result to this file, and skip the cases that it has",
+    )
+    parser.add_argument(
+        "--failed",
+        action="store_true",
+        help="run only the cases that have a fault in the file of --save, once more",
+    )
+    parser.add_argument(
+        "--verbose",
+        action="store_true",
+        help="show the files and each command's output",
+    )
+    return parser
+
+
+def read_names(path: Path) -> set[str]:
+    """Return the names in a file that has one on each line, and comments after "#"."""
+    lines = [line.partition("#")[0].strip() for line in path.read_text().splitlines()]
+    return {line for line in lines if line}
+
+
+def select_cases(options: argparse.Namespace) -> list[Case]:
+    """Return the cases that the command line asks for."""
+    names = read_names(options.names) if options.names else None
+    shard = options.shard
+    return [
+        case
+        for case in get_cases()
+        if case.family in options.family
+        and options.only.fullmatch(case.name)
+        and (names is None or case.name in names)
+        and scramble(case.name) % shard.count == shard.number - 1
+    ]
+
+
+def read_results(path: Path | None, setting: str) -> dict[str, Result]:
+    """Return the last saved result of each case, for this database and these tables."""
+    lines = path.read_text().splitlines() if path and path.exists() else []
+    results = map(Result.load, lines)
+    return {result.name: result for result in results if result.setting == setting}
+
+
+def set_up_project(stack: ExitStack) -> Project:
+    """Set up Django with the app "shop" and a new database, until the stack closes."""
+    folder = Path(stack.enter_context(TemporaryDirectory(prefix="enumeration-")))
+    create_app(folder, test_settings.VENDOR)
+    settings.configure(
+        DATABASES={"default": test_settings.DATABASES["default"]},
+        DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
+        INSTALLED_APPS=["syzygy", "shop"],
+        SECRET_KEY=test_settings.SECRET_KEY,
+        TIME_ZONE="UTC",
+        USE_I18N=False,
+    )
+    django.setup()
+    database = Database(f"enumeration_{os.getpid()}", folder)
+    database.create()
+    stack.callback(database.drop)
+    stack.enter_context(frozen_defaults())
+    answer_questions()
+    use_small_batches()
+    save_time()
+    return Project(folder, database)
+
+
+def use_small_batches() -> None:
+    """Make the few rows of a table take more than one batch."""
+    from syzygy.database.rows import batches
+
+    batches.SMALLEST_BATCH = 2
+    batches.BATCH_SECONDS = 1e-6
+
+
+def save_time() -> None:
+    """Avoid work that has no effect on what a command does."""
+    # On SQLite, Django parses the definition of a table each time that it looks at it.
+    sqlparse.parse = functools.cache(sqlparse.parse)
+    # Without both, argparse asks the terminal once for each option of each command.
+    os.environ.update(COLUMNS="80", LINES="24")
+    # Each command makes model classes, which only the garbage collector frees.
+    gc.set_threshold(50_000)
+    gc.freeze()
+
+
+def play_safely(case: Case, writers: Writers, tables: Tables, setting: str) -> Result:
+    """Return the result of a case, even if it hangs or the enumeration fails."""
+
+    def give_up(*arguments: object) -> NoReturn:
+        raise TimeoutError(f"Still running after {TIMEOUT_SECONDS} seconds.")
+
+    result = Result(case.name, setting)
+    start = time.monotonic()
+    signal.signal(signal.SIGALRM, give_up)
+    signal.alarm(TIMEOUT_SECONDS)
+    try:
+        play(case, writers, tables, result)
+    except Exception as error:  # noqa: BLE001 - it is reported as a fault.
+        details = [repr(error), *traceback.format_exc().splitlines()]
+        result.findings.append(Finding("any", Kind.BROKEN, details))
+        writers.project.database.reconnect()
+    signal.alarm(0)
+    result.seconds = round(time.monotonic() - start, 3)
+    return result
+
+
+def describe(result: Result, *, is_verbose: bool) -> Iterator[str]:
+    """Yield a line for each fault, or all that is known about each finding."""
+    for finding in result.findings if is_verbose else find_faults(result):
+        heading = f"{result.name}, {finding.place}: {finding.kind}"
+        if is_verbose:
+            yield "\n    ".join([f"\n{heading}", *finding.details])
+        else:
+            yield f"{heading}: {' | '.join(finding.details)[:200]}"
+
+
+def main() -> int:
+    """Run the command line, and return the exit code."""
+    parser = make_parser()
+    options = parser.parse_args()
+    if options.failed and not options.save:
+        parser.error("--failed needs --save.")
+    cases = select_cases(options)
+    if not cases:
+        parser.error("No case is selected.")
+    if options.verbose:
+        logger = logging.getLogger("tests.enumeration")
+        logger.setLevel(logging.INFO)
+        logger.addHandler(logging.StreamHandler(sys.stdout))
+    deadline = time.monotonic() + options.minutes * 60
+    with ExitStack() as stack:
+        stack.enter_context(database_server())
+        writers = Writers(set_up_project(stack))
+        database = writers.project.database
+        tables = Tables.SMALL if database.vendor == "sqlite" else options.tables
+        setting = f"{database.connection.display_name}, {tables} tables"
+        results = read_results(options.save, setting)
+        if options.failed:
+            failed = {name for name, result in results.items() if find_faults(result)}
+            pending = [case for case in cases if case.name in failed]
+        else:
+            pending = [case for case in cases if case.name not in results]
+        for case in pending:
+            if time.monotonic() > deadline:
+                break
+            result = results[case.name] = play_safely(case, writers, tables, setting)
+            for line in describe(result, is_verbose=options.verbose):
+                say(line)
+            if options.save:
+                with options.save.open("a") as file:
+                    file.write(f"{result.dump()}\n")
+    selected = [results[case.name] for case in cases if case.name in results]
+    say("\n".join(summarize(cases, selected)))
+    return 1 if any(map(find_faults, selected)) else 0

@@ -1,0 +1,208 @@
+"""What has to hold after each command. README.rst lists the five oracles."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from tests.enumeration.cases import Case
+from tests.enumeration.comparisons import (
+    compare_rows,
+    compare_schemas,
+    compare_sequences,
+    find_lost,
+    select_kept,
+)
+from tests.enumeration.databases import Snapshot
+from tests.enumeration.deployment import Run
+from tests.enumeration.reference import Reference
+from tests.enumeration.results import Kind
+from tests.enumeration.rows import FIRST_ROWS, NEW_ROWS, Row, is_in_rows
+from tests.simulator.commands import Status
+from tests.support.diagnostics import find_warnings
+
+# A kind of finding, and its details. Without details, there is nothing to object to.
+Objections = Iterator[tuple[Kind, list[str]]]
+
+# These warnings aren't about inserts, and so they excuse none that fails.
+UNRELATED_WARNINGS = ("warning[new-foreign-key]", "warning[long-lock]")
+NOT_RESTORED = "Not restored"
+# The columns that a case can drop although it keeps its field.
+OTHER_COLUMNS = {"id", "derived", "_order"}
+
+
+@dataclass
+class Undo:
+    """The commands of an undo, up to the first one that has failed."""
+
+    # The database before the rollout.
+    first: Snapshot
+    new_rows: Sequence[Row]
+    runs: list[Run]
+    # Whether a plan has said that its command destroys data.
+    is_announced: bool
+    # The last command of a second try, after the new release's rows were deleted.
+    repeated: Run | None = None
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether it has stopped, or has said that rows violate the first schema."""
+        last = self.runs[-1]
+        has_said_so = any(NOT_RESTORED in run.report.output for run in self.runs)
+        differs = self.first.schema != last.after.schema
+        return not last.has_succeeded or (has_said_so and differs)
+
+    def find_lost_old_values(self) -> list[str]:
+        """Return what is lost of the values that have survived the rollout."""
+        survivors = select_kept(self.first.values, self.runs[0].before)
+        return find_lost(survivors, self.runs[-1].after)
+
+    def find_lost_new_values(self) -> list[str]:
+        """Return what is lost of the new release's values, without an announcement."""
+        values = {
+            cell: value
+            for cell, value in self.runs[0].before.values.items()
+            if is_in_rows(cell, NEW_ROWS)
+        }
+        return [] if self.is_announced else find_lost(values, self.runs[-1].after)
+
+
+class Oracles:
+    """Judges the commands of one case. That can replace the tables in the database."""
+
+    def __init__(self, case: Case, django: Reference, original: Reference) -> None:
+        """``django`` has the case's files, and ``original`` has Django's own."""
+        self.case = case
+        self.django = django
+        self.original = original
+
+    def judge_migrate(self, run: Run, rows: Sequence[Row]) -> Objections:
+        """Oracles 1 to 3, for the last command on tables with these rows."""
+        django = self.django.migrate(rows)
+        if run.has_succeeded and django.has_succeeded:
+            yield from self._compare(django.after, run.after, rows)
+        elif run.has_succeeded:
+            yield Kind.CHANGES_VALUES, self._find_changed(django.before, run.after)
+            empty = self.django.migrate(())
+            if empty.has_succeeded:
+                yield Kind.SCHEMA, compare_schemas(empty.after, run.after)
+        else:
+            yield from self._judge_stop(run, django)
+
+    def _compare(
+        self, expected: Snapshot, actual: Snapshot, rows: Sequence[Row]
+    ) -> Objections:
+        yield Kind.SCHEMA, compare_schemas(expected, actual)
+        differences = compare_rows(expected, actual)
+        is_only_old = all(is_in_rows(cell, [Row.OLD]) for cell in differences)
+        yield Kind.OLD_ROW if is_only_old else Kind.ROWS, list(differences.values())
+        if Row.OLD in rows:  # An insert that fails takes a number too.
+            yield Kind.ROWS, compare_sequences(expected, actual)
+
+    def _judge_stop(self, run: Run, django: Run) -> Objections:
+        if _has_crashed(run, django):
+            yield Kind.CRASH, run.error
+        elif django.has_succeeded and self._find_changed(django.before, django.after):
+            yield Kind.STOPS_WHERE_DJANGO_LOSES, run.error
+        elif django.has_succeeded:
+            yield Kind.STOPS, run.error
+        kept = select_kept(django.before.values, django.after)
+        yield Kind.STOP_LOSES, find_lost(kept, run.after)
+
+    def _find_changed(self, before: Snapshot, after: Snapshot) -> list[str]:
+        """Return the lost values of the fields that the case doesn't drop."""
+        values = {
+            cell: value
+            for cell, value in before.values.items()
+            if (cell.table, cell.column) in after.columns
+            or (self.case.keeps_field and cell.column not in OTHER_COLUMNS)
+        }
+        return find_lost(values, after)
+
+    def judge_failed_pre_deploy(self, run: Run) -> Objections:
+        """Oracles 2 and 3: ``--pre-deploy`` may refuse, but only before any change."""
+        if not is_clean_refusal(run):
+            yield from self.judge_migrate(run, FIRST_ROWS)
+
+    def judge_files(self, run: Run) -> Objections:
+        """Oracle 2, for a ``migrate`` without rows: Syzygy's files are no worse."""
+        fails_too = not run.has_succeeded and not self.django.migrate(()).has_succeeded
+        if fails_too and self.original.migrate(()).has_succeeded:
+            yield Kind.BAD_FILES, run.error
+
+    def judge_undo(self, undo: Undo) -> Objections:
+        """Oracles 3 and 4, for an undo that has the files of the new release."""
+        yield from self._judge_values(undo)
+        last = undo.runs[-1]
+        if undo.repeated is None:
+            yield from self._judge_end(last, undo.first, undo.new_rows)
+            return
+        if not last.has_succeeded and undo.repeated.has_succeeded:
+            yield self._classify_stopped_undo(last, undo.new_rows), last.error
+        yield from self._judge_end(undo.repeated, undo.first, ())
+
+    def _judge_end(
+        self, last: Run, first: Snapshot, new_rows: Sequence[Row]
+    ) -> Objections:
+        if not last.has_succeeded:
+            yield self._classify_stopped_undo(last, new_rows), last.error
+            return
+        differences = compare_schemas(first, last.after)
+        if not differences:
+            return
+        django = self.django.revert(new_rows)
+        if django and django.has_succeeded:
+            if django.after.schema != last.after.schema:
+                yield Kind.UNDO_SCHEMA, differences
+        elif NOT_RESTORED in last.report.output:
+            yield Kind.NOT_RESTORED, differences
+        else:
+            yield Kind.UNDO_SCHEMA, differences
+
+    def _classify_stopped_undo(self, last: Run, new_rows: Sequence[Row]) -> Kind:
+        django = self.django.revert(new_rows)
+        if _has_crashed(last, django):
+            return Kind.CRASH
+        if django is None or django.has_succeeded:
+            return Kind.UNDO_STOPS
+        original = self.original.revert(new_rows)
+        if original and original.has_succeeded:
+            return Kind.UNDO_STOPS
+        if new_rows:
+            return Kind.UNDO_STOPS_AT_NEW_ROWS
+        return Kind.UNDO_STOPS_LIKE_DJANGO
+
+    def judge_withdrawal(self, undo: Undo) -> Objections:
+        """Oracles 3 and 4, for an undo without the files. Their columns stay."""
+        yield from self._judge_values(undo)
+        [run] = undo.runs
+        if not run.has_succeeded:
+            yield Kind.CRASH if _has_crashed(run, None) else Kind.UNDO_STOPS, run.error
+
+    def _judge_values(self, undo: Undo) -> Objections:
+        yield Kind.UNDO_LOSES, undo.find_lost_old_values()
+        yield Kind.UNDO_LOSES_NEW, undo.find_lost_new_values()
+
+    def judge_insert(self, pre_deploy: Run, row: Row, error: str) -> Objections:
+        """Oracle 5, for an insert after ``--pre-deploy``."""
+        warnings = find_warnings(pre_deploy.report.output)
+        has_warned = any(not each.startswith(UNRELATED_WARNINGS) for each in warnings)
+        if has_warned or not error:
+            return
+        if row is Row.OLD:
+            yield Kind.OLD_RELEASE, [error]
+        elif self.django.can_insert():
+            yield Kind.NEW_RELEASE, [error]
+
+
+def is_clean_refusal(run: Run) -> bool:
+    """Return whether a command has stopped on purpose, and has changed nothing."""
+    return run.report.status is Status.DECLINED and run.before == run.after
+
+
+def _has_crashed(run: Run, django: Run | None) -> bool:
+    """Return whether a command has raised an exception that Django doesn't raise."""
+    if run.report.status is not Status.CRASHED:
+        return False
+    if django is None or django.has_succeeded:
+        return True
+    _, _, message = django.error[0].partition(": ")
+    return message not in run.report.error

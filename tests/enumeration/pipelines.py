@@ -1,0 +1,230 @@
+"""The pipelines that each case takes. README.rst lists them."""
+
+import logging
+from collections.abc import Sequence
+from enum import StrEnum, auto
+
+from syzygy.database.backends import base
+from tests.enumeration.cases import Case, Writer, scramble
+from tests.enumeration.databases import Snapshot
+from tests.enumeration.deployment import Checkpoint, Deployment, Run
+from tests.enumeration.oracles import Objections, Oracles, Undo, is_clean_refusal
+from tests.enumeration.reference import Reference
+from tests.enumeration.results import Finding, Kind, Result
+from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, NEW_ROWS, Row
+from tests.enumeration.writers import NotWritten, Writers
+from tests.simulator.commands import Status
+
+logger = logging.getLogger(__name__)
+
+LARGE_TABLE_BYTES = base.LARGE_TABLE_BYTES
+UNDO_AT_ONCE = [["--undo"]]
+UNDO_IN_STAGES = [["--pre-deploy", "--undo"], ["--undo"]]
+
+
+class Tables(StrEnum):
+    """Whether the tables count as large, so that Syzygy alters them online."""
+
+    SMALL = auto()
+    LARGE = auto()
+    # In half of the pipelines.
+    MIXED = auto()
+
+
+def play(case: Case, writers: Writers, tables: Tables, result: Result) -> None:
+    """Write the files of a case, take them through all pipelines, and fill a result."""
+    project = writers.project
+    project.database.reset()
+    try:
+        original = writers.write(case, Writer.DJANGO)
+    except NotWritten:
+        result.events.append("Django writes no files.")
+        return
+    try:
+        rollout = writers.write(case, case.writer)
+    except NotWritten as error:
+        result.events.append("Syzygy's makemigrations refuses.")
+        if error.report.status is not Status.DECLINED:
+            lines = error.report.error.splitlines()
+            result.findings.append(Finding("makemigrations", Kind.CRASH, lines))
+        return
+    if case.writer is Writer.SYZYGY and rollout == original:
+        result.events.append("Syzygy writes the same files as Django.")
+        return
+    logger.info("\n# The old models.py\n%s", rollout.old_source.rstrip())
+    logger.info("\n# The new models.py\n%s", rollout.new_source.rstrip())
+    for name, text in rollout.files.items():
+        logger.info("\n# %s\n%s", name, text[text.index("    operations") :].rstrip())
+    django = Reference(project, rollout)
+    if rollout == original:
+        oracles = Oracles(case, django, django)
+    else:
+        oracles = Oracles(case, django, Reference(project, original))
+    Pipelines(Deployment(project, rollout), oracles, tables, result).run()
+
+
+class Pipelines:
+    """Deploys one rollout in each way, and adds the findings to a result.
+
+    The oracles use the same database, so a pipeline asks them after its last command.
+    """
+
+    def __init__(
+        self, deployment: Deployment, oracles: Oracles, tables: Tables, result: Result
+    ) -> None:
+        self.deployment = deployment
+        self.oracles = oracles
+        self.tables = tables
+        self.result = result
+        self._django = oracles.django.migrate(ALL_ROWS)
+        self._has_large_tables = False
+        self._pre_deployed: tuple[Run, Checkpoint] | None = None
+
+    def run(self) -> None:
+        """Take all pipelines that can show something."""
+        if self._django.has_succeeded:
+            self.result.events.append("Django succeeds.")
+        else:
+            self.result.events.append("Django fails.")
+            self.run_empty()
+        self.run_plain()
+        pre_deploy = self.run_staged()
+        if is_clean_refusal(pre_deploy):
+            self.result.events.append("--pre-deploy refuses.")
+        elif pre_deploy.has_succeeded and pre_deploy.before == pre_deploy.after:
+            self.result.events.append("--pre-deploy changes no table.")
+            self.run_unchanged(pre_deploy)
+        elif pre_deploy.has_succeeded:
+            self.result.events.append("--pre-deploy changes a table.")
+            self.run_abort()
+            self.run_withdraw()
+
+    def run_empty(self) -> None:
+        """Run ``migrate`` without rows."""
+        self._enter("empty")
+        self.deployment.begin(())
+        run = self.deployment.migrate()
+        self._add("empty", self.oracles.judge_migrate(run, ()))
+        self._add("empty", self.oracles.judge_files(run))
+
+    def run_plain(self) -> None:
+        """Run ``migrate`` alone."""
+        self._enter("plain")
+        self.deployment.begin(ALL_ROWS)
+        run = self.deployment.migrate()
+        self._add("plain", self.oracles.judge_migrate(run, ALL_ROWS))
+
+    def run_staged(self) -> Run:
+        """Run both stages with an insert between them. Return the first run."""
+        self._enter("staged")
+        pre_deploy = self._pre_deploy()
+        if not pre_deploy.has_succeeded:
+            self._add("staged", self.oracles.judge_failed_pre_deploy(pre_deploy))
+            return pre_deploy
+        error = self.deployment.insert(Row.OLD)
+        run = self.deployment.migrate()
+        if run.has_succeeded:
+            self.run_undo(pre_deploy.before if error else self._django.before)
+        rows = FIRST_ROWS if error else ALL_ROWS
+        self._add("staged", self.oracles.judge_insert(pre_deploy, Row.OLD, error))
+        self._add("staged", self.oracles.judge_migrate(run, rows))
+        return pre_deploy
+
+    def run_undo(self, first: Snapshot) -> None:
+        """Continue the staged pipeline: the new release inserts, and is rolled back."""
+        logger.info("\n======== The pipeline undo")
+        undo = self._undo(UNDO_IN_STAGES, first, NEW_ROWS)
+        if undo.find_lost_new_values():
+            self._pre_deploy()
+            self.deployment.insert(Row.OLD)
+            self.deployment.migrate()
+            undo = self._undo(UNDO_IN_STAGES, first, NEW_ROWS, reads_plans=True)
+        self._add("undo", self.oracles.judge_undo(undo))
+
+    def run_unchanged(self, pre_deploy: Run) -> None:
+        """Let the new release insert into the tables that ``--pre-deploy`` has left."""
+        self.deployment.begin(FIRST_ROWS)
+        error = self.deployment.insert(Row.NEW)
+        self._add("staged", self.oracles.judge_insert(pre_deploy, Row.NEW, error))
+
+    def run_abort(self) -> None:
+        """Undo ``--pre-deploy`` before the new release has started."""
+        self._enter("abort")
+        pre_deploy = self._pre_deploy()
+        if not pre_deploy.has_succeeded:  # The tables have another size this time.
+            self._add("abort", self.oracles.judge_failed_pre_deploy(pre_deploy))
+            return
+        undo = self._undo(UNDO_AT_ONCE, pre_deploy.before, ())
+        self._add("abort", self.oracles.judge_undo(undo))
+
+    def run_withdraw(self) -> None:
+        """Let the new release insert, and undo ``--pre-deploy`` without its files."""
+        self._enter("withdraw")
+        pre_deploy = self._pre_deploy()
+        if not pre_deploy.has_succeeded:
+            self._add("withdraw", self.oracles.judge_failed_pre_deploy(pre_deploy))
+            return
+        error = self.deployment.insert(Row.NEW)
+        # Until the rollout is complete, the old column may reject this row.
+        self.deployment.insert(Row.LARGEST)
+        self.deployment.withdraw()
+        undo = self._undo(UNDO_AT_ONCE, pre_deploy.before, ())
+        self._add("withdraw", self.oracles.judge_withdrawal(undo))
+        self._add("withdraw", self.oracles.judge_insert(pre_deploy, Row.NEW, error))
+
+    def _enter(self, pipeline: str) -> None:
+        """Set the size of the tables for a pipeline."""
+        logger.info("\n======== The pipeline %s", pipeline)
+        self._has_large_tables = self.tables is Tables.LARGE
+        if self.tables is Tables.MIXED:
+            self._has_large_tables = scramble(f"{self.result.name} {pipeline}") % 2 == 1
+        base.LARGE_TABLE_BYTES = -1 if self._has_large_tables else LARGE_TABLE_BYTES
+
+    def _pre_deploy(self) -> Run:
+        """Begin anew, and run ``--pre-deploy``, or restore what it has left before."""
+        if self._pre_deployed:
+            run, checkpoint = self._pre_deployed
+            if self.deployment.restore(checkpoint):
+                return run
+        self.deployment.begin(FIRST_ROWS)
+        run = self.deployment.migrate("--pre-deploy")
+        self._pre_deployed = run, self.deployment.save()
+        return run
+
+    def _undo(
+        self,
+        commands: list[list[str]],
+        first: Snapshot,
+        new_rows: Sequence[Row],
+        *,
+        reads_plans: bool = False,
+    ) -> Undo:
+        """Insert the new release's rows, and run the commands of an undo.
+
+        A plan takes as long as its command, so it is only read if it may be needed.
+        """
+        for row in new_rows:
+            self.deployment.insert(row)
+        drops_columns = bool(self.deployment.snapshot.columns - first.columns)
+        undo = Undo(first, new_rows, runs=[], is_announced=False)
+        for arguments in commands:
+            is_last = arguments is commands[-1]
+            if reads_plans or (new_rows and drops_columns and is_last):
+                undo.is_announced |= self.deployment.plans_to_destroy_data(*arguments)
+            undo.runs.append(self.deployment.migrate(*arguments))
+            if not undo.runs[-1].has_succeeded:
+                break
+        if new_rows and undo.is_incomplete:
+            self.deployment.delete_new_rows()
+            for arguments in commands[len(undo.runs) - 1 :]:
+                undo.repeated = self.deployment.migrate(*arguments)
+                if not undo.repeated.has_succeeded:
+                    break
+        return undo
+
+    def _add(self, pipeline: str, objections: Objections) -> None:
+        self.result.findings += [
+            Finding(pipeline, kind, details, self._has_large_tables)
+            for kind, details in objections
+            if details
+        ]

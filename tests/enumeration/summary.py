@@ -1,0 +1,65 @@
+"""The end of the output of a run."""
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+
+from tests.enumeration.cases import Case, Family
+from tests.enumeration.expected import find_faults, find_reason
+from tests.enumeration.results import Finding, Kind, Result
+
+EXAMPLES = 4
+
+
+def summarize(cases: Sequence[Case], results: Sequence[Result]) -> Iterator[str]:
+    """Yield the lines about the selected cases, of which some have results."""
+    undos = [
+        (result.name, finding)
+        for result in results
+        for finding in result.findings
+        if not finding.kind.is_fault
+    ]
+    faults = [(result.name, each) for result in results for each in find_faults(result)]
+    for title, findings in (
+        ("Undos that Django can't do either", undos),
+        ("Faults", faults),
+    ):
+        if findings:
+            yield f"\n{title}:"
+            yield from _group(findings)
+    yield ""
+    reasons = Counter(reason for result in results for reason in _get_reasons(result))
+    for reason, count in reasons.most_common():
+        yield f"Expected in {count}: {reason}"
+    events = Counter(event for result in results for event in set(result.events))
+    for event, count in events.most_common():
+        yield f"In {count}: {event}"
+    yield ""
+    yield from _count_by_family(cases, results)
+    faulty = len({name for name, _ in faults})
+    seconds = sum(result.seconds for result in results) / max(len(results), 1)
+    yield f"{faulty} of {len(results)} cases have a fault. Each took {seconds:.2f} s."
+
+
+def _group(findings: list[tuple[str, Finding]]) -> Iterator[str]:
+    groups: dict[tuple[Kind, str], dict[str, Finding]] = defaultdict(dict)
+    for name, finding in findings:
+        groups[finding.kind, finding.shape].setdefault(name, finding)
+    for (kind, shape), by_name in sorted(groups.items()):
+        yield f"{len(by_name):5} x {kind}: {shape}".removesuffix(": ")
+        for name in sorted(by_name, key=len)[:EXAMPLES]:
+            yield f"          {name}, {by_name[name].place}"
+
+
+def _get_reasons(result: Result) -> set[str]:
+    reasons = [find_reason(result, finding) for finding in result.findings]
+    return {reason for reason in reasons if reason}
+
+
+def _count_by_family(cases: Sequence[Case], results: Sequence[Result]) -> Iterator[str]:
+    yield f"{'Family':10} {'Selected':>8} {'Run':>8} {'Faulty':>8}"
+    for family in Family:
+        selected = sum(case.family is family for case in cases)
+        run = [result for result in results if result.name.startswith(f"{family}/")]
+        faulty = sum(bool(find_faults(result)) for result in run)
+        if selected:
+            yield f"{family:10} {selected:8} {len(run):8} {faulty:8}"
