@@ -5,19 +5,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from django.db.migrations import AlterField, Migration
-from django.db.migrations.state import ProjectState
+from django.db.migrations import AlterField, CreateModel, Migration
 
 from syzygy import conf
-from syzygy.analysis.fields import find_model
-from syzygy.analysis.operation_info import Rename
+from syzygy.analysis.fields import find_model, get_table
+from syzygy.analysis.operation_info import Rename, analyze
 from syzygy.analysis.sql.actions import find_unique_indexes
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
 from syzygy.database.backends.base import Backend
-from syzygy.migrate.transitional.strategies.models import is_moved
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
 from syzygy.stages.recipes import EXPLAIN
@@ -221,8 +219,17 @@ def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
     written = subject.judged.operations[subject.position].info
     if drop.field or not written.is_separate:
         return False
-    migrations = {other.migration for other in subject.rollout}
-    return is_moved(drop.model, ProjectState(dict(subject.judged.models)), migrations)
+    app_label, name = drop.model
+    table = get_table(drop.model, subject.judged.models)
+    for migration in {other.migration for other in subject.rollout}:
+        for info in analyze(migration.operations, migration.app_label):
+            for nested in info.state_operations:
+                new = nested.operation
+                if not isinstance(new, CreateModel) or nested.app_label == app_label:
+                    continue
+                if new.name_lower == name or new.options.get("db_table") == table:
+                    return True
+    return False
 
 
 def diagnose_possible_copies(

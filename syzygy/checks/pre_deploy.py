@@ -54,8 +54,6 @@ class PreDeployExecutor(Executor):
         super().__init__(planner, progress_callback, stdout)
         self.refuses_errors = refuses_errors
         self.key_recorder = KeyRecorder(planner)
-        if refuses_errors:
-            planner.refuse_losses = refuse_losses
 
     def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
         """Return the migrations that run, unless the checks refuse the command."""
@@ -126,7 +124,7 @@ def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
     The refusal of a guard is one finding, without a code or a location. This makes the
     plan, and runs no step. So it doesn't try to convert any row.
     """
-    planner = PreDeployPlanner(connection, Request())
+    planner = PreDeployPlanner(connection, Request(), refuse_losses)
     try:
         planner.loader.check_consistent_history(connection)
         _select_or_refuse(planner, planner.loader.graph.leaf_nodes())

@@ -27,6 +27,7 @@ from syzygy.checks import (
     missed_rows,  # noqa: F401 - likewise
 )
 from syzygy.checks.accepting import find_acceptances
+from syzygy.checks.conversions import refuse_losses
 from syzygy.checks.edited import find_edited_migrations
 from syzygy.checks.findings import Finding, MigrationSummary, Report, group_by_migration
 from syzygy.checks.git import find_new
@@ -81,7 +82,7 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     review = _Review(connection, loader, has_old_release=has_old_release)
     review.existing_tables = connection.introspection.table_names()
     if has_old_release and loader.graph.nodes.keys() - applied:
-        planner = PreDeployPlanner(connection, Request())
+        planner = PreDeployPlanner(connection, Request(), refuse_losses)
         # The checks report why migrate refuses the migrations.
         with suppress(CommandError):
             with suppress(StageError):  # A schedule with problems can be previewed.

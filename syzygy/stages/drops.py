@@ -60,7 +60,7 @@ def _find_all(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
         for nested in [*info.database_operations, *removals]:
             yield from _find_all(nested, state)
     elif info.sql_drops:
-        yield from _find_by_table(info, state)
+        yield from find_dropped_by_sql(info, state)
     elif info.dropped:
         verdict = judge(info.operation, info.app_label, state)
         # A proxy, for example, has no table.
@@ -88,7 +88,8 @@ def _find_by_name(dropped: FieldOrModel, state: ProjectState) -> Iterator[Drop]:
         yield Drop(model, name, field)
 
 
-def _find_by_table(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
+def find_dropped_by_sql(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
+    """Yield the models and fields of a state whose tables or columns SQL drops."""
     dropped = {
         (action.table.lower(), action.column.lower()) for action in info.sql_drops
     }

@@ -1,15 +1,11 @@
 """``makemigrations`` writes only casts with a meaning, and says what to expect."""
 
-from importlib import invalidate_caches
-from io import StringIO
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import models
-from django.db.migrations.loader import MigrationLoader
-from django.db.migrations.state import ProjectState
 
 from tests.settings import VENDOR
 from tests.support.books import (
@@ -21,6 +17,7 @@ from tests.support.books import (
     migrate,
     roll_out,
 )
+from tests.support.casts import change_type
 from tests.support.fields import char, money
 from tests.support.schema import schema
 
@@ -28,19 +25,6 @@ from tests.support.schema import schema
 SPELLED_OTHERWISE = (
     models.GenericIPAddressField if VENDOR == "postgresql" else models.UUIDField
 )
-
-
-def change_type(field: models.Field, db_column: str | None = "b") -> str:
-    """Give the field "a" another type, and return what ``makemigrations`` prints."""
-    state = MigrationLoader(None).project_state()
-    field = field.clone()
-    field.db_column = db_column
-    state.models["shop", "book"].fields["a"] = field
-    output = StringIO()
-    with patch.object(ProjectState, "from_apps", return_value=state):
-        call_command("makemigrations", "shop", interactive=False, stdout=output)
-    invalidate_caches()
-    return output.getvalue()
 
 
 @pytest.mark.parametrize("db_column", [None, "b"])

@@ -36,7 +36,7 @@ from syzygy.database.rows.verification import (
     require_time_zones,
     require_visible_rows,
 )
-from syzygy.utils.diagnostics import make_error
+from syzygy.utils.diagnostics import as_code, make_error
 from syzygy.utils.output import format_database_options, say
 
 # Maps the name of each field to the expression that computes it from the other side.
@@ -126,11 +126,25 @@ class Conversion:
         side may take its place. The entry of the sync triggers lists the columns that
         no backfill has completed as "unfilled". Without an entry, nothing is known.
         """
+        return self._has_required_field(side) or self._is_unfilled(side, journal)
+
+    def _is_unfilled(self, side: Side, journal: Journal) -> bool:
         entry = self.find_entry(journal)
-        if entry is None or self._has_required_field(side):
+        if entry is None:
             return True
         incomplete = entry.definition["unfilled"]
         return any(column in incomplete for column in self.get_columns(side))
+
+    def is_left_to_new_fields(self, journal: Journal) -> bool:
+        """Return whether only the new fields are known to have the data.
+
+        That is the case if a command was interrupted while it was dropping the old
+        fields, or while it was filling them again for a rollback.
+        """
+        entry = self.find_entry(journal)
+        if entry is None:
+            return False
+        return bool(entry.definition["unfilled"] == self.get_columns(self.backwards))
 
     def is_unused(self, journal: Journal) -> bool:
         """Return whether the command that adds the new fields has never succeeded.
@@ -390,16 +404,27 @@ class Conversion:
         )
 
     def _advise_on_mismatch(self, dropped: Side) -> str:
+        journal = Journal(self.connection)
         advice = (
             "Correct each such row so that its old and its new fields agree, and run "
-            "the command again."
+            "the command again. Don't set a field to NULL for that: a sync trigger "
+            "would erase the other field too."
         )
-        if self.is_disposable(Journal(self.connection)):
+        if self.is_disposable(journal):
             options = format_database_options(self.connection.alias)
             advice += (
                 " An expression must always give the same result for a row. To change "
                 f'an expression, first run "migrate --undo{options}".'
             )
+        elif dropped is self.backwards and self._is_unfilled(self.forwards, journal):
+            # The triggers copy nothing back if a value follows from the other side.
+            matches = self._get_sides_match_sql(dropped, accepts_empty=False)
+            update = self.get_backfill_sql(self.forwards)
+            advice += (
+                "\nIf this release was withdrawn before, its values are stale. This "
+                f"replaces them, and leaves {self._list_columns(dropped)} as it is:\n"
+            )
+            advice += as_code(f"{update} WHERE ({matches}) IS NOT TRUE;")
         return advice
 
     def _list_columns(self, side: Side) -> str:

@@ -249,14 +249,13 @@ class Reverter:
         current: TransitionalSchema,
         earlier: TransitionalSchema,
     ) -> Adapter:
-        migrations = self.loader.get_unapplied() + self.selection.migrations
         dropped_constraints = [key for key in current.changed_keys if not key.is_field]
         context = StrategyContext(
             connection=self.connection,
             stage=self.stage,
             declared=declared,
             actual=earlier.state,
-            conversions=find_conversions(migrations),
+            converted=self.synchronizer.converted,
             dropped=dropped_constraints,
         )
         return Adapter(context, is_backward=True)
@@ -266,14 +265,20 @@ class Reverter:
     ) -> Elements:
         """Return the converted fields that reverting a migration restores, relaxed.
 
-        The migration has removed these fields, and an earlier migration converts them.
+        The migration has removed these fields. They are the old fields of a conversion
+        in an earlier migration, which is going to fill them again.
         """
-        removed = _find_removed_fields(migration)
         position = self.selection.migrations.index(migration)
         predecessors = self.selection.migrations[:position]
+        old_fields = {
+            field_key(conversion.model, name)
+            for conversion in find_conversions(predecessors)
+            for name in conversion.operation.backwards
+        }
+        returning = old_fields & _find_removed_fields(migration)
         converting = [other for other in predecessors if find_conversions([other])]
         relaxed = strategies.relax(converting, state, self.connection)
-        return {key: field for key, field in relaxed.items() if key in removed}
+        return {key: field for key, field in relaxed.items() if key in returning}
 
 
 def is_only_recorded(selection: Selection, migration: Migration) -> bool:

@@ -39,6 +39,7 @@ from syzygy.operations import (
     ConvertFields,
     RevertConversion,
     find_conversions,
+    find_converted_fields,
 )
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.split import get_key
@@ -207,6 +208,10 @@ class Synchronizer:
         self.history = history
         self.loader = history.loader
         self.schedule = schedule
+        # The new fields of the conversions that are selected or pending.
+        self.converted = find_converted_fields(
+            self.loader.graph, {*schedule.selected, *self.loader.get_unapplied()}
+        )
         # The conversions that get sync triggers.
         self._selected: list[ConvertFields] = []
         # The conversions whose rows this command has checked.
@@ -224,8 +229,11 @@ class Synchronizer:
         """
         self._refuse_losses = refuse_losses
         unapplied = self.loader.get_unapplied()
-        migrations = [*unapplied, *self.schedule.selected]
-        for located in find_conversions(migrations):
+        selected = self.schedule.selected
+        left_out = [migration for migration in unapplied if migration not in selected]
+        for located in find_conversions([*unapplied, *selected]):
+            if self._is_added_by(located.operation, left_out):
+                continue  # Fields of these names belong to an earlier migration.
             strategy = ConvertFieldsStrategy(located.operation, located.model)
             if not strategy.has_old_release_both_sides(rollout):
                 self._selected.append(located.operation)
@@ -249,10 +257,13 @@ class Synchronizer:
         sync triggers yet, and a withdrawn conversion may have left its triggers behind.
         """
         converted = set(schema.find_unfilled())
-        for conversion in find_conversions(self.loader.get_unapplied()):
+        unapplied = self.loader.get_unapplied()
+        for conversion in find_conversions(unapplied):
             operation = conversion.operation
-            for name in [*operation.forwards, *operation.backwards]:
-                converted.add(field_key(conversion.model, name))
+            names = list(operation.backwards)
+            if not self._is_added_by(operation, unapplied):
+                names += operation.forwards
+            converted.update(field_key(conversion.model, name) for name in names)
         return [key for key in schema.changed_keys if key not in converted]
 
     def check_rows(self) -> Steps:
@@ -293,13 +304,22 @@ class Synchronizer:
     ) -> Steps:
         """Yield the step that converts the existing rows without writing the result."""
         self._checked.append(operation)
-        if is_in_sync(self.database, conversion):
+        if is_in_sync(self.database, conversion) or self._is_past(conversion):
             return
         table = conversion.table
         columns = _format_columns(conversion, self._get_source_side(conversion))
         description = f"Check that {table}.{columns} can be converted"
         run = partial(self._try_conversion, operation, conversion, owner)
         yield make_check_step(description, run, owner, table)
+
+    def _is_past(self, conversion: Conversion) -> bool:
+        """Return whether a forward command finds the old fields already out of use.
+
+        Their NULLs are then no values of the old release, and mustn't be converted.
+        """
+        if self.schedule.is_backward:
+            return False
+        return conversion.is_left_to_new_fields(self.database.journal)
 
     def _try_conversion(
         self, operation: ConvertFields, conversion: Conversion, owner: MigrationKey
@@ -338,7 +358,7 @@ class Synchronizer:
                     continue
                 if not self._follows_running(migration):
                     yield from self._synchronize(app_label, operation, owner)
-                elif self._adds_new_fields(app_label, operation):
+                elif self._adds_new_fields(operation):
                     yield from self._record_intention(app_label, operation, owner)
 
     def _record_intention(
@@ -359,7 +379,7 @@ class Synchronizer:
     ) -> Steps:
         applied_state = self.history.get_state()
         conversion = operation.bind(self.connection, app_label, applied_state)
-        if conversion is None:
+        if conversion is None or self._is_past(conversion):
             return
         # If this command has reverted the conversion, the new fields are complete.
         running = {get_key(migration) for migration in self.schedule.running}
@@ -369,7 +389,7 @@ class Synchronizer:
             return
         if operation not in self._checked:
             yield from self._check_rows(operation, conversion, owner)
-        adds_new_fields = self._adds_new_fields(app_label, operation)
+        adds_new_fields = self._adds_new_fields(operation)
         yield from synchronize(
             self.database,
             conversion,
@@ -403,7 +423,7 @@ class Synchronizer:
         self, operation: ConvertFields, owner: MigrationKey, state: ProjectState
     ) -> Generator[Step | JournalUpdate, None, ConversionRun]:
         app_label, _ = owner
-        adds_new_fields = self._adds_new_fields(app_label, operation)
+        adds_new_fields = self._adds_new_fields(operation)
         run = operation.run._replace(adds_new_fields=adds_new_fields)
         conversion = operation.bind(self.connection, app_label, state)
         if conversion is None or not is_in_sync(self.database, conversion):
@@ -424,13 +444,24 @@ class Synchronizer:
         """Return the side of the release that is being replaced."""
         return conversion.get_other_side(self._get_added_side(conversion))
 
-    def _adds_new_fields(self, app_label: str, operation: ConvertFields) -> bool:
+    def _adds_new_fields(self, operation: ConvertFields) -> bool:
         """Return whether this command adds the new fields of a conversion."""
         if self.schedule.is_backward:
             return False
-        model = app_label, operation.model_name_lower
-        strategy = ConvertFieldsStrategy(operation, model)
-        return strategy.are_new_fields_added_by(self.schedule.running)
+        return self._is_added_by(operation, self.schedule.running)
+
+    def _is_added_by(
+        self, operation: ConvertFields, migrations: Collection[Migration]
+    ) -> bool:
+        """Return whether these migrations add all new fields of a conversion."""
+        # The operation may be an adapted copy, which shares the expressions.
+        added = [
+            field
+            for field in self.converted
+            if field.conversion.forwards is operation.forwards
+            and field.is_added_by(migrations)
+        ]
+        return len(added) >= len(operation.forwards)
 
     def _follows_running(self, migration: Migration) -> bool:
         """Return whether a migration follows one that this command has yet to apply."""

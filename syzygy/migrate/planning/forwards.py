@@ -7,7 +7,7 @@ from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import find_field
-from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
+from syzygy.analysis.operation_info import analyze, analyze_migration
 from syzygy.analysis.states import advance, copy_models
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -40,7 +40,6 @@ from syzygy.migrate.transitional.strategies.data import (
     with_historical_models,
 )
 from syzygy.migrate.transitional.translation import find_temporary_changes
-from syzygy.operations import find_conversions
 from syzygy.stages.replacements import put_additions_first
 from syzygy.stages.split import get_graph_key, get_key
 
@@ -133,13 +132,12 @@ class Applier:
         """Yield the steps that precede an alteration, and return one that fits them."""
         original = alteration.migration
         historical = self._give_historical_models(original, alteration.state)
-        pending = self.loader.get_unapplied()
         context = StrategyContext(
             connection=self.connection,
             stage=self.stage,
             declared=self._declared,
             actual=alteration.state,
-            conversions=find_conversions(pending),
+            converted=self.synchronizer.converted,
         )
         adapter = Adapter(context, is_backward=False)
         adapted = adapter.adapt(historical)
@@ -226,7 +224,7 @@ class Applier:
             if not isinstance(operation, AddField):
                 continue
             field = operation.field
-            if not has_own_values(field) or self._is_converted(info):
+            if not has_own_values(field) or self._is_converted(operation):
                 continue
             model = (migration.app_label, operation.model_name_lower)
             # A later operation may have removed the field.
@@ -239,9 +237,6 @@ class Applier:
                     owner=get_key(migration),
                 )
 
-    def _is_converted(self, addition: OperationInfo) -> bool:
-        """Return whether a selected conversion gives a new field its values."""
-        for app_label, operation in find_conversions(self.selection.migrations):
-            if addition.added in OperationInfo(operation, app_label).converted_fields:
-                return True
-        return False
+    def _is_converted(self, addition: AddField) -> bool:
+        """Return whether a conversion gives a new field its values."""
+        return any(each.addition is addition for each in self.synchronizer.converted)

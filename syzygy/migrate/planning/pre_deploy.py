@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -15,6 +16,7 @@ from syzygy.migrate.planning.conversions import RefuseLosses
 from syzygy.migrate.planning.guards import refusals
 from syzygy.migrate.planning.guards.newer_release import diagnose_missing_undo
 from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.request import Request
 from syzygy.migrate.planning.selection import divide_by_stage
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.steps.step import Step, StepKind, Steps
@@ -28,11 +30,23 @@ from syzygy.utils.diagnostics import Diagnostic
 
 
 class PreDeployPlanner(Planner):
-    """Plans the changes after which both releases can use the database."""
+    """Plans the changes after which both releases can use the database.
+
+    ``refuse_losses`` is the guard against lossy conversions. It belongs to the checks,
+    because a comment can accept a loss. A caller that reports losses in its own way
+    passes ``None``.
+    """
 
     stage = Stage.PRE_DEPLOY
-    # The executor that runs the checks sets this, because a comment can accept a loss.
-    refuse_losses: RefuseLosses | None = None
+
+    def __init__(
+        self,
+        connection: BaseDatabaseWrapper,
+        request: Request,
+        refuse_losses: RefuseLosses | None,
+    ) -> None:
+        super().__init__(connection, request)
+        self.refuse_losses = refuse_losses
 
     def select(self, targets: Iterable[Any]) -> MigrationPlan:
         """Make the schedule for Django's targets, and return the migrations that run.
@@ -136,8 +150,7 @@ class PreDeployPlanner(Planner):
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
         kept = replaced_constraints.find_kept(self.history, self.schedule)
-        known = self.loader.disk_migrations.values()
-        yield from temporary.relax(self.database, schema, postponed, kept, known)
+        yield from temporary.relax(self.database, schema, postponed, kept)
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.

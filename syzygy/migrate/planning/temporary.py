@@ -21,7 +21,6 @@ from syzygy.database.backends.errors import is_caused_by_rows
 from syzygy.database.journal.records import EntryKind
 from syzygy.database.rows import backfills
 from syzygy.database.rows.batches import has_rows
-from syzygy.database.rows.defaults import get_purpose
 from syzygy.database.rows.fields import get_field
 from syzygy.database.rows.violations import find_rounded, loses_decimal_places
 from syzygy.migrate.planning.alteration import AlterationPlanner
@@ -42,10 +41,10 @@ from syzygy.migrate.transitional.elements import (
     Element,
     ElementKey,
     Elements,
+    combine_changes,
     get_state_field,
     is_indexed_as_text,
     keep_constraints,
-    keep_temporary_changes,
 )
 from syzygy.migrate.transitional.schema import AppOperation, TransitionalSchema
 from syzygy.migrate.transitional.translation import (
@@ -164,7 +163,6 @@ def relax(
     schema: TransitionalSchema,
     postponed: Sequence[Migration],
     kept: Collection[Constraint],
-    known: Collection[Migration],
 ) -> Steps:
     """Yield the steps that make the temporary changes for postponed migrations.
 
@@ -172,7 +170,7 @@ def relax(
     is updated after each change.
     """
     models = schema.models
-    needed_elements = strategies.relax(postponed, models, database.connection, known)
+    needed_elements = strategies.relax(postponed, models, database.connection)
     target_elements = _with_existing_changes(
         schema, keep_constraints(needed_elements, kept, models)
     )
@@ -226,20 +224,10 @@ def _with_existing_changes(
         if isinstance(needed, Field):
             declared = get_state_field(schema.models, key)
             actual = get_state_field(schema.state, key)
-            elements[key] = _combine_changes(declared, actual, needed)
+            elements[key] = combine_changes(declared, actual, needed)
         elif needed is None:  # The element is a constraint that has to be dropped.
             elements[key] = None
     return elements
-
-
-def _combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
-    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
-    field = keep_temporary_changes(declared, actual, needed)
-    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
-    needs_own_default = field.has_db_default() and get_purpose(field)
-    if has_temporary_default and not needs_own_default:
-        return with_options(field, db_default=actual.db_default)
-    return field
 
 
 def restore(

@@ -342,7 +342,7 @@ def find_destructive_operations(
         stage=planner.stage,
         declared=state,
         actual=state,
-        conversions=(),
+        converted=(),
     )
     return [
         nested.operation.describe()

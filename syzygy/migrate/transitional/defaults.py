@@ -50,7 +50,8 @@ def get_empty_value(field: Field) -> object:
 
 def needs_distinct_values(field: Field) -> bool:
     """Return whether a new field is unique, and has a function as its only default."""
-    if not field.unique or field.has_db_default():
+    # A primary key can't be added empty, and be backfilled afterwards.
+    if not field.unique or field.primary_key or field.has_db_default():
         return False
     return field.has_default() and callable(field.default)
 

@@ -12,6 +12,7 @@ from syzygy.analysis.field_copies import with_options, with_type
 from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
 from syzygy.analysis.states import ModelKey
+from syzygy.database.rows.defaults import get_purpose
 from syzygy.database.rows.fields import get_column, get_field
 from syzygy.utils.provenance import are_djangos
 
@@ -133,6 +134,16 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
     is_foreign_key_dropped = has_constraint(declared) and not has_constraint(actual)
     if is_foreign_key_dropped and has_constraint(altered):
         field = with_options(field, db_constraint=False)
+    return field
+
+
+def combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
+    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
+    field = keep_temporary_changes(declared, actual, needed)
+    has_temporary_default = actual.has_db_default() and not declared.has_db_default()
+    needs_own_default = field.has_db_default() and get_purpose(field)
+    if has_temporary_default and not needs_own_default:
+        return with_options(field, db_default=actual.db_default)
     return field
 
 

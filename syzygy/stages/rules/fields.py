@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Hashable, Iterator
 
 from django.db.migrations import operations as ops
-from django.db.models import AutoField, Field, ForeignKey
+from django.db.models import Field, ForeignKey
 
 from syzygy.analysis.column_types import (
     can_cast,
@@ -52,6 +52,7 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
     with_renamed_tables,
 )
+from syzygy.utils import internals
 
 # The fix for changes that no SQL expression can convert.
 _CONVERT_IN_APPLICATION = (
@@ -224,7 +225,7 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "replace-field", reason, fix, traits=Trait.LOSES_DATA | Trait.NAME_TAKEN
         )
 
-    if isinstance(field, AutoField):
+    if field.primary_key:
         return unsafe("primary-key", _KEY_IS_REPLACED, "Keep the old primary key.")
 
     has_callable_default = field.has_default() and callable(field.default)
@@ -382,6 +383,14 @@ def _alter_new_field(
         )
     elif becomes_required:
         yield _require_new_field(name, new, context)
+    elif _needs_another_default(old, new):
+        yield unsafe(
+            "alter-type",
+            f"This rollout also adds {name}. The old release's INSERTs omit the "
+            "column, and the default of its AddField doesn't fit the new type.",
+            f"Give {name} a default, both in this AlterField and in models.py.",
+            traits=Trait.FIXED_IN_FILE,
+        )
     else:
         for verdict in _compare_fields(name, old, new, context):
             if verdict.code == "remove-default":
@@ -390,6 +399,15 @@ def _alter_new_field(
             else:
                 reason = "Only the new release uses the column."
                 yield disregard_old_release(verdict, reason)
+
+
+def _needs_another_default(old: Field, new: Field) -> bool:
+    """Return whether a required column gets another type, and no default for it."""
+    if new.null or new.many_to_many or new.generated or find_common(old, new):
+        return False
+    if new.has_default() or new.has_db_default():
+        return False
+    return internals.get_effective_default(new) is None
 
 
 def _suggest_distinct_values(name: str, added: Field, context: Context) -> str:

@@ -347,7 +347,7 @@ def test_undo_keeps_what_was_written_before_the_sync_triggers(
         migrate(PRE)
     execute(write)
     for _ in range(2):
-        with pytest.raises(CommandError, match=r"Correct each such row.*again\.$"):
+        with pytest.raises(CommandError, match=r"Correct each such row.*too\.$"):
             migrate(PRE)
     if first_step:
         migrate(*first_step, "--undo")

@@ -491,11 +491,11 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
     [
         (F("cost"), "Cannot resolve keyword 'cost'"),
         (F("id"), "Cannot resolve keyword 'brand'"),
-        (F("name"), "no field name without db_default"),
+        (F("name"), "(?s)name must be a field.*db_default"),
         (F("price") * F("size"), "amount also depends on size"),
         (
             OPERATIONS := [m.AddField("product", "cost", money(8, 2))],
-            "no field amount|keyword 'amount'",
+            "amount must be a field|keyword 'amount'",
         ),
     ],
 )

@@ -20,6 +20,6 @@ def test_sql_may_be_an_object_that_django_converts_to_a_string() -> None:
         stage=Stage.POST_DEPLOY,
         declared=ProjectState(),
         actual=ProjectState(),
-        conversions=[],
+        converted=[],
     )
     assert get_strategy(operation, "shop").contract(context) == [operation]

@@ -1,4 +1,4 @@
-"""A model that leaves the state keeps its keys only if it moves to another app."""
+"""A model that leaves only the state keeps its keys."""
 
 import re
 from typing import Any
@@ -9,7 +9,7 @@ from django.db import IntegrityError
 from django.db import migrations as m
 from django.db.models import IntegerField
 
-from tests.support.books import Books, execute, migrate
+from tests.support.books import Books, execute, migrate, roll_out
 from tests.support.fields import refer
 
 FIELDS: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
@@ -46,14 +46,24 @@ def test_postponed_move_keeps_the_keys(
         migrate(*options)
 
 
-def test_model_without_a_successor_loses_its_keys(books: Books) -> None:
+def test_model_without_a_successor_keeps_its_keys(books: Books) -> None:
     remove_from_state(books)
+    roll_out()
+    books.assert_same_as_django()
+
+
+def test_table_that_later_sql_drops_loses_its_keys(books: Books) -> None:
+    remove_from_state(books)
+    books.add(m.RunSQL("DROP TABLE shop_note"))
     migrate("--pre-deploy")
     execute(ORPHAN)
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> None:
     remove_from_state(books)
+    books.add(m.RunSQL("DROP TABLE IF EXISTS shop_note"))
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_note RENAME TO press_note")
     with pytest.raises(CommandError, match=r"no command restores .*book_id") as stop:

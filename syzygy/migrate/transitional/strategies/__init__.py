@@ -21,7 +21,7 @@ ConvertFields     adds and backfills the    sync triggers compute    drops the o
 ================  ========================  =======================  =================
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
 from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -34,7 +34,6 @@ from syzygy.analysis.operation_info import (
     OperationInfo,
     analyze,
     flatten,
-    flatten_infos,
 )
 from syzygy.analysis.states import ModelKey, get_models_by_key, model_key
 from syzygy.migrate.transitional.elements import Elements
@@ -55,12 +54,18 @@ from syzygy.migrate.transitional.strategies.constraints import (
 )
 from syzygy.migrate.transitional.strategies.convert_fields import ConvertFieldsStrategy
 from syzygy.migrate.transitional.strategies.data import RunSQLStrategy
-from syzygy.migrate.transitional.strategies.models import DeleteModelStrategy, is_moved
-from syzygy.migrate.transitional.strategies.remove_field import RemoveFieldStrategy
+from syzygy.migrate.transitional.strategies.models import DeleteModelStrategy
+from syzygy.migrate.transitional.strategies.remove_field import (
+    ForgetField,
+    ForgetFieldStrategy,
+    RemoveFieldStrategy,
+)
+from syzygy.migrate.transitional.strategies.state_operations import select_for_relaxing
 from syzygy.operations import ConvertFields
 
 _STRATEGIES: dict[type[Operation], type[Strategy]] = {
     ops.AddField: AddFieldStrategy,
+    ForgetField: ForgetFieldStrategy,
     ops.RemoveField: RemoveFieldStrategy,
     ops.AlterField: AlterFieldStrategy,
     ConvertFields: ConvertFieldsStrategy,
@@ -119,24 +124,17 @@ def relax(
     migrations: Iterable[Migration],
     models: ProjectState,
     connection: BaseDatabaseWrapper,
-    known: Collection[Migration] = (),
 ) -> Elements:
     """Return the fields and constraints that migrations change, for both releases.
 
     Each element is relaxed so that it accepts the writes of both releases while the
     migrations are postponed. ``models`` is the state after the applied migrations.
-    Models that a router excludes from the connection's database are skipped. So is the
-    removal of a model that one of the ``known`` migrations moves to another app.
+    Models that a router excludes from the connection's database are skipped.
     """
     infos: list[OperationInfo] = []
     for migration in migrations:
         infos += analyze(migration.operations, migration.app_label)
-    nested = [info for each in infos for info in each.state_operations]
-    drops = [info.dropped for info in nested if info.dropped and not info.dropped.name]
-    moved = {drop.model for drop in drops if is_moved(drop.model, models, known)}
-    moving = {info for info in nested if info.model in moved}
-    flattened = [info for info in flatten_infos(infos) if info not in moving]
-    operations = [(info.app_label, info.operation) for info in flattened]
+    operations = select_for_relaxing(infos, models)
     located_operations = follow_renamed_models(operations, models)
     follow_renamed_fields(located_operations, models)
     # Conversions come last, so that no other operation overrides their fields.

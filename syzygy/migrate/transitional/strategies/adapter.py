@@ -12,6 +12,7 @@ from syzygy.analysis.states import copy_models, model_key
 from syzygy.constants import Stage
 from syzygy.migrate.transitional.strategies import destroys_data, get_strategy
 from syzygy.migrate.transitional.strategies.base import Strategy, StrategyContext
+from syzygy.migrate.transitional.strategies.state_operations import follow_database
 from syzygy.migrate.transitional.translation import (
     TemporaryChanges,
     find_temporary_changes,
@@ -65,7 +66,7 @@ class Adapter:
             following = operations[position + 1 :]
             context = replace(self.context, following=following)
             if isinstance(operation, SeparateDatabaseAndState):
-                replacements = [self._adapt_separate(operation, app_label)]
+                replacements = self._adapt_separate(operation, app_label)
             else:
                 info = OperationInfo(operation, app_label)
                 if destroys_data(info, context, is_backward=self.is_backward):
@@ -97,12 +98,10 @@ class Adapter:
 
     def _adapt_separate(
         self, operation: SeparateDatabaseAndState, app_label: str
-    ) -> Operation:
+    ) -> list[Operation]:
         """Adapt the database operations, and note their temporary changes."""
         if not only_runs_nested(operation):
             self.piece_counts.append(1)
-        if not operation.database_operations:
-            return operation
         # As in Django, the database operations have a state of their own.
         inner = Adapter(self.context, is_backward=self.is_backward)
         changes_before = inner.changes
@@ -116,4 +115,7 @@ class Adapter:
         if only_runs_nested(operation):
             self.piece_counts += inner.piece_counts
         self.destructive_operations += inner.destructive_operations
-        return adapted
+        if self.is_backward:
+            return [adapted]
+        corrections = follow_database(operation, app_label, self.context, inner.context)
+        return [adapted, *corrections]

@@ -124,10 +124,8 @@ class AddFieldStrategy(Strategy):
 
     def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
         """Return the conversion that computes the new field, if there is one."""
-        name = self.operation.name
-        for located in context.conversions:
-            conversion = located.operation
-            if located.model == self.model and name in conversion.forwards:
+        for addition, conversion in context.converted:
+            if addition is self.operation:
                 return conversion
         return None
 

@@ -10,7 +10,7 @@ from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field
 from syzygy.database.backends.editor import is_null_default
 from syzygy.database.journal.records import DefaultPurpose
-from syzygy.database.rows.defaults import get_purpose
+from syzygy.database.rows.defaults import NULL, get_purpose
 from syzygy.migrate.transitional.defaults import with_default
 from syzygy.migrate.transitional.elements import (
     Elements,
@@ -23,13 +23,13 @@ from syzygy.migrate.transitional.strategies.base import (
     StrategyContext,
     with_field,
 )
+from syzygy.operations import ConvertFields
 
 
 class AlterFieldStrategy(Strategy):
     """Alters a column, and keeps its temporary changes.
 
-    In a rollback, Django's operation is reverted unchanged. That restores the result of
-    :meth:`relax`.
+    Reverting the operation restores the result of :meth:`relax`.
     """
 
     operation: AlterField
@@ -50,6 +50,16 @@ class AlterFieldStrategy(Strategy):
     def contract(self, context: StrategyContext) -> list[Operation]:
         """Alter the column."""
         return self._alter(context, may_be_omitted=False)
+
+    def abort(self, context: StrategyContext) -> list[Operation]:
+        """Revert the operation. A field that its file converts has to return empty."""
+        actual = self.find_field(context.actual, self.operation.name)
+        converts = any(isinstance(each, ConvertFields) for each in context.following)
+        if actual is None or not converts or not is_null_default(actual):
+            return [self.operation]
+        empty = with_default(self.operation.field, context.connection, empty=NULL)
+        field = with_options(empty, db_default=actual.db_default)
+        return [with_field(self.operation, field)]
 
     def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
         """Return whether the server rounds or casts values.

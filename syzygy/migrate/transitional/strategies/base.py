@@ -29,7 +29,7 @@ from syzygy.migrate.transitional.elements import (
     get_relaxed_field,
 )
 from syzygy.migrate.transitional.schema import TransitionalSchema
-from syzygy.operations import LocatedConversion
+from syzygy.operations import ConvertedField
 
 FieldDefinition = TypeVar("FieldDefinition", AddField, AlterField)
 
@@ -86,8 +86,8 @@ class StrategyContext:
     declared: ProjectState
     # The state of the database, with its temporary changes.
     actual: ProjectState
-    # The conversions that haven't ended yet.
-    conversions: Sequence[LocatedConversion]
+    # The new fields of the conversions that haven't ended yet.
+    converted: Sequence[ConvertedField]
     # The later operations of the same migration.
     following: Sequence[Operation] = ()
     # The constraints that the transitional schema omits when the migration is reverted.

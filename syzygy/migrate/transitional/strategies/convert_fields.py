@@ -106,7 +106,7 @@ class ConvertFieldsStrategy(Strategy):
         has in the new fields.
         """
         if rollout.is_backward:
-            return not self.are_new_fields_added_by(rollout.migrations)
+            return not self._are_new_fields_added_by(rollout.migrations)
         model = self.operation.find_model(self.app_label, rollout.state)
         if model is None:
             return False
@@ -117,7 +117,7 @@ class ConvertFieldsStrategy(Strategy):
                 return True
         return False
 
-    def are_new_fields_added_by(self, migrations: Iterable[Migration]) -> bool:
+    def _are_new_fields_added_by(self, migrations: Iterable[Migration]) -> bool:
         """Return whether these migrations add all new fields."""
         added = set()
         for migration in migrations:

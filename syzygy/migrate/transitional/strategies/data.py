@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable
 from copy import copy
+from dataclasses import replace
 
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
@@ -15,6 +16,7 @@ from syzygy.analysis.sql.actions import find_altered_defaults
 from syzygy.analysis.states import copy_models, with_own_state
 from syzygy.database.journal.records import EntryKind
 from syzygy.migrate.transitional.strategies.base import Strategy, StrategyContext
+from syzygy.migrate.transitional.strategies.state_operations import follow_database
 from syzygy.migrate.transitional.translation import find_temporary_changes
 
 
@@ -30,13 +32,16 @@ class RunSQLStrategy(Strategy):
         catalog can't show the replacement, because the SQL usually sets the same value
         that the column already has.
         """
-        state_operations = self._get_default_removals(context)
-        if not state_operations:
-            return [self.operation]
-        return [
-            ops.SeparateDatabaseAndState(state_operations=state_operations),
-            self.operation,
-        ]
+        operations: list[Operation] = [self.operation]
+        removals = self._get_default_removals(context)
+        if not removals and not self.operation.state_operations:
+            return operations
+        actual = copy_models(context.actual)
+        for removal in removals:
+            removal.state_forwards(self.app_label, actual)
+        database = replace(context, actual=actual)
+        operations += follow_database(self.operation, self.app_label, context, database)
+        return operations
 
     def _get_default_removals(self, context: StrategyContext) -> list[Operation]:
         """Return an ``AlterField`` for each temporary default that the SQL replaces."""

@@ -32,6 +32,22 @@ class RemoveFieldStrategy(Strategy):
         return {field_key(self.model, name): optional}
 
 
+class ForgetField(RemoveField):
+    """Stands for a ``RemoveField`` of the state alone, whose column stays."""
+
+
+class ForgetFieldStrategy(RemoveFieldStrategy):
+    """Changes a column that stays no more than the new release's INSERTs need."""
+
+    def relax(self, context: RelaxContext) -> Elements:
+        """Let the new release omit the column. A foreign key keeps its constraint."""
+        name = self.operation.name
+        field = context.get_field(self.model, name)
+        if field is None:
+            return {}
+        return {field_key(self.model, name): _allow_omitting(field, context.connection)}
+
+
 def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:
     """Return the field, changed so that a release can ignore it.
 
@@ -42,6 +58,11 @@ def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:
     if field.remote_field:
         # Also with DB_CASCADE: it would delete rows that the new release means to keep.
         field = with_options(field, db_constraint=False)
+    return _allow_omitting(field, connection)
+
+
+def _allow_omitting(field: Field, connection: BaseDatabaseWrapper) -> Field:
+    """Return the field, changed so that an INSERT may omit its column."""
     if field.many_to_many or field.primary_key or field.generated or field.null:
         return field
     if _can_have_constant_default(field):

@@ -1,0 +1,276 @@
+"""A generated conversion, beside the other migrations of its field.
+
+Its new field takes over the name of the old field, so a name doesn't tell them apart.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError
+from django.db import migrations as m
+from django.db.models import (
+    BigIntegerField,
+    Case,
+    F,
+    Field,
+    FloatField,
+    IntegerField,
+    TextField,
+    UUIDField,
+    Value,
+    When,
+)
+
+from syzygy.operations import ConvertFields
+from tests.support.books import (
+    Books,
+    both_pipelines,
+    column,
+    execute,
+    find_sync_triggers,
+    migrate,
+    migrate_with_django,
+    only_mysql,
+    roll_out,
+    run_advised_sql,
+)
+from tests.support.casts import change_type
+from tests.support.fields import char, money
+from tests.support.moments import before
+from tests.support.schema import schema
+from tests.support.sources import refusal
+
+pytestmark = pytest.mark.sampled
+
+
+def add_and_retype(books: Books, field: Field) -> None:
+    books.deploy("'x'", "'y'")
+    books.add(m.AddField("book", "a", IntegerField(default=3)))
+    change_type(field)
+
+
+def delete_files(books: Books, *patterns: str) -> None:
+    for pattern in patterns:
+        [path] = books.project.path("shop", "").parent.glob(f"{pattern}_*.py")
+        path.unlink()
+        books.project.forget("shop", path.stem)
+
+
+@pytest.mark.parametrize("field", [FloatField(null=True), money(8, 2, default=1)])
+def test_added_field_keeps_its_default_through_a_conversion(
+    books: Books, field: Field
+) -> None:
+    add_and_retype(books, field)
+    migrate()
+    assert column("b") == [3, 3]
+    books.assert_same_as_django()
+
+
+@both_pipelines
+def test_later_conversion_leaves_the_added_field_alone(
+    books: Books, first_step: list[str]
+) -> None:
+    add_and_retype(books, FloatField(null=True))
+    migrate(*first_step, "shop", "0002")
+    assert column("a") == [3, 3]
+
+
+def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
+    books: Books,
+) -> None:
+    books.deploy("'x'")
+    books.add(m.AddField("book", "a", char(40, unique=True, default=uuid4)))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('y')")
+    conversion = ConvertFields("book", {"a": F("old")}, {"old": F("a")})
+    books.add(
+        m.AlterField("book", "a", char(40, unique=True, default=uuid4, db_column="a")),
+        m.RenameField("book", "a", "old"),
+        m.AddField("book", "a", TextField(null=True, db_column="b")),
+        conversion,
+        m.RemoveField("book", "old"),
+    )
+    migrate()
+    assert all(column("b"))
+
+
+@both_pipelines
+def test_pending_conversion_has_no_part_in_reverting_an_earlier_one(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'x', 500", a=IntegerField())
+    before = schema()
+    books.add(
+        m.AlterField("book", "a", IntegerField(db_column="a")),
+        m.RenameField("book", "a", "a_before"),
+        m.AddField("book", "a", BigIntegerField(db_column="euros")),
+        ConvertFields("book", {"a": F("a_before") / 100}, {"a_before": F("a") * 100}),
+        m.RemoveField("book", "a_before"),
+    )
+    migrate()
+    change_type(char())
+    if first_step:
+        migrate(*first_step, "shop", "0001")
+        execute("INSERT INTO shop_book (title, euros) VALUES ('y', 7)")
+    migrate("shop", "0001")
+    assert column("a") == ([500, 700] if first_step else [500])
+    assert schema() == before
+
+
+@pytest.mark.parametrize("way", ["one-file", "two-rollouts"])
+def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
+    books: Books, way: str
+) -> None:
+    add_and_retype(books, FloatField(default=3))
+    message = refusal()
+    assert "This rollout also adds the column a," in message
+    if way == "one-file":
+        migrate()  # On the developer's own database.
+        migrate("shop", "0001")
+        delete_files(books, "0002", "0003")
+        change_type(FloatField(default=3))
+    else:
+        migrate("--pre-deploy", "shop", "0002")
+        migrate("shop", "0002")
+    migrate("--pre-deploy")
+    if way == "one-file":
+        execute("INSERT INTO shop_book (title) VALUES ('z')")
+    else:
+        execute("INSERT INTO shop_book (title, a) VALUES ('z', 3)")
+    migrate()
+    assert column("b") == [3, 3, 3]
+
+
+def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
+    books.deploy("'x'")
+    books.add(m.AddField("book", "a", IntegerField(default=3), preserve_default=False))
+    books.add(m.AlterField("book", "a", money(8, 2)))
+    assert "Give a a default, both in this AlterField and in" in refusal()
+    books.correct(m.AlterField("book", "a", money(8, 2, default=3)))
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
+    migrate()
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("command", [["shop", "0001"], ["--undo"]], ids=" ".join)
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"unique": True}, {"unique": True, "default": 1}, {"db_index": True}],
+    ids=str,
+)
+def test_plain_command_reverts_a_required_field(
+    books: Books, options: dict[str, Any], command: list[str]
+) -> None:
+    books.deploy("'x', 7", "'y', 8", a=IntegerField(**options))
+    before = schema()
+    change_type(money(8, 2, null=True))
+    migrate()
+    migrate(*command)
+    assert column("a") == [7, 8]
+    assert schema() == before
+
+
+@both_pipelines
+def test_converted_field_that_was_removed_returns_with_its_default(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'x', 7", a=IntegerField())
+    before = schema()
+    change_type(char(default="5"))
+    removal = m.RemoveField("book", "a")
+    books.project.add("shop", "0003_step", [removal])
+    roll_out()
+    if first_step:
+        migrate(*first_step, "--undo")
+    migrate("--undo")
+    assert column("a") == [5]
+    assert schema() == before
+
+
+def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
+    books: Books,
+) -> None:
+    books.deploy("'x', 5", "'y', 7", "'z', 9", a=IntegerField(null=True))
+    change_type(char(null=True))
+    migrate("--pre-deploy")
+    [path] = books.project.path("shop", "").parent.glob("0002_*.py")
+    source = path.read_text()
+    path.unlink()
+    migrate("--undo")
+    execute("UPDATE shop_book SET a = 42 WHERE a = 5")
+    execute("UPDATE shop_book SET a = NULL WHERE a = 9")
+    books.project.write("shop", path.stem, source)
+    with pytest.raises(CommandError, match="withdrawn before") as error:
+        migrate("--pre-deploy")
+    run_advised_sql(str(error.value))
+    assert column("a") == [42, 7, None]
+    roll_out()
+    assert column("b") == ["42", "7", None]
+
+
+@contextmanager
+def interrupted_backfill() -> Iterator[None]:
+    backfill = "syzygy.database.rows.conversions.Conversion.backfill"
+    with patch(backfill, side_effect=SystemExit), pytest.raises(SystemExit):
+        yield
+
+
+def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -> None:
+    books.deploy("'x', 'draft'", "'y', 'live'", code=char(default="draft"))
+    number = Case(When(code="live", then=1), default=0)
+    text = Case(When(state=1, then=Value("live")), default=Value("draft"))
+    books.add(
+        m.AddField("book", "state", IntegerField(default=0)),
+        ConvertFields("book", {"state": number}, {"code": text}),
+        m.RemoveField("book", "code"),
+    )
+    migrate()
+    with interrupted_backfill():
+        migrate("--pre-deploy", "--undo")
+    roll_out()
+    assert column("state") == [0, 1]
+    assert not find_sync_triggers()
+
+
+@only_mysql
+def test_pre_deploy_passes_a_conversion_that_was_killed_before_its_drop(
+    books: Books,
+) -> None:
+    books.deploy("'x', 5", a=IntegerField())
+    change_type(char(default="1"))
+    migrate("--pre-deploy")
+    with before(".*DROP COLUMN", sys.exit), pytest.raises(SystemExit):
+        migrate()
+    execute("INSERT INTO shop_book (title, b) VALUES ('y', '6')")
+    execute("UPDATE shop_book SET b = '7' WHERE title = 'x'")
+    roll_out()
+    assert column("b") == ["7", "6"]
+    assert not find_sync_triggers()
+
+
+NEW_KEY = [
+    m.RemoveField("book", "id"),
+    m.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
+]
+
+
+def test_new_primary_key_is_refused(books: Books) -> None:
+    books.deploy("'x'", "'y'")
+    books.add(*NEW_KEY)
+    assert "error[primary-key]" in refusal()
+
+
+def test_plain_command_adds_a_primary_key_as_django_does(books: Books) -> None:
+    books.deploy()
+    books.add(*NEW_KEY)
+    migrate()
+    migrate_with_django()
+    assert schema() == schema("other")

@@ -1,0 +1,120 @@
+"""A file that separates the state from the database leaves Django's schema."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.db import IntegrityError
+from django.db import migrations as m
+from django.db.models import IntegerField, UniqueConstraint
+
+from tests.settings import VENDOR
+from tests.support.books import Books, column, execute, migrate, roll_out
+from tests.support.fields import char, refer
+from tests.support.schema import schema
+
+pytestmark = pytest.mark.sampled
+
+ONCE = UniqueConstraint(fields=["size"], name="once")
+REMOVE_SIZE = m.RemoveField("book", "size")
+ADD_LENGTH = m.AddField("book", "length", IntegerField(db_column="size"))
+REMOVE_KEY = m.RemoveField("book", "prequel")
+ADD_KEY = m.AddField("book", "follows", refer("shop.Book", db_column="prequel_id"))
+NULLABLE_SIZE = m.AlterField("book", "size", IntegerField(null=True))
+
+
+def deploy(books: Books) -> None:
+    books.deploy(
+        options={"constraints": [ONCE]}, size=IntegerField(), prequel=refer("shop.Book")
+    )
+    books.execute_in_both(
+        "INSERT INTO shop_book (id, title, size, prequel_id) VALUES (1, 'a', 3, 1)"
+    )
+
+
+def in_state(*operations: Any) -> Any:
+    return m.SeparateDatabaseAndState(state_operations=list(operations))
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param([in_state(REMOVE_KEY, ADD_KEY)], id="key"),
+        pytest.param([in_state(REMOVE_KEY), in_state(ADD_KEY)], id="two-files"),
+        pytest.param([in_state(NULLABLE_SIZE)], id="nullable"),
+        pytest.param([in_state(m.RemoveConstraint("book", "once"))], id="constraint"),
+        pytest.param(
+            [m.RunSQL("", "", [m.RemoveConstraint("book", "once"), NULLABLE_SIZE])],
+            id="no-sql",
+        ),
+        pytest.param(
+            [in_state(m.RemoveConstraint("book", "once"), REMOVE_SIZE, ADD_LENGTH)],
+            id="integer",
+        ),
+    ],
+)
+def test_state_operations_never_change_the_table(books: Books, files: Any) -> None:
+    deploy(books)
+    before = schema()
+    for operation in files:
+        books.add(operation, stage="post_deploy")
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+        migrate(*arguments)
+        assert schema() == before
+
+
+def test_database_operation_is_not_taken_back(books: Books) -> None:
+    books.deploy("'a', 3", size=IntegerField(unique=True))
+    books.add(m.SeparateDatabaseAndState([NULLABLE_SIZE]), stage="post_deploy")
+    roll_out()
+    books.assert_same_as_django()
+
+
+def test_forgotten_key_may_be_omitted_and_keeps_its_constraint(books: Books) -> None:
+    deploy(books)
+    books.add(in_state(REMOVE_KEY))
+    roll_out()
+    execute("INSERT INTO shop_book (id, title, size) VALUES (2, 'b', 4)")
+    with pytest.raises(IntegrityError):
+        execute("UPDATE shop_book SET prequel_id = 9")
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        in_state(m.AlterField("book", "code", char(default="x", help_text="?"))),
+        in_state(
+            m.RemoveField("book", "code"),
+            m.AddField("book", "mark", char(db_column="code")),
+        ),
+        m.RunSQL(
+            "CREATE INDEX by_code ON shop_book (code)",
+            state_operations=[m.AlterField("book", "code", char(db_index=True))],
+        ),
+    ],
+    ids=["altered", "replaced", "sql"],
+)
+def test_redefined_new_field_loses_its_temporary_default(
+    books: Books, operation: Any
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("book", "code", char(default="x")))
+    books.add_pre_deploy(operation)
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
+    migrate()
+    assert column("code") == ["x", "x"]
+    assert not [line for line in schema() if "'x'" in line]
+    if VENDOR != "sqlite":  # There, copying the table gives it the state's indexes.
+        books.assert_same_as_django()
+
+
+@pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite can't alter a default.")
+def test_default_that_nested_sql_sets_stays(books: Books) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("book", "code", char(default="x")))
+    sql = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN code SET DEFAULT 'y'")
+    books.add_pre_deploy(m.SeparateDatabaseAndState([sql]))
+    roll_out()
+    books.assert_same_as_django()
