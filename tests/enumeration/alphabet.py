@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import django
+
 from tests.enumeration.design import Part
 
 TO_AUTHOR = "'shop.Author', CASCADE, related_name='+'"
@@ -55,6 +57,8 @@ FIELDS = {
     "fk_loose": f"f = ForeignKey({TO_AUTHOR}, null=True, db_constraint=False)",
     "one": f"f = OneToOneField({TO_AUTHOR}, null=True)",
 }
+if django.VERSION >= (6, 1):
+    FIELDS["fk_db_cascade"] = FIELDS["fk"].replace("CASCADE", "DB_CASCADE")
 
 # One change of each kind, to be tried beside each thing that can refer to the field.
 FIELD_CHANGES = {
@@ -144,6 +148,7 @@ PLAIN_BOOK = Part(field=f"f = IntegerField()\n    author = ForeignKey({TO_AUTHOR
 
 NOTHING = Part()
 NO_BOOK = Part(deletes_book=True)
+UNMANAGED = Part(option="managed = False")
 MANY = Part(field="readers = ManyToManyField(Author, related_name='+')")
 MANY_THROUGH = Part(
     field="readers = ManyToManyField(Author, related_name='+', through='Loan')",
@@ -165,7 +170,7 @@ OPTIONAL_PARTS = {
     "review": ("review", Part(model=_define_review())),
     "db_table": ("table", Part(option="db_table = 'shop_volume'")),
     "table_comment": ("comment", Part(option="db_table_comment = 'note'")),
-    "unmanaged": ("managed", Part(option="managed = False")),
+    "unmanaged": ("managed", UNMANAGED),
     "order": ("order", Part(option="order_with_respect_to = 'author'")),
     "proxy": (
         "subclass",
@@ -213,10 +218,21 @@ MODEL_CHANGES = {
     "delete": ModelChange("existence", NOTHING, NO_BOOK),
     "rename": ModelChange("name", NOTHING, Part(name="Novel")),
     "rename_back": ModelChange("name", Part(name="Novel"), NOTHING),
+    "rename_only_model": ModelChange(
+        "name", NOTHING, Part(name="Novel", option="db_table = 'shop_book'")
+    ),
     "ordering": ModelChange("order", NOTHING, Part(option="ordering = ['f']")),
     "manager": ModelChange("manager", NOTHING, Part(field="objects = BookManager()")),
     "rename_many": ModelChange(
         "many", MANY, Part(field=MANY.field.replace("readers", "fans"))
+    ),
+    "rename_only_many": ModelChange(
+        "many",
+        MANY,
+        Part(
+            field="fans = ManyToManyField("
+            "Author, related_name='+', db_table='shop_book_readers')"
+        ),
     ),
     "many_to_through": ModelChange("many", MANY, MANY_THROUGH),
     "rename_index": ModelChange(

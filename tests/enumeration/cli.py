@@ -28,7 +28,7 @@ from tests import settings as test_settings
 from tests.enumeration.cases import Case, Family, get_cases, scramble
 from tests.enumeration.databases import Database
 from tests.enumeration.expected import find_faults
-from tests.enumeration.pipelines import Tables, play
+from tests.enumeration.pipelines import Setting, Tables, play
 from tests.enumeration.project import Project, create_app
 from tests.enumeration.results import Finding, Kind, Result
 from tests.enumeration.summary import summarize
@@ -68,14 +68,17 @@ def make_parser() -> argparse.ArgumentParser:
         "--shard", type=read_sample, default="1/1", metavar="K/N", help="such as 1/4"
     )
     parser.add_argument(
-        "--names", type=Path, metavar="FILE", help="only the cases that this file lists"
-    )
-    parser.add_argument(
         "--tables",
         type=Tables,
         choices=list(Tables),
         default=Tables.MIXED,
         help="whether they count as large, on a server (default: in half of the runs)",
+    )
+    parser.add_argument(
+        "--no-undos",
+        action="store_false",
+        dest="has_undos",
+        help="leave out the pipelines undo, abort and withdraw, and half of the time",
     )
     parser.add_argument(
         "--minutes", type=float, default=math.inf, help="begin no case after this time"
@@ -99,22 +102,14 @@ def make_parser() -> argparse.ArgumentParser:
     return parser
 
 
-def read_names(path: Path) -> set[str]:
-    """Return the names in a file that has one on each line, and comments after "#"."""
-    lines = [line.partition("#")[0].strip() for line in path.read_text().splitlines()]
-    return {line for line in lines if line}
-
-
 def select_cases(options: argparse.Namespace) -> list[Case]:
     """Return the cases that the command line asks for."""
-    names = read_names(options.names) if options.names else None
     shard = options.shard
     return [
         case
         for case in get_cases()
         if case.family in options.family
         and options.only.fullmatch(case.name)
-        and (names is None or case.name in names)
         and scramble(case.name) % shard.count == shard.number - 1
     ]
 
@@ -168,18 +163,18 @@ def save_time() -> None:
     gc.freeze()
 
 
-def play_safely(case: Case, writers: Writers, tables: Tables, setting: str) -> Result:
+def play_safely(case: Case, writers: Writers, setting: Setting) -> Result:
     """Return the result of a case, even if it hangs or the enumeration fails."""
 
     def give_up(*arguments: object) -> NoReturn:
         raise TimeoutError(f"Still running after {TIMEOUT_SECONDS} seconds.")
 
-    result = Result(case.name, setting)
+    result = Result(case.name, str(setting))
     start = time.monotonic()
     signal.signal(signal.SIGALRM, give_up)
     signal.alarm(TIMEOUT_SECONDS)
     try:
-        play(case, writers, tables, result)
+        play(case, writers, setting, result)
     except Exception as error:  # noqa: BLE001 - it is reported as a fault.
         details = [repr(error), *traceback.format_exc().splitlines()]
         result.findings.append(Finding("any", Kind.BROKEN, details))
@@ -218,8 +213,8 @@ def main() -> int:
         writers = Writers(set_up_project(stack))
         database = writers.project.database
         tables = Tables.SMALL if database.vendor == "sqlite" else options.tables
-        setting = f"{database.connection.display_name}, {tables} tables"
-        results = read_results(options.save, setting)
+        setting = Setting(database.connection.display_name, tables, options.has_undos)
+        results = read_results(options.save, str(setting))
         if options.failed:
             failed = {name for name, result in results.items() if find_faults(result)}
             pending = [case for case in cases if case.name in failed]
@@ -228,7 +223,7 @@ def main() -> int:
         for case in pending:
             if time.monotonic() > deadline:
                 break
-            result = results[case.name] = play_safely(case, writers, tables, setting)
+            result = results[case.name] = play_safely(case, writers, setting)
             for line in describe(result, is_verbose=options.verbose):
                 say(line)
             if options.save:

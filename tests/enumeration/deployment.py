@@ -12,7 +12,7 @@ from tests.enumeration import rows
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.project import Project, define_models, forget_migrations
 from tests.enumeration.rows import Row
-from tests.enumeration.writers import FIRST_MIGRATION, Rollout
+from tests.enumeration.writers import Rollout
 from tests.simulator.commands import Report, Status
 
 logger = logging.getLogger(__name__)
@@ -93,13 +93,9 @@ class Deployment:
     def _create_tables(self) -> None:
         self.database.reset()
         self._snapshot = None
-        connection = self.database.connection
         forget_migrations()
-        MigrationExecutor(connection).migrate([("shop", FIRST_MIGRATION)])
-        for model in define_models(self.rollout.old_source):
-            if not model._meta.managed and not model._meta.auto_created:
-                with connection.schema_editor() as editor:
-                    editor.create_model(model)
+        executor = MigrationExecutor(self.database.connection)
+        executor.migrate([("shop", self.rollout.last_deployed)])
         rows.insert_authors()
 
     def insert(self, row: Row) -> str:

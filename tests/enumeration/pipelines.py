@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Sequence
+from dataclasses import dataclass
 from enum import StrEnum, auto
 
 from syzygy.database.backends import base
@@ -31,7 +32,21 @@ class Tables(StrEnum):
     MIXED = auto()
 
 
-def play(case: Case, writers: Writers, tables: Tables, result: Result) -> None:
+@dataclass(frozen=True)
+class Setting:
+    """The circumstances in which the cases run."""
+
+    # Such as "PostgreSQL" or "MariaDB".
+    server: str
+    tables: Tables
+    has_undos: bool
+
+    def __str__(self) -> str:
+        undos = "" if self.has_undos else ", no undos"
+        return f"{self.server}, {self.tables} tables{undos}"
+
+
+def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None:
     """Write the files of a case, take them through all pipelines, and fill a result."""
     project = writers.project
     project.database.reset()
@@ -60,7 +75,7 @@ def play(case: Case, writers: Writers, tables: Tables, result: Result) -> None:
         oracles = Oracles(case, django, django)
     else:
         oracles = Oracles(case, django, Reference(project, original))
-    Pipelines(Deployment(project, rollout), oracles, tables, result).run()
+    Pipelines(Deployment(project, rollout), oracles, setting, result).run()
 
 
 class Pipelines:
@@ -70,11 +85,11 @@ class Pipelines:
     """
 
     def __init__(
-        self, deployment: Deployment, oracles: Oracles, tables: Tables, result: Result
+        self, deployment: Deployment, oracles: Oracles, setting: Setting, result: Result
     ) -> None:
         self.deployment = deployment
         self.oracles = oracles
-        self.tables = tables
+        self.setting = setting
         self.result = result
         self._django = oracles.django.migrate(ALL_ROWS)
         self._has_large_tables = False
@@ -96,8 +111,9 @@ class Pipelines:
             self.run_unchanged(pre_deploy)
         elif pre_deploy.has_succeeded:
             self.result.events.append("--pre-deploy changes a table.")
-            self.run_abort()
-            self.run_withdraw()
+            if self.setting.has_undos:
+                self.run_abort()
+                self.run_withdraw()
 
     def run_empty(self) -> None:
         """Run ``migrate`` without rows."""
@@ -123,7 +139,7 @@ class Pipelines:
             return pre_deploy
         error = self.deployment.insert(Row.OLD)
         run = self.deployment.migrate()
-        if run.has_succeeded:
+        if run.has_succeeded and self.setting.has_undos:
             self.run_undo(pre_deploy.before if error else self._django.before)
         rows = FIRST_ROWS if error else ALL_ROWS
         self._add("staged", self.oracles.judge_insert(pre_deploy, Row.OLD, error))
@@ -175,8 +191,8 @@ class Pipelines:
     def _enter(self, pipeline: str) -> None:
         """Set the size of the tables for a pipeline."""
         logger.info("\n======== The pipeline %s", pipeline)
-        self._has_large_tables = self.tables is Tables.LARGE
-        if self.tables is Tables.MIXED:
+        self._has_large_tables = self.setting.tables is Tables.LARGE
+        if self.setting.tables is Tables.MIXED:
             self._has_large_tables = scramble(f"{self.result.name} {pipeline}") % 2 == 1
         base.LARGE_TABLE_BYTES = -1 if self._has_large_tables else LARGE_TABLE_BYTES
 

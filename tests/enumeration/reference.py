@@ -6,7 +6,7 @@ from functools import cache
 from tests.enumeration.deployment import Deployment, Run
 from tests.enumeration.project import Project, using_plain_operations
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row
-from tests.enumeration.writers import FIRST_MIGRATION, Rollout
+from tests.enumeration.writers import Rollout
 
 
 class Reference:
@@ -30,7 +30,8 @@ class Reference:
             return None
         for row in new_rows:
             self._deployment.insert(row)
-        return self._deployment.migrate_with_django("shop", FIRST_MIGRATION)
+        target = self._deployment.rollout.last_deployed
+        return self._deployment.migrate_with_django("shop", target)
 
     def can_insert(self) -> bool:
         """Return whether the new release can insert after all migrations."""

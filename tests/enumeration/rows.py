@@ -104,15 +104,22 @@ def insert(models: Sequence[type[Model]], row: Row) -> str:
                 instance = model(**_get_values(model, row, book))
                 instance.save_base(force_insert=True)
                 book = book or instance
-            for field in book._meta.many_to_many if book else []:
-                through: Any = field.remote_field.through
-                if through._meta.auto_created:
-                    keys = {field.m2m_column_name(): book.pk, "author_id": int(row)}
-                    keys["id"] = FIRST_NUMBERS["Link"] + row
-                    through(**keys).save_base(force_insert=True)
+            if book:
+                _insert_links(book, row)
     except DatabaseError as error:
         return " ".join(f"{type(error).__name__}: {error}".split())
     return ""
+
+
+def _insert_links(book: Model, row: Row) -> None:
+    """Insert a row in each join table that has no model in models.py."""
+    field: Any
+    for field in book._meta.many_to_many:
+        through = field.remote_field.through
+        if through._meta.auto_created:
+            link = through(id=FIRST_NUMBERS["Link"] + row, author_id=int(row))
+            setattr(link, field.m2m_column_name(), book.pk)
+            link.save_base(force_insert=True)
 
 
 def _gets_rows(model: type[Model]) -> bool:

@@ -11,13 +11,13 @@ from django.db import DEFAULT_DB_ALIAS
 from django.db.migrations.questioner import NonInteractiveMigrationQuestioner
 from django.db.models import NOT_PROVIDED
 
+from tests.enumeration.alphabet import NOTHING, UNMANAGED
 from tests.enumeration.cases import Case, Family, Writer
 from tests.enumeration.design import Design, add_argument, render
 from tests.enumeration.project import Files, Project
 from tests.enumeration.rows import get_ordinary_value
 from tests.simulator.commands import Report, Status
 
-FIRST_MIGRATION = "0001_step"
 ONE_OFF_DEFAULT = 14
 SEPARATION = """\
     operations = [migrations.SeparateDatabaseAndState({side}_operations=operations)]
@@ -26,17 +26,17 @@ SEPARATION = """\
 
 @dataclass(frozen=True)
 class Rollout:
-    """The models.py of both releases, and the migrations of the new release."""
+    """The models.py and the migrations of the old release, and of the new one."""
 
     old_source: str
+    old_files: Files
     new_source: str
     files: Files
 
     @property
-    def old_files(self) -> Files:
-        """The migrations of the old release."""
-        name = f"{FIRST_MIGRATION}.py"
-        return {name: self.files[name]}
+    def last_deployed(self) -> str:
+        """The name of the old release's last migration."""
+        return max(self.old_files).removesuffix(".py")
 
 
 class NotWritten(Exception):
@@ -77,10 +77,16 @@ class Writers:
     def write(self, case: Case, writer: Writer) -> Rollout:
         """Return the rollout of a case. Raises ``NotWritten``."""
         first, *later = case.designs
-        old_source, files = self._write_once(Writer.DJANGO, first, {})
+        old_files: Files = {}
+        if first.get("managed") == UNMANAGED:
+            # The model was managed at first, or it would have no table.
+            managed = {**first, "managed": NOTHING}
+            _, old_files = self._write_once(Writer.DJANGO, managed, old_files)
+        old_source, old_files = self._write_once(Writer.DJANGO, first, old_files)
+        files = old_files
         for design in later:
             new_source, files = self._write_once(writer, design, files)
-        rollout = Rollout(old_source, new_source, files)
+        rollout = Rollout(old_source, old_files, new_source, files)
         if case.family is Family.STATE:
             return _separate(rollout, "state")
         if case.family is Family.DATABASE:
