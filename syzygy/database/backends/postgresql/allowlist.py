@@ -133,6 +133,12 @@ _FIND_COLUMN_PROPERTIES = """
     SELECT attname || ' has its own statistics target or options' FROM att
     WHERE attstattarget >= 0 OR attoptions IS NOT NULL
     UNION ALL
+    -- pg_get_serial_sequence() would return any of them, even one that is out of use.
+    SELECT 'the column owns several sequences: '
+        || string_agg(seqrelid::regclass::text, ', ' ORDER BY seqrelid)
+    FROM part JOIN pg_sequence ON (classid, objid) = ('pg_class'::regclass, seqrelid)
+    HAVING count(*) > 1
+    UNION ALL
     SELECT concat(pg_describe_object(part.classid, part.objid, 0), ' ', reason)
     FROM part
     LEFT JOIN pg_class rel
