@@ -319,7 +319,7 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         """Return the definition of a column in MySQL's MODIFY."""
         return definition
 
-    def omits_inline_unique(self) -> bool:
+    def omits_inline_unique(self, model: type[Model], field: Field) -> bool:
         """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
         return False
 
@@ -394,9 +394,11 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         )
 
     def _iter_column_sql(self, *args: Any) -> Iterator[str]:
-        is_added = args[-1]  # Django passes include_default=True when it adds a column.
+        # Django passes include_default=True when it adds a column.
+        _, _, model, field, _, is_added = args
+        omits_unique = is_added and self.omits_inline_unique(model, field)
         for keyword in self._django._iter_column_sql(*args):
-            if not (keyword == "UNIQUE" and is_added and self.omits_inline_unique()):
+            if not (keyword == "UNIQUE" and omits_unique):
                 yield keyword
 
 

@@ -42,9 +42,11 @@ _LIMITED_TEXT = re.compile(
 class PostgreSQLEditor(Editor):
     """Can add each constraint of a new column by a statement of its own."""
 
-    def omits_inline_unique(self) -> bool:
+    def omits_inline_unique(self, model: type[Model], field: Field) -> bool:
         """Return whether ADD COLUMN leaves out the keyword UNIQUE."""
-        return self.syzygy_options.separates_constraints
+        # Only in ADD COLUMN does Django give a unique constraint its tablespace.
+        tablespace = field.db_tablespace or model._meta.db_tablespace
+        return self.syzygy_options.separates_constraints and not tablespace
 
     def omits_cast(self, old_field: Field, new_field: Field) -> bool:
         """Return whether Django's explicit cast would truncate longer values.
@@ -67,8 +69,8 @@ class PostgreSQLEditor(Editor):
             self._add_check(model, field, check)
         else:
             super().add_field(model, field)
-        has_unique_constraint = field.unique and not field.primary_key
-        if self.omits_inline_unique() and has_unique_constraint and field.column:
+        has_unique_constraint = field.unique and not field.primary_key and field.column
+        if has_unique_constraint and self.omits_inline_unique(model, field):
             self._add_unique_constraint(model, field)
         if not field.many_to_many:
             for statement in self.deferred_sql[deferred_count:]:
