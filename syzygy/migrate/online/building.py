@@ -133,6 +133,8 @@ class Builder:
         table = _strip_quotes(build.table)
         if build.is_index:
             description = f"Build the index {name} on {table} concurrently"
+            if build.is_deferrable:
+                description += " (until the migration ends, its check isn't deferred)"
             statements = [leftover.drop_sql for leftover in existing]
         else:
             description = f"Validate the constraint {name} on {table}"

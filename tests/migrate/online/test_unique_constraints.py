@@ -5,10 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from django.db import IntegrityError
 from django.db import migrations as m
+from django.db.models import Deferrable, IntegerField, UniqueConstraint
 
-from tests.support.books import Books, migrate, only_postgresql
+from tests.support.books import Books, execute, migrate, only_postgresql
 from tests.support.fields import char
+from tests.support.interference import before_statement, other_session
 from tests.support.planned import migrate_as_planned
 
 pytestmark = only_postgresql
@@ -30,3 +33,23 @@ def test_new_unique_field_gets_its_tablespace(
     assert "shop_book is locked while" in plan
     migrate_as_planned("--pre-deploy")
     books.assert_same_as_django()
+
+
+@pytest.mark.parametrize("deferrable", [None, Deferrable.DEFERRED])
+def test_build_says_that_it_defers_nothing(books: Books, deferrable: Any) -> None:
+    exchange = "UPDATE shop_book SET n = 3 - n"
+    books.deploy("'a', 1", "'b', 2", n=IntegerField())
+    books.count_as_large()
+    constraint = UniqueConstraint(fields=["n"], name="u", deferrable=deferrable)
+    books.add(m.AddConstraint("Book", constraint))
+
+    def fail_to_exchange() -> None:
+        with other_session() as client, pytest.raises(IntegrityError):
+            client(exchange)
+
+    with before_statement("ALTER TABLE .* UNIQUE USING INDEX", fail_to_exchange):
+        output = migrate()
+    assert ("its check isn't deferred" in output) == bool(deferrable)
+    books.assert_same_as_django()
+    if deferrable:
+        execute(exchange)

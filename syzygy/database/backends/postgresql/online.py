@@ -103,7 +103,8 @@ class Build:
     NOT VALID, by the statement ``addition``. If the constraint is a check that stands
     in for NOT NULL, ``not_null_column`` is the column. If that is a shadow column,
     ``replaced_column`` is its original. The ``partitions`` inherit the constraint, and
-    are validated first.
+    are validated first. If ``is_deferrable``, the index is for a deferrable constraint,
+    but is itself checked at once.
     """
 
     table: str
@@ -114,6 +115,7 @@ class Build:
     not_null_column: str | None = None
     replaced_column: str | None = None
     partitions: Sequence[str] = ()
+    is_deferrable: bool = False
 
     @property
     def is_index(self) -> bool:
@@ -332,13 +334,14 @@ def _get_unique_build_plan(
 ) -> BuildPlan:
     """Build a unique index concurrently, and turn it into the constraint."""
     create_index = editor.sql_create_unique_index % original.temporary_placeholders
+    deferrable = original.placeholders["deferrable"]
     build = Build(
         table=original.table,
         temporary_name=original.temporary_name,
         name=original.name,
         validation=_concurrently(create_index),
+        is_deferrable=bool(deferrable),
     )
-    deferrable = original.placeholders["deferrable"]
     add_constraint = (
         f"ALTER TABLE {build.table} ADD CONSTRAINT {build.name} "
         f"UNIQUE USING INDEX {build.temporary_name}{deferrable}"
