@@ -17,6 +17,7 @@ from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import find_diagnostics, find_queries, find_warnings
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.schema import schema
 from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -507,3 +508,22 @@ def test_interrupted_installation_is_finished(shop: Books) -> None:
     execute(NEW_INSERT)
     migrate()
     assert column("total") == [3]
+
+
+def test_file_is_not_split_if_both_parts_run_before_the_rollout(shop: Books) -> None:
+    """The old release could insert a row between the transactions of two parts."""
+    before = schema()
+    require = 'm.AlterField("book", "total", models.IntegerField())'
+    write(shop, 2, f"{ADD}, {COPY}, {require}")
+    widen = 'm.AlterField("book", "total", models.BigIntegerField())'
+    write(shop, 3, f'{widen}, m.AddField("book", "n", models.IntegerField(null=True))')
+    output = migrate("--pre-deploy")
+    assert len(re.findall("Applying shop.0002", output)) == 1
+    assert "by a fallback" in output
+    assert applied() == ["0001", "0002", "0003"]
+    migrate()
+    shop.assert_same_as_django()
+    migrate("--pre-deploy", "--undo")
+    assert applied() == ["0001", "0002", "0003"]
+    migrate("--undo")
+    assert (applied(), schema()) == (["0001"], before)
