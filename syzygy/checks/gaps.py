@@ -3,6 +3,9 @@
 from collections.abc import Iterable, Iterator
 from itertools import chain
 
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import RunSQL, SeparateDatabaseAndState
+
 from syzygy.analysis.fields import get_column
 from syzygy.checks.findings import Finding
 from syzygy.checks.registry import check
@@ -14,24 +17,27 @@ from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.replacements import CONSTRAINT_GAP, ConstraintChange, Replacement
 from syzygy.stages.rules.verdicts import DECLARED, Trait, Verdict
 from syzygy.stages.schedule import Schedule, make_schedule
+from syzygy.stages.unsupported import is_unsupported
 
 _CONSEQUENCE = (
     "The {holding} constraint holds during the rollout, so the {failing} release may "
     "get an IntegrityError."
 )
+_NO_TRANSACTION = "MySQL and MariaDB can't exchange two constraints in one transaction."
 
 
 def find_gaps(schedule: Schedule) -> Iterator[Replacement]:
     """Yield the replacements that leave a gap, unless a comment accepts it."""
     for replacement in schedule.replacements:
-        changes = replacement.removal, replacement.addition
-        if not _has_gap(schedule, replacement):
-            continue
-        if not any(
-            is_ignored(CONSTRAINT_GAP, each.migration, each.position)
-            for each in changes
-        ):
+        if _has_gap(schedule, replacement) and not _is_accepted(replacement):
             yield replacement
+
+
+def _is_accepted(replacement: Replacement) -> bool:
+    return any(
+        is_ignored(CONSTRAINT_GAP, each.migration, each.position)
+        for each in (replacement.removal, replacement.addition)
+    )
 
 
 @check(CONSTRAINT_GAP, per_operation=False)
@@ -76,6 +82,62 @@ def report_gaps(
                 code=CONSTRAINT_GAP,
             )
             yield from add_locations([finding], addition.migration, addition.position)
+
+
+def report_mysql_gaps(
+    schedule: Schedule,
+    checked: Iterable[JudgedMigration],
+    connection: BaseDatabaseWrapper,
+) -> Iterator[Finding]:
+    """Warn of the gaps in unique constraints that only a transaction would close.
+
+    MySQL and MariaDB commit the removal of a constraint before the addition runs.
+    """
+    if connection.vendor != "mysql" or schedule.is_backward:
+        return
+    migrations = [judged.migration for judged in checked if judged.verdict.safe]
+    for replacement in schedule.replacements:
+        addition = replacement.addition
+        if addition.migration not in migrations or _is_accepted(replacement):
+            continue
+        if _has_gap(schedule, replacement):  # report_gaps() has that finding.
+            continue
+        if not _drops_unique_first(replacement, connection):
+            continue
+        finding = Finding(
+            reason=f"{replacement.describe_gap()} {_NO_TRANSACTION}",
+            fix=_suggest_order(replacement),
+            code=CONSTRAINT_GAP,
+        )
+        yield from add_locations([finding], addition.migration, addition.position)
+
+
+def _drops_unique_first(
+    replacement: Replacement, connection: BaseDatabaseWrapper
+) -> bool:
+    """Return whether Django drops a unique constraint before it creates the other."""
+    if replacement.adds_first or replacement.old.is_check:
+        return False
+    for change in replacement.removal, replacement.addition:
+        operation = change.migration.operations[change.position]
+        if isinstance(operation, RunSQL | SeparateDatabaseAndState):
+            return False  # Its author has chosen the statements.
+        if is_unsupported(change.constraint.declaration, connection):
+            return False
+    return replacement.is_in_one_file
+
+
+def _suggest_order(replacement: Replacement) -> str:
+    old, new = replacement.old, replacement.new
+    if isinstance(old.declaration, tuple) and isinstance(new.declaration, tuple):
+        return (
+            "Write two AlterUniqueTogether operations. Give the first both the old and "
+            "the new set of fields, and remove the old set with the second."
+        )
+    advice = f"Move the removal of {old} after the addition, in the same migration."
+    if old.has_identity_of(new):
+        advice += " Give the new constraint another name, also in the model."
+    return advice
 
 
 def is_decided_by_stage(

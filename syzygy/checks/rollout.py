@@ -16,7 +16,7 @@ from syzygy.checks import rows_at_stake
 from syzygy.checks.copies import diagnose_possible_copies, diagnose_unreversed_copies
 from syzygy.checks.findings import Finding
 from syzygy.checks.foreign_keys import find_referenced_tables
-from syzygy.checks.gaps import report_gaps
+from syzygy.checks.gaps import report_gaps, report_mysql_gaps
 from syzygy.checks.linter import is_overruled, lint, select_own
 from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.per_operation.backfills import report_empty_backfills
@@ -54,6 +54,11 @@ class RolloutFindings:
     def gaps(self) -> list[Finding]:
         """The constraints that are missing for a time while they are replaced."""
         return list(report_gaps(self.schedule, self.checked))
+
+    @cached_property
+    def mysql_gaps(self) -> list[Finding]:
+        """The warnings about gaps that remain without transactional DDL."""
+        return list(report_mysql_gaps(self.schedule, self.checked, self.connection))
 
     @cached_property
     def of_guards(self) -> list[Finding]:

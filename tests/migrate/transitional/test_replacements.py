@@ -57,7 +57,11 @@ from tests.support.diagnostics import (
     read_warnings,
 )
 from tests.support.fields import char, refer
-from tests.support.interference import before_statement, other_session
+from tests.support.interference import (
+    after_each_statement,
+    before_statement,
+    other_session,
+)
 from tests.support.planned import migrate_as_planned
 from tests.support.schema import schema
 
@@ -104,6 +108,12 @@ def make_with_constraints(options: dict[str, Any] | None) -> str:
         call_command("makemigrations", "shop", interactive=False, stdout=output)
     importlib.invalidate_caches()
     return output.getvalue()
+
+
+def find_gaps(output: str) -> list[str]:
+    """Return the findings, except for the warning about MySQL's order of statements."""
+    found = find_diagnostics(output, code="constraint-gap")
+    return [each for each in found if "MySQL and MariaDB can't exchange" not in each]
 
 
 def review() -> str:
@@ -165,7 +175,7 @@ def without_gap(row: str = ROW) -> Iterator[None]:
 def roll_out_and_back(books: Books, row: str = ROW) -> None:
     for options in ["--pre-deploy"], ["--pre-deploy", "--check"], []:
         with without_gap(row):
-            assert "constraint-gap" not in migrate(*options)
+            assert not find_gaps(migrate(*options))
     books.assert_same_as_django()
     for options in ["--pre-deploy"], []:
         with without_gap(row):
@@ -204,7 +214,7 @@ def test_looser_constraint_needs_no_edit(books: Books, old: Any, new: Any) -> No
     output = make_with_constraints(new)
     assert output.count("pre-deploy: before") == 1
     assert "post-deploy" not in output
-    assert "constraint-gap" not in review()
+    assert not find_gaps(review())
     if VENDOR == "mysql":  # Django adds the new field between the two statements.
         migrate("--pre-deploy")
         assert not accepts(ROW)
@@ -287,7 +297,10 @@ def test_declared_stage_decides(books: Books, old: Any, new: Any, stage: str) ->
     assert "needs a decision" in make_with_constraints(new)
     call_command("check", tag=["syzygy"])
     make_advised_edit(books, refuse_gap(), stage)
-    assert "0 errors, 0 warnings" in review()
+    report = review()
+    assert "0 errors" in report
+    assert not find_gaps(report)
+    assert len(find_warnings(report)) <= (VENDOR == "mysql")
     roll_out_and_back(books)
 
 
@@ -302,7 +315,7 @@ def test_choice_has_the_announced_effect(
     make_advised_edit(
         books, make_with_constraints(meta(unique("code", "title"))), choice
     )
-    assert not find_warnings(migrate("--pre-deploy"))
+    assert not find_gaps(migrate("--pre-deploy"))
     assert accepts("'t', 'c', 2") == accepts_old
     assert accepts("'other', 'c', 1") == accepts_new
     migrate()
@@ -419,7 +432,7 @@ def test_one_to_one_field_implies_a_unique_pair(books: Books) -> None:
         m.AlterField("book", "parent", refer("shop.Book")),
         add_unique("parent", "title"),
     )
-    assert "constraint-gap" not in review()
+    assert not find_gaps(review())
 
 
 def test_looser_constraint_on_a_renamed_field(books: Books) -> None:
@@ -565,6 +578,65 @@ def test_reverse_code_may_remove_the_duplicates(books: Books) -> None:
     execute("DELETE FROM shop_book WHERE n = 3")
     migrate("--undo")
     assert not accepts("'t', 'c', 2")
+
+
+def set_together(*sets: tuple[str, ...]) -> m.AlterUniqueTogether:
+    return m.AlterUniqueTogether("book", set(sets))
+
+
+KEY = ("code", "n")
+WIDER_KEY = ("code", "n", "title")
+
+
+@only_mysql
+@pytest.mark.parametrize(
+    ("old", "written", "advice", "advised"),
+    [
+        (
+            meta(together=KEY),
+            [set_together(), add_unique(*KEY)],
+            "Move the removal of UNIQUE (code, n) after the addition",
+            [add_unique(*KEY), set_together()],
+        ),
+        (
+            meta(unique(*KEY)),
+            [REMOVE, set_together(KEY)],
+            "Move the removal of u after the addition",
+            [set_together(KEY), REMOVE],
+        ),
+        (
+            meta(unique(*KEY)),
+            [REMOVE, add_unique(*WIDER_KEY)],
+            "Give the new constraint another name",
+            [add_unique(*WIDER_KEY, name="v"), REMOVE],
+        ),
+        (
+            meta(together=KEY),
+            [set_together(WIDER_KEY)],
+            "Write two AlterUniqueTogether operations",
+            [set_together(KEY, WIDER_KEY), set_together(WIDER_KEY)],
+        ),
+    ],
+    ids=["to-constraint", "to-together", "same-name", "two-sets"],
+)
+def test_advised_order_closes_the_gap_between_statements(
+    books: Books, old: Any, written: list[Any], advice: str, advised: list[Any]
+) -> None:
+    deploy_constraint(books, old)
+    books.add(*written)
+    for output in review(), migrate("--pre-deploy", "--plan"):
+        assert advice in " ".join(read_warnings(output, "constraint-gap").split())
+    books.correct(*advised)
+    assert "constraint-gap" not in review()
+    with other_session() as client:
+
+        def insert_duplicate() -> None:
+            with pytest.raises(IntegrityError):
+                client(f"{INSERT} ({ROW})")
+
+        with after_each_statement("ALTER TABLE `shop_book`", insert_duplicate):
+            assert "constraint-gap" not in migrate("--pre-deploy") + migrate()
+    books.assert_same_as_django()
 
 
 @only_mysql
@@ -762,7 +834,7 @@ def test_check_that_gains_a_choice_is_looser(
 ) -> None:
     deploy_constraint(books, meta(CheckConstraint(condition=old, name="u")))
     make_with_constraints(meta(CheckConstraint(condition=new, name="u")))
-    assert ("constraint-gap" not in migrate("--pre-deploy")) == is_looser
+    assert bool(find_gaps(migrate("--pre-deploy"))) != is_looser
     assert accepts("'t', 'c', 2")
     assert accepts("'t', 'c', 9") != is_looser
 
@@ -786,7 +858,7 @@ def test_looser_constraint_beside_a_conversion(
     state = MigrationLoader(None).project_state()
     develop(books.project, state, step, disable_syzygy=False)
     for options in ["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]:
-        assert "constraint-gap" not in migrate(*options)
+        assert not find_gaps(migrate(*options))
         assert not accepts(ROW)
 
 
