@@ -36,6 +36,14 @@ _RELATED_KINDS = [
     {"integer", "BooleanField"},
     {"DateField", "DateTimeField"},
 ]
+# The characters that a cast to text needs for ordinary values, by their kind.
+_TEXT_LENGTHS = {"DateField": 10, "DateTimeField": 26, "TimeField": 8}
+_POSTGRESQL_TEXT_LENGTHS = {
+    **_TEXT_LENGTHS,
+    "BooleanField": 5,
+    "DateTimeField": 29,
+    "UUIDField": 36,
+}
 
 # A custom field that overrides one of these methods may store its values in a format of
 # its own.
@@ -264,6 +272,11 @@ def can_cast(old: Field, new: Field) -> bool:
         return bool(old.srid == new.srid)
     kinds = {get_kind(old), get_kind(new)}
     is_postgresql = connections[DEFAULT_DB_ALIAS].vendor == "postgresql"
+    lengths = _POSTGRESQL_TEXT_LENGTHS if is_postgresql else _TEXT_LENGTHS
+    for text, other in (old, new), (new, old):
+        limit = get_max_length(text)
+        if limit and limit < lengths.get(get_kind(other), 0):
+            return False  # The text's column would reject the other release's writes.
     if kinds == {"text", "GenericIPAddressField"}:
         return not is_postgresql  # Its cast appends a netmask.
     if kinds == {"text", "UUIDField"}:

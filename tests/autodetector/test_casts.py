@@ -36,6 +36,9 @@ SPELLED_OTHERWISE = (
         (models.DateTimeField(), models.TimeField()),
         (models.IntegerField(), models.UUIDField()),
         (SPELLED_OTHERWISE(), char(50)),
+        (char(32), models.UUIDField()),
+        (char(8), models.DateField()),
+        (models.DateTimeField(), char(19)),
     ],
 )
 def test_cast_without_a_meaning_is_neither_advised_nor_written(

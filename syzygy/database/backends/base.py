@@ -939,6 +939,10 @@ class Backend:
         """Return the time zones for lack of which SQL gives NULL, without an error."""
         return []
 
+    def find_column_type(self, field: Field) -> str:
+        """Return the type of a field's existing column, as far as it is known."""
+        return str(field.db_type(self.connection))
+
     def get_stored_sql(self, value: str, field: Field) -> str:
         """Return the SQL for what a field's column makes of the SQL ``value``."""
         return f"CAST({value} AS {field.cast_db_type(self.connection)})"

@@ -1,18 +1,21 @@
 """Tries a conversion before it gets sync triggers, which each write then depends on.
 
-A trial only reads. It needs only the columns of one side, from which a subquery
+A trial changes no table. It needs only the columns of one side, from which a subquery
 computes the other side. So ``migrate`` can refuse a conversion before its first change.
 """
 
 from typing import Any, NamedTuple
 
+from django.core.management import CommandError
+from django.db import DatabaseError
 from django.db.models import AutoField, Field
 from django.db.models.sql import Query
 
 from syzygy.analysis.column_types import find_custom_classes, get_kind, get_size
-from syzygy.database.backends.errors import Declined
+from syzygy.database.backends import errors
+from syzygy.database.rows import batches
 from syzygy.database.rows.conversions import Conversion, Side
-from syzygy.database.rows.fields import get_column, get_key_columns
+from syzygy.database.rows.fields import Rows, get_column, get_key_columns
 from syzygy.database.rows.verification import find_unverified_row, format_key
 from syzygy.utils import internals
 from syzygy.utils.diagnostics import make_error
@@ -62,7 +65,7 @@ def _require_valid_sql(conversion: Conversion, added: Side) -> None:
     try:
         with backend.optional():
             backend.query_rows(f"SELECT {condition} FROM {tables} WHERE 1 = 0")
-    except Declined as error:
+    except errors.Declined as error:
         name = next(iter(conversion.backwards))
         raise make_error(
             f"The sync triggers of {conversion.table} can't run, so they weren't "
@@ -160,6 +163,46 @@ def require_repeatable(conversion: Conversion, side: Side) -> None:
         )
 
 
+def require_storable_backwards(conversion: Conversion) -> None:
+    """Raise ``CommandError`` if an old column rejects a result of ``backwards``.
+
+    A sync trigger would fail if the new release wrote the values of such a row. A
+    comparison doesn't show that, because a cast truncates what a column rejects.
+    """
+    backend = conversion.backend
+    columns = {
+        backend.quote(get_column(field)): backend.find_column_type(field)
+        for field in conversion.get_fields(conversion.backwards)
+    }
+    values = ", ".join(conversion.compile(conversion.backwards, alias="converted"))
+
+    def store(batch: Rows) -> None:
+        condition = conversion.compile_condition(batch)
+        rows = _get_converted_rows_sql(conversion, conversion.forwards, condition)
+        query = f"SELECT {values} FROM {rows} AS converted"
+        backend.store_temporarily(conversion.table, columns, query)
+
+    try:
+        batches.run_in_batches(
+            conversion.get_rows(), store, minimum_size=batches.STRETCH, locks_rows=False
+        )
+    except DatabaseError as error:
+        # Conversion.check_rows() has said that the role can't have a temporary table.
+        if errors.get_code(error) not in errors.ACCESS_DENIED:
+            raise
+    except CommandError as error:
+        cause = error.__cause__
+        if not isinstance(cause, DatabaseError) or not errors.is_caused_by_rows(cause):
+            raise
+        raise make_error(
+            f'"backwards" fails for a row of {conversion.table}, or gives a value that '
+            "the old column rejects. The new release's writes would fail too, so the "
+            f"sync triggers weren't created.\n{error}",
+            "Correct the expressions or the rows. Or make the old field large enough "
+            "in an earlier rollout.",
+        ) from error
+
+
 def find_losses(conversion: Conversion, *, is_converted: bool) -> list[Loss]:
     """Return the old columns whose values ``backwards`` doesn't restore in all rows.
 
@@ -200,7 +243,9 @@ def _find_loss(
     return Loss(get_column(field), row_count, format_key(tuple(key)), before, after)
 
 
-def _get_converted_rows_sql(conversion: Conversion, added: Side) -> str:
+def _get_converted_rows_sql(
+    conversion: Conversion, added: Side, condition: str = "TRUE"
+) -> str:
     """Return a subquery with the key and both sides, of which ``added`` is computed."""
     quote = conversion.backend.quote
     source = conversion.get_other_side(added)
@@ -209,7 +254,8 @@ def _get_converted_rows_sql(conversion: Conversion, added: Side) -> str:
     computed = _compile_as_stored(conversion, added)
     values.update(zip(conversion.get_columns(added), computed, strict=True))
     items = [f"{value} AS {quote(column)}" for column, value in values.items()]
-    return f"(SELECT {', '.join(items)} FROM {quote(conversion.table)})"
+    table = quote(conversion.table)
+    return f"(SELECT {', '.join(items)} FROM {table} WHERE {condition})"
 
 
 def _compile_as_stored(conversion: Conversion, side: Side) -> list[str]:

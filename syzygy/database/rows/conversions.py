@@ -260,7 +260,7 @@ class Conversion:
         Without the privilege to create a temporary table, no row is checked. For
         ``only_empty``, see :meth:`backfill`.
         """
-        rows = self._get_rows()
+        rows = self.get_rows()
         if only_empty:
             rows = filter_nulls(rows, side)
         require_exact_key(rows)
@@ -286,7 +286,7 @@ class Conversion:
 
     def has_rows(self) -> bool:
         """Return whether the table exists, and isn't empty."""
-        return self.backend.has_table(self.table) and self._get_rows().exists()
+        return self.backend.has_table(self.table) and self.get_rows().exists()
 
     def require_time_zones(self) -> None:
         """Raise ``CommandError`` if an expression needs a time zone that is missing."""
@@ -301,7 +301,7 @@ class Conversion:
         With ``only_empty``, only the rows are updated in which all columns of the side
         are NULL. Raises ``CommandError`` with the first row that the database rejects.
         """
-        rows = self._get_rows()
+        rows = self.get_rows()
         if only_empty:
             rows = filter_nulls(rows, side)
         if not batches.has_rows(rows):
@@ -337,7 +337,8 @@ class Conversion:
         values = ", ".join(assignments)
         return f"UPDATE {table} SET {values}"
 
-    def _get_rows(self) -> Rows:
+    def get_rows(self) -> Rows:
+        """Return all rows of the table."""
         return self.model._base_manager.using(self.connection.alias)
 
     def _store_temporarily(self, side: Side, batch: Rows) -> None:
@@ -346,7 +347,7 @@ class Conversion:
         values = self.compile(side, alias=self.table)
         select_list = ", ".join(values)
         table = self.backend.quote(self.table)
-        where = self._compile_node(batch.query, batch.query.where)
+        where = self.compile_condition(batch)
         query = f"SELECT {select_list} FROM {table} WHERE {where}"
         self.backend.store_temporarily(self.table, definitions, query)
 
@@ -517,6 +518,10 @@ class Conversion:
             value = self._compile_node(query, resolved)
             values.append(f"({value})")
         return values
+
+    def compile_condition(self, rows: Rows) -> str:
+        """Return the SQL of the condition that selects some rows of the table."""
+        return self._compile_node(rows.query, rows.query.where)
 
     def _compile_node(self, query: Query, node: BaseExpression | WhereNode) -> str:
         """Return the SQL of a node of a query, with its parameters in place."""

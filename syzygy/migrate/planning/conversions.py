@@ -342,6 +342,7 @@ class Synchronizer:
         if is_backward:
             return
         conversion_trials.refuse_edited_fields(conversion)
+        conversion_trials.require_storable_backwards(conversion)
         if self._refuse_losses:
             written = self.loader.disk_migrations[owner]
             position = list(written.operations).index(operation)

@@ -212,10 +212,10 @@ def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) 
 
 
 @only_postgresql
-def test_expression_that_fails_on_the_way_back_is_a_loss(books: Books) -> None:
+def test_expression_that_fails_on_the_way_back_is_refused(books: Books) -> None:
     books.deploy("'', 0", a=NUMBER)
     books.add(*convert(NUMBER, F("a"), F("b") * F("b") / F("b")))
-    with pytest.raises(CommandError, match=f"(?s){LOSSY}.*division by zero"):
+    with pytest.raises(CommandError, match=r"(?s)writes would fail.*division by zero"):
         migrate(PRE)
 
 
@@ -645,3 +645,36 @@ def test_review_accepts_a_conversion_in_a_new_model(books: Books) -> None:
     assert not find_diagnostics(check_migrations(), "error")
     migrate(PRE)
     migrate()
+
+
+@only_servers
+@pytest.mark.parametrize("accepts_loss", [False, True])
+@pytest.mark.parametrize("kind", ["text", "number"])
+def test_backwards_has_to_fit_the_old_column(
+    books: Books, kind: str, accepts_loss: bool
+) -> None:
+    if kind == "text":
+        # A cast to the old type would truncate the result to the original value.
+        old, larger = char(2, null=True), char(3, null=True)
+        operations = convert(TEXT, F("a"), Concat("b", Value("!")))
+    else:
+        old, larger = money(4, 2, null=True), money(6, 2, null=True)
+        operations = convert(NUMBER, Cast(F("a") * 100, NUMBER), F("b"))
+    deploy_field(books, old, "'12'")
+    before = schema()
+    books.add(*operations)
+    if accepts_loss:
+        books.project.ignore(LOSSY)
+    with pytest.raises(CommandError, match=r"(?s)writes would fail.*Row 1 of shop_b"):
+        migrate(PRE)
+    assert schema() == before
+    # As the error advises, an earlier rollout makes the old field larger.
+    books.correct(m.AlterField("Book", "a", larger))
+    migrate(PRE)
+    migrate()
+    books.add(*operations)
+    books.project.ignore(LOSSY)
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, b) SELECT 'new', b FROM shop_book")
+    migrate()
+    assert len(set(column("b"))) == 1

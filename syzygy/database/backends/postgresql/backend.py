@@ -360,10 +360,13 @@ class PostgreSQLBackend(Backend):
         types = self._read_column_types(table)
         return [column for column in types if types[column] == "real"]
 
-    def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
+    def find_column_type(self, field: Field) -> str:
         # A column that is older than its model may have another type than its field.
         types = self._read_column_types(field.model._meta.db_table)
-        stored = f"CAST({value} AS {types[str(field.column)]})"
+        return types[str(field.column)]
+
+    def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
+        stored = f"CAST({value} AS {self.find_column_type(field)})"
         return self.sql_is_same.format(column, stored)
 
     def _read_column_types(self, table: str) -> dict[str, str]:
