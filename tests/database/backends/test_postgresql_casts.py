@@ -40,7 +40,7 @@ PRE = "--pre-deploy"
 each_size = pytest.mark.parametrize("is_large", [False, True], ids=["small", "large"])
 
 
-class Sized(Field):  # type: ignore[type-arg]
+class Sized(Field):
     """A field whose column has a type such as char(3)."""
 
     def __init__(self, name_of_type: str, **options: Any) -> None:
