@@ -7,7 +7,7 @@
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 
 from django.db.migrations import AddField
 from django.db.models import AutoField, Field, JSONField
@@ -37,7 +37,7 @@ from syzygy.migrate.steps.resume.progress import ResumeTarget
 from syzygy.migrate.steps.step import Begin, JournalUpdate, MigrationRun, Step
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.drops import Drop
-from syzygy.stages.references import Models, read_mentions
+from syzygy.stages.references import Mentions, Models, read_mentions
 from syzygy.stages.split import get_key
 from syzygy.utils.diagnostics import Diagnostic, Level, as_code, render
 from syzygy.utils.output import name_shell, pluralize, say
@@ -293,7 +293,7 @@ def _find_last_uses(
                 if info.dropped in {(new.model, new.name), (new.model, "")}:
                     uses[new] = subject
         elif uses and subject.is_data_migration and info.is_about_rows:
-            mentions = read_mentions(info, subject.judged, only_copies=True)
+            mentions = _read_mentions(subject)
             uses |= {new: subject for new in uses if mentions.has_drop(new, models)}
     # The old release doesn't use a new model, and writes to a field that is replaced.
     release = subjects[0].judged.new_release
@@ -302,6 +302,12 @@ def _find_last_uses(
         for (model, name, _), subject in uses.items()
         if model not in release.models and (*model, name) not in release.removed
     }
+
+
+def _read_mentions(subject: LintedOperation) -> Mentions:
+    # An app's settings object may name the model, but it also has unrelated words.
+    read = partial(read_mentions, subject.info, subject.judged, only_copies=True)
+    return replace(read(), words=read(reads_objects=False).words)
 
 
 def _find_serial_column(fields: dict[str, Field]) -> str:

@@ -227,11 +227,13 @@ def read_mentions(
     *,
     only_copies: bool = False,
     is_backward: bool = False,
+    reads_objects: bool = True,
 ) -> Mentions:
     """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
 
     ``judged`` is its migration. With ``only_copies``, leave out the SQL statements that
     can't copy a value. With ``is_backward``, read what reverts the operation.
+    Without ``reads_objects``, leave out the classes and instances that the code uses.
     """
     operation = info.operation
     if info.is_sql:
@@ -241,7 +243,7 @@ def read_mentions(
             if not only_copies or statement.search(dynamic_code.COPIES):
                 mentions.add_string(statement.sql)
         return mentions
-    reader = _Reader(get_package(type(judged.migration)))
+    reader = _Reader(get_package(type(judged.migration)), reads_objects=reads_objects)
     other_direction = "code" if is_backward else "reverse_code"
     for name, value in vars(operation).items():
         # Django keeps all arguments once more, for deconstruct().
@@ -285,8 +287,9 @@ class _Reader:
     code even if it is installed.
     """
 
-    def __init__(self, package: str) -> None:
+    def __init__(self, package: str, *, reads_objects: bool = True) -> None:
         self.package = package
+        self.reads_objects = reads_objects
         self.mentions = Mentions()
         # By id(). The values are kept, so that no id is used again.
         self._seen: dict[int, object] = {}
@@ -369,7 +372,7 @@ class _Reader:
                 return [value.__func__, getattr(value, "__self__", None)]
             case FunctionType():
                 return self._read_function(value)
-        return _get_attributes(value)
+        return _get_attributes(value) if self.reads_objects else []
 
     def _read_function(self, function: FunctionType) -> Iterator[object]:
         """Add the names in a function, and yield the values that it uses."""

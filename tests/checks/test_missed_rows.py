@@ -291,6 +291,24 @@ def test_no_warning_if_nothing_fills_the_field(shop: Books, operations: str) -> 
     assert CODE not in migrate()
 
 
+SETTINGS_OBJECT = """
+class Settings:
+    MODEL = "shop.Book"
+    LOOKUP = "slug"
+
+def fill(apps, editor):
+    apps.get_model(Settings.MODEL).objects.update({name}=models.F("title"))
+"""
+
+
+@pytest.mark.parametrize("name", ["slug", "title"])
+def test_settings_object_names_the_model_but_no_field(shop: Books, name: str) -> None:
+    write(shop, 2, f"{ADD}, {PYTHON}", head=SETTINGS_OBJECT.format(name=name))
+    migrate(PRE)
+    insert()
+    assert (CODE in migrate()) == (name == "slug")
+
+
 def test_no_warning_about_a_table_that_the_old_release_lacks(shop: Books) -> None:
     shelf = 'm.CreateModel("Shelf", [("id", models.AutoField(primary_key=True))])'
     fill = "m.RunSQL(\"UPDATE shop_shelf SET slug = 'a'\")"
