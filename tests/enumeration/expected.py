@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass
 
+from tests.enumeration.alphabet import FIELDS
 from tests.enumeration.results import Finding, Kind, Result
 
 
@@ -34,6 +35,7 @@ class Expected:
 # The value of the changed field in the row that the old release inserts.
 OLD_VALUE = r"shop_book\.(f|f_\w+|g|other) of row 108"
 THIS_CENTURY = r"'?20(?!01)\d\d-\d\d-\d\d[ \d:.+]*'?"
+NULLABLE = "|".join(name for name, field in FIELDS.items() if "null=True" in field)
 
 EXPECTED = [
     Expected(
@@ -56,6 +58,30 @@ EXPECTED = [
         kinds={Kind.OLD_ROW},
         cases=r"\w+/\w+/\w+>datetime",
         details=rf"{OLD_VALUE} is {THIS_CENTURY}, not '?2001-02-03 .*",
+    ),
+    Expected(
+        reason="A conversion to a required field stops at an existing NULL.",
+        page="converting.rst",
+        sentence=(
+            "If only the old field or only the new field allows NULL, your expression "
+            "must replace NULL with a value"
+        ),
+        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES},
+        # A field that is added with a default has no NULLs.
+        cases=rf"(?!add/syzygy/\w+default>)\w+/syzygy/({NULLABLE})>\w+",
+        details=(
+            r"(?s).*(the conversion gives NULL for|NOT NULL constraint failed"
+            r"|violates not-null constraint|cannot be null).*"
+        ),
+    ),
+    Expected(
+        reason="Syzygy stops where Django would truncate a value.",
+        page="rare-cases.rst",
+        sentence="Syzygy stops instead, also when it reverts the opposite change.",
+        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES, Kind.UNDO_STOPS},
+        cases=r"\w+/\w+/((uuid\w*|datetime)>char\w+|char\w+>(?!char)\w+)",
+        databases="PostgreSQL",
+        details=r"(?s).*value too long for type character varying.*",
     ),
 ]
 

@@ -8,6 +8,7 @@ from tests.enumeration.comparisons import (
     compare_rows,
     compare_schemas,
     compare_sequences,
+    find_emptier_rows,
     find_lost,
     select_kept,
 )
@@ -77,15 +78,27 @@ class Oracles:
     def judge_migrate(self, run: Run, rows: Sequence[Row]) -> Objections:
         """Oracles 1 to 3, for the last command on tables with these rows."""
         django = self.django.migrate(rows)
-        if run.has_succeeded and django.has_succeeded:
+        if django.has_succeeded and run.has_succeeded:
             yield from self._compare(django.after, run.after, rows)
         elif run.has_succeeded:
-            yield Kind.CHANGES_VALUES, self._find_changed(django.before, run.after)
-            empty = self.django.migrate(())
-            if empty.has_succeeded:
-                yield Kind.SCHEMA, compare_schemas(empty.after, run.after)
-        else:
+            yield from self._judge_success_alone(run, rows)
+        elif django.has_succeeded or not self.original.migrate(rows).has_succeeded:
             yield from self._judge_stop(run, django)
+        elif rows:
+            yield from self._judge_stop(run, self.original.migrate(rows))
+        else:
+            yield Kind.BAD_FILES, run.error
+
+    def _judge_success_alone(self, run: Run, rows: Sequence[Row]) -> Objections:
+        """Judge files that Django can't apply to rows, such as many conversions."""
+        original = self.original.migrate(rows)
+        before = self.django.migrate(rows).before
+        yield Kind.CHANGES_VALUES, self._find_changed(before, run.after)
+        if original.has_succeeded:
+            yield Kind.ROWS, find_emptier_rows(original.after, run.after)
+        empty = self.django.migrate(())
+        if empty.has_succeeded:
+            yield Kind.SCHEMA, compare_schemas(empty.after, run.after)
 
     def _compare(
         self, expected: Snapshot, actual: Snapshot, rows: Sequence[Row]
@@ -122,12 +135,6 @@ class Oracles:
         if not is_clean_refusal(run):
             yield from self.judge_migrate(run, FIRST_ROWS)
 
-    def judge_files(self, run: Run) -> Objections:
-        """Oracle 2, for a ``migrate`` without rows: Syzygy's files are no worse."""
-        fails_too = not run.has_succeeded and not self.django.migrate(()).has_succeeded
-        if fails_too and self.original.migrate(()).has_succeeded:
-            yield Kind.BAD_FILES, run.error
-
     def judge_undo(self, undo: Undo) -> Objections:
         """Oracles 3 and 4, for an undo that has the files of the new release."""
         yield from self._judge_values(undo)
@@ -158,24 +165,22 @@ class Oracles:
             yield Kind.UNDO_SCHEMA, differences
 
     def _classify_stopped_undo(self, last: Run, new_rows: Sequence[Row]) -> Kind:
-        django = self.django.revert(new_rows)
-        if _has_crashed(last, django):
+        reverts = [self.django.revert(new_rows), self.original.revert(new_rows)]
+        djangos = [run for run in reverts if run]
+        if _has_crashed(last, *djangos):
             return Kind.CRASH
-        if django is None or django.has_succeeded:
-            return Kind.UNDO_STOPS
-        original = self.original.revert(new_rows)
-        if original and original.has_succeeded:
+        if any(django.has_succeeded for django in djangos):
             return Kind.UNDO_STOPS
         if new_rows:
             return Kind.UNDO_STOPS_AT_NEW_ROWS
-        return Kind.UNDO_STOPS_LIKE_DJANGO
+        return Kind.UNDO_STOPS_LIKE_DJANGO if djangos else Kind.UNDO_STOPS
 
     def judge_withdrawal(self, undo: Undo) -> Objections:
         """Oracles 3 and 4, for an undo without the files. Their columns stay."""
         yield from self._judge_values(undo)
         [run] = undo.runs
         if not run.has_succeeded:
-            yield Kind.CRASH if _has_crashed(run, None) else Kind.UNDO_STOPS, run.error
+            yield Kind.CRASH if _has_crashed(run) else Kind.UNDO_STOPS, run.error
 
     def _judge_values(self, undo: Undo) -> Objections:
         yield Kind.UNDO_LOSES, undo.find_lost_old_values()
@@ -198,11 +203,9 @@ def is_clean_refusal(run: Run) -> bool:
     return run.report.status is Status.DECLINED and run.before == run.after
 
 
-def _has_crashed(run: Run, django: Run | None) -> bool:
+def _has_crashed(run: Run, *djangos: Run) -> bool:
     """Return whether a command has raised an exception that Django doesn't raise."""
-    if run.report.status is not Status.CRASHED:
-        return False
-    if django is None or django.has_succeeded:
-        return True
-    _, _, message = django.error[0].partition(": ")
-    return message not in run.report.error
+    errors = [django.error[0] for django in djangos if not django.has_succeeded]
+    messages = [error.partition(": ")[2] for error in errors]
+    is_like_django = any(message in run.report.error for message in messages)
+    return run.report.status is Status.CRASHED and not is_like_django

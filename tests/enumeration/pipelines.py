@@ -121,7 +121,6 @@ class Pipelines:
         self.deployment.begin(())
         run = self.deployment.migrate()
         self._add("empty", self.oracles.judge_migrate(run, ()))
-        self._add("empty", self.oracles.judge_files(run))
 
     def run_plain(self) -> None:
         """Run ``migrate`` alone."""
