@@ -342,6 +342,12 @@ def is_third_party(app_label: str) -> bool:
     return _is_in_other_distribution(app_config.path)
 
 
+def is_installed(app_label: str) -> bool:
+    """Return whether an app is among the installed packages, whoever owns it."""
+    app_config = apps.app_configs.get(app_label)
+    return bool(app_config and _INSTALLED.fullmatch(app_config.path))
+
+
 def is_third_party_package(name: str) -> bool:
     """Return the same for a top-level package or module, without importing it."""
     module = sys.modules.get(name)

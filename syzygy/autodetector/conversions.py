@@ -35,6 +35,7 @@ from syzygy.analysis.states import ModelKey, model_key
 from syzygy.analysis.table_changes import is_referenced
 from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.exceptions import Refused
+from syzygy.stages.rules.fields import NO_CAST
 from syzygy.stages.rules.verdicts import ALTER_TYPE, unsafe
 
 _CONVERT_BY_HAND = (
@@ -73,11 +74,13 @@ def _rewrite_alteration(
     model = app_label, model_name
     states = state, _apply_constraint_changes(migration, model, state)
     if all(is_referenced(name, old_field, model, each) for each in states):
-        raise _refuse(
-            operation, "An index, a constraint or a foreign key refers to the field."
+        reason = (
+            "An index, a constraint or a foreign key refers to the field, so "
+            "makemigrations can't write the conversion."
         )
+        raise _refuse(operation, app_label, reason)
     if not can_cast(old_field, operation.field):
-        raise _refuse(operation, "No cast between the two types keeps the values.")
+        raise _refuse(operation, app_label, NO_CAST)
     return _make_conversion(operation, old_field)
 
 
@@ -190,6 +193,6 @@ def _find_dropped_detail(old: Field, new: Field) -> str | None:
     return None
 
 
-def _refuse(operation: Operation, reason: str) -> Refused:
+def _refuse(operation: Operation, app_label: str, reason: str) -> Refused:
     verdict = unsafe(ALTER_TYPE, reason, _CONVERT_BY_HAND)
-    return refuse_changes([diagnose_unsafe(operation, verdict)])
+    return refuse_changes([diagnose_unsafe(operation, verdict, app_label)])

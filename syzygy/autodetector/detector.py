@@ -3,9 +3,16 @@
 from copy import copy
 from enum import IntEnum
 from graphlib import TopologicalSorter
-from typing import Any
+from typing import Any, cast
 
-from django.db.migrations import AddIndex, AlterField, Migration, RemoveIndex
+from django.db.migrations import (
+    AddIndex,
+    AlterField,
+    Migration,
+    RemoveIndex,
+    RenameField,
+    RenameModel,
+)
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.questioner import (
     InteractiveMigrationQuestioner,
@@ -61,19 +68,6 @@ class _Answer(IntEnum):
     QUIT = 1
     PRE_DEPLOY = 2
     POST_DEPLOY = 3
-
-
-_CHOICES = {
-    _Answer.QUIT: "Quit, and change models.py.",
-    _Answer.PRE_DEPLOY: (
-        "Run it before the rollout. "
-        "That is safe only if the old release doesn't use it."
-    ),
-    _Answer.POST_DEPLOY: (
-        "Run it after the rollout. "
-        "That is safe only if the new release doesn't use it until then."
-    ),
-}
 
 
 class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
@@ -182,10 +176,10 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         if verdict.safe:
             return judged
         operation = info.operation
-        answer = self._ask_for_stage(operation, verdict)
+        answer = self._ask_for_stage(info, verdict)
         if answer == _Answer.QUIT:
             # Carry on, so that the error lists all unsafe changes.
-            self.refusals.append(_diagnose_refusal(operation, verdict))
+            self.refusals.append(_diagnose_refusal(info, verdict))
         stage = Stage.POST_DEPLOY
         if answer == _Answer.PRE_DEPLOY:
             stage = Stage.PRE_DEPLOY
@@ -194,18 +188,22 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             verdict=Verdict(DECLARED, stage, "The developer chose this stage."),
         )
 
-    def _ask_for_stage(self, operation: Operation, verdict: Verdict) -> int:
+    def _ask_for_stage(self, info: OperationInfo, verdict: Verdict) -> int:
         """Return the :class:`_Answer` for an unsafe operation.
 
         The answer comes from the terminal, or else from the questioner's defaults.
         """
+        operation = info.operation
         class_name = type(operation).__name__
         questioner = self.questioner
         is_interactive = isinstance(questioner, InteractiveMigrationQuestioner)
         if is_interactive and class_name in _STAGED_OPERATIONS:
-            question = str(diagnose_unsafe(operation, verdict))
-            choices = _get_choices(verdict)
-            answer = internals.ask_for_choice(questioner, question, choices)
+            question = str(diagnose_unsafe(operation, verdict, info.app_label))
+            choices = _get_choices(operation, verdict)
+            try:
+                answer = internals.ask_for_choice(questioner, question, choices)
+            except EOFError:  # There is no terminal, and the question has the refusal.
+                answer = _Answer.QUIT
             if answer == _Answer.QUIT:
                 raise Refused("No migration was written.")
             return answer
@@ -316,28 +314,39 @@ def _sort_by_dependencies(
     return [migrations[key] for key in sorter.static_order()]
 
 
-def _get_choices(verdict: Verdict) -> list[str]:
-    """Return the text of each :class:`_Answer` for an unsafe operation."""
-    choices = dict(_CHOICES)
-    tables = verdict.renamed_tables
-    if tables:
+def _get_choices(operation: Operation, verdict: Verdict) -> list[str]:
+    """Return the text of each :class:`_Answer` for an unsafe operation, in order."""
+    if tables := verdict.renamed_tables:
         before = describe_failure(tables, Stage.PRE_DEPLOY)
         after = describe_failure(tables, Stage.POST_DEPLOY)
-        choices[_Answer.PRE_DEPLOY] = f"Run it before the rollout. {before}"
-        choices[_Answer.POST_DEPLOY] = f"Run it after the rollout. {after}"
-    return list(choices.values())
+    else:
+        name = cast("AlterField", operation).name
+        exception = "unless both releases store it in the same way"
+        before = f"From then on, the old release must not use {name}, {exception}."
+        after = f"Until then, the new release must not use {name}, {exception}."
+    return [
+        "Quit, and follow the advice above.",
+        f"Change the database before the rollout. {before}",
+        f"Change the database after the rollout. {after}",
+    ]
 
 
-def _diagnose_refusal(operation: Operation, verdict: Verdict) -> Diagnostic:
+def _diagnose_refusal(info: OperationInfo, verdict: Verdict) -> Diagnostic:
+    operation = info.operation
     fix = verdict.fix
-    if type(operation).__name__ in _RENAME_QUESTIONS:
+    if isinstance(operation, RenameField | RenameModel):
         # Without a terminal, a removal next to a similar addition is taken for a
         # rename.
+        old, new = operation.old_name, operation.new_name
+        kind, contents = "field", "values"
+        if isinstance(operation, RenameModel):
+            kind, contents = "model", "rows"
         fix += (
-            "\nIf nothing was renamed, run makemigrations twice: "
-            "first add, then remove. That drops the old values."
+            f"\nIf {new} is a new {kind}, put {old} back, and run makemigrations. Then "
+            f"remove {old}, and run makemigrations again. The {contents} of {old} are "
+            "lost."
         )
-    return diagnose_unsafe(operation, verdict._replace(fix=fix))
+    return diagnose_unsafe(operation, verdict._replace(fix=fix), info.app_label)
 
 
 def _with_stage(operation: Operation, stage: Stage) -> Operation:

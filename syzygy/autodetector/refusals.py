@@ -5,18 +5,21 @@ from collections.abc import Iterable
 from django.db.migrations.operations.base import Operation
 
 from syzygy.exceptions import Refused
+from syzygy.stages.file_advice import with_undeployed_case
 from syzygy.stages.rules.verdicts import Verdict
 from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
-def diagnose_unsafe(operation: Operation, verdict: Verdict) -> Diagnostic:
+def diagnose_unsafe(
+    operation: Operation, verdict: Verdict, app_label: str
+) -> Diagnostic:
     """Return the error for a detected operation that is safe in no stage."""
     return Diagnostic(
         Level.ERROR,
         code=verdict.code,
         operation=operation.describe(),
         reason=verdict.reason,
-        advice=verdict.fix,
+        advice=with_undeployed_case(verdict.fix, verdict.code, app_label),
     )
 
 

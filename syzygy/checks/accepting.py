@@ -79,6 +79,8 @@ def find_acceptances(
         is_declared = judged.key in pre_deploy
         # A stage in the file would have no effect next to an override.
         is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
+        if conf.is_installed(migration.app_label):
+            is_editable = False
         needs_override = is_declared and not is_editable
         codes = {finding.code for finding in ignored}
         if needs_override:

@@ -6,10 +6,12 @@ from dataclasses import replace
 from django.db import DatabaseError
 from django.db.migrations import Migration
 
+from syzygy import conf
 from syzygy.analysis.naming import name_operation
 from syzygy.checks.findings import Finding
 from syzygy.checks.registry import check
 from syzygy.checks.source import is_ignored
+from syzygy.checks.third_party import format_ignoring
 from syzygy.database.backends import errors
 from syzygy.database.rows.conversion_trials import Loss, find_losses
 from syzygy.database.rows.conversions import Conversion
@@ -67,6 +69,12 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
     for finding in report_losses(conversion, is_converted=False):
         operation = name_operation(migration.operations[position])
         located = replace(finding, migration=str(migration), operation=operation)
+        if conf.is_third_party(migration.app_label):
+            fix = (
+                "Correct the rows.\nIf these values may be lost, add to the settings:\n"
+                f"{format_ignoring(LOSSY_CONVERSION, [migration])}"
+            )
+            located = replace(located, fix=fix)
         raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 

@@ -6,6 +6,9 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from django.db.migrations import AlterField, CreateModel, Migration
+from django.db.models import Expression, Func, QuerySet, Subquery
+from django.db.models.expressions import RawSQL
+from django.db.models.sql import Query
 
 from syzygy import conf
 from syzygy.analysis.fields import find_model, get_table
@@ -16,31 +19,26 @@ from syzygy.checks.operation import LintedOperation, get_subjects
 from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
 from syzygy.database.backends.base import Backend
+from syzygy.operations import Backfill
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.drops import Drop
-from syzygy.stages.recipes import EXPLAIN
+from syzygy.stages.recipes import CHOOSE_RECIPE, EXPLAIN
 from syzygy.stages.references import Mentions, read_mentions
 from syzygy.stages.reverse_copies import find_refills, find_reversed_code
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
+from syzygy.utils.provenance import get_package
 
 COPY_THEN_DROP = "copy-then-drop"
 SAFE_WAYS_TO_MOVE = (
     "Move the values with a recipe, which says what your code must do:\n"
-    "  - In one rollout with ConvertFields, if SQL on one row converts both ways, and "
-    f'no relation moves: "{EXPLAIN} move".\n'
-    f'  - For any data: "{EXPLAIN} move-in-three-releases".\n'
+    "  - In one rollout with ConvertFields, if SQL can compute each field from the "
+    f'other, and neither is a relation: "{EXPLAIN} move".\n'
+    f'  - In any other case: "{EXPLAIN} move-in-three-releases".\n'
     'To lose nothing, you can also stop the old release, and run "migrate" before you '
     "start the new release. A later drop alone doesn't help."
-)
-WAYS_TO_MOVE = (
-    f"{SAFE_WAYS_TO_MOVE}\n"
-    "If nothing is copied, or no client changes the data, you can run any copy before "
-    "the rollout. What clients write to copied data during the rollout is then lost. "
-    "To accept that, add:\n"
-    f"  # syzygy: ignore[{COPY_THEN_DROP}]"
 )
 
 
@@ -91,6 +89,23 @@ class CopyAndDrop:
         if possible:
             text += f" It may also copy {possible}, because {self.why_unreadable}."
         return text
+
+
+def advise_on_copies(pairs: Sequence[CopyAndDrop]) -> str:
+    """Return the ways to move values, and how to accept a loss, once for all pairs."""
+    copying, dropped = "the data migration", "the dropped data"
+    if len(pairs) == 1:
+        [pair] = pairs
+        copying = str(pair.copy.migration)
+        dropped = format_names(map(str, [*pair.mentioned, *pair.possible]))
+    return (
+        f"{SAFE_WAYS_TO_MOVE}\n"
+        f"If {copying} doesn't copy {dropped}, or if no client changes {dropped} "
+        "during the rollout, you can ignore this error. A copy must then run before "
+        "the rollout, and what clients write to the copied data later is lost. To "
+        "accept that, add this comment above the operation:\n"
+        f"  # syzygy: ignore[{COPY_THEN_DROP}]"
+    )
 
 
 def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDrop]:
@@ -200,13 +215,13 @@ def _is_plausible(use: Use, dropping: LintedOperation) -> bool:
     if not conf.is_third_party(use.subject.migration.app_label):
         return True
     is_own_drop = not conf.is_third_party(dropping.migration.app_label)
-    is_new_app = _is_being_installed(use.subject)
+    is_new_app = is_being_installed(use.subject)
     if use.why_unreadable:
         return not (is_own_drop or is_new_app)
     return not (is_own_drop and is_new_app)
 
 
-def _is_being_installed(subject: LintedOperation) -> bool:
+def is_being_installed(subject: LintedOperation) -> bool:
     """Return whether an operation is of an app that has no tables yet."""
     app_label = subject.migration.app_label
     judged = subject.judged
@@ -245,7 +260,7 @@ def diagnose_possible_copies(
     migrations = set()
     drops = set()
     for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
-        is_data_migration = subject.info.is_about_rows
+        is_data_migration = _may_hide_copy(subject)
         dropped = _name_unreported_drops(subject)
         if not (is_data_migration or dropped):
             continue
@@ -260,7 +275,31 @@ def diagnose_possible_copies(
             f"({format_names(sorted(drops))}). If the data migration copies what is "
             f"dropped, writes during the rollout are lost."
         )
-        yield Diagnostic(Level.WARNING, code=COPY_THEN_DROP, reason=reason)
+        advice = (
+            f"If it copies those values, don't deploy it as it is. {CHOOSE_RECIPE}\n"
+            f'If it doesn\'t, add "# syzygy: ignore[{COPY_THEN_DROP}]" above its '
+            "operation, or list that code in MIGRATION_IGNORED_CHECKS."
+        )
+        yield Diagnostic(
+            Level.WARNING, code=COPY_THEN_DROP, reason=reason, advice=advice
+        )
+
+
+def _may_hide_copy(subject: LintedOperation) -> bool:
+    """Return whether an operation changes rows, and may read more than it names."""
+    backfill = subject.operation
+    if type(backfill) is not Backfill or backfill.from_row or callable(backfill.value):
+        return subject.info.is_about_rows
+    value = backfill.value
+    nodes = value.flatten() if isinstance(value, Expression) else [value]
+    return any(map(_may_read_other_rows, nodes))
+
+
+def _may_read_other_rows(node: object) -> bool:
+    """Return whether a part of a value is a query, or has SQL of the project."""
+    if isinstance(node, Expression) and get_package(type(node)) != "django":
+        return True
+    return type(node) is Func or isinstance(node, Query | QuerySet | RawSQL | Subquery)
 
 
 def _name_unreported_drops(subject: LintedOperation) -> list[str]:

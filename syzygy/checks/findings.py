@@ -103,6 +103,8 @@ class Report:
     referenced_tables: set[str] = field(default_factory=set)
     # A warning for the rollout, if it has both a data migration and a drop.
     possible_copies: list[Diagnostic] = field(default_factory=list)
+    # The names of the checked migrations of third-party apps, which have no summaries.
+    third_party_migrations: list[str] = field(default_factory=list)
 
     @property
     def errors(self) -> list[Finding]:

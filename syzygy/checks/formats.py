@@ -20,7 +20,8 @@ def as_text(report: Report) -> str:
     paragraphs = [*render(_get_notes(report)), *describe_by_cause(report.findings)]
     if report.acceptances:
         paragraphs.append(str(offer_acceptances(report.acceptances)))
-    migrations = pluralize(len(report.summaries), "migration")
+    count = len(report.summaries) + len(report.third_party_migrations)
+    migrations = pluralize(count, "migration")
     errors = pluralize(len(describe_by_cause(report.errors)), "error")
     warnings = pluralize(len(describe_by_cause(report.warnings)), "warning")
     totals = f"{migrations} checked. {errors}, {warnings}."

@@ -9,6 +9,7 @@ from syzygy.stages.classifier import (
     Refusal,
     find_first_part,
 )
+from syzygy.stages.file_advice import with_installed_case
 from syzygy.stages.ordering import can_swap
 from syzygy.stages.recipes import CHOOSE_RECIPE, IMPORT_STAGE
 from syzygy.stages.rules.verdicts import OPAQUE, PREPARE, UNKNOWN, Trait
@@ -24,7 +25,7 @@ def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> str:
     """Return the fix for a migration of the project for which no stage is safe."""
     is_mixed = refusal.position is None and Trait.MIXED in refusal.verdict.traits
     if is_mixed and not judged.migration.replaces:
-        return _advise_on_split(judged)
+        return with_installed_case(_advise_on_split(judged), judged.migration.app_label)
     return refusal.verdict.fix
 
 

@@ -53,7 +53,8 @@ from syzygy.utils.diagnostics import Diagnostic
 
 THIRD_PARTY = "third-party"
 _UPGRADE_IN_WINDOW = (
-    "If a release uses what it changes, upgrade the app in a maintenance window."
+    "If your site uses the tables that the migration changes, upgrade the app in a "
+    "maintenance window."
 )
 _ONE_FOR_EACH_FIX = {"long-lock", "undeclared-stage"}
 
@@ -89,6 +90,11 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = locks.read_steps(planner)
         review.report.findings.extend(_review_third_party(planner))
+        review.report.third_party_migrations.extend(
+            str(judged.migration)
+            for judged in planner.schedule.judged
+            if conf.is_third_party(judged.migration.app_label)
+        )
     report = review.run(checked, each_alone=False)
     # After "migrate --pre-deploy", the new fields of a conversion are applied already.
     if has_old_release and not report.errors and not Journal(connection).get_open():

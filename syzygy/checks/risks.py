@@ -110,7 +110,7 @@ def _find_risks_of_stage(
     if verdict.code != FALLBACK:
         yield from _find_renames(schedule, judged)
         return
-    reason = f"It runs {verdict.stage} by a fallback in the settings."
+    reason = f"It runs {verdict.stage}, which is the fallback for such a migration."
     if not schedule.is_backward:
         failure = describe_failing_release([judged], cast("Stage", verdict.stage))
         reason = f"{reason} {failure}".strip()
@@ -175,9 +175,9 @@ def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
             code=CONSTRAINT_GAP,
             location=str(judged.migration),
             reason=(
-                f"It restricts {format_names(names)}, which an earlier operation "
-                f"relaxes. For a time, {format_names(tables)} may accept rows that "
-                "both releases forbid."
+                f"An earlier operation removes a restriction of {format_names(names)}, "
+                "and this migration restores it. In between, "
+                f"{format_names(tables)} may accept rows that both releases forbid."
             ),
         )
 
@@ -222,18 +222,32 @@ def _find_missed_rows(
             preparing, target = preparation
             pairs.setdefault((preparing, subject.migration), {})[subject] = target
     for (preparing, restricting), targets in pairs.items():
-        reason = (
-            f"It restricts {format_names(map(str, targets.values()))} after the "
-            f"rollout. {preparing} may prepare the rows before the rollout, and misses "
-            "those that the old release writes later."
-        )
         yield Diagnostic(
             Level.WARNING,
             'Rows that the old release writes may stop "migrate".',
             location=str(restricting),
-            reason=reason,
+            reason=_describe_missed_rows(preparing, list(targets.values())),
             advice=_advise_on_rows(list(targets), get_state()),
         )
+
+
+def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
+    """Return which rows violate the fields that become required, and the models."""
+    sentences = []
+    if fields := format_names(str(each) for each in targets if each.field):
+        sentences.append(
+            f"After the rollout, NULL is no longer allowed in {fields}. Rows that the "
+            "old release inserts may have NULL there."
+        )
+    if models := format_names(str(each) for each in targets if not each.field):
+        sentences.append(
+            f"After the rollout, a stricter constraint or type applies to {models}. "
+            "Rows that the old release writes may violate it."
+        )
+    sentences.append(
+        f"{preparing} runs before the rollout, so it can't correct those rows."
+    )
+    return " ".join(sentences)
 
 
 def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> str:

@@ -4,23 +4,18 @@ from collections.abc import Iterator, Sequence
 
 from syzygy import conf
 from syzygy.analysis.naming import name_operation
+from syzygy.checks.copies import is_being_installed
 from syzygy.checks.operation import LintedOperation
-from syzygy.checks.per_operation.data import UNDECLARED_STAGE, lacks_stage
+from syzygy.checks.per_operation.data import CONSEQUENCES, UNDECLARED_STAGE, lacks_stage
 from syzygy.checks.per_operation.limits import (
     RENAME_CONTENT_TYPE,
     check_rename_content_type,
 )
 from syzygy.checks.source import is_ignored
-from syzygy.constants import Stage
 from syzygy.stages.recipes import CHOOSE_RECIPE
 from syzygy.stages.references import read_mentions
 from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
-
-_CONSEQUENCES = {
-    Stage.PRE_DEPLOY: "It runs now, and misses what the old release writes later.",
-    Stage.POST_DEPLOY: "It runs later, so the new release starts on uncorrected rows.",
-}
 
 
 def diagnose_own_data_migrations(
@@ -33,7 +28,7 @@ def diagnose_own_data_migrations(
             code=UNDECLARED_STAGE,
             location=name,
             operation=name_operation(subject.operation),
-            reason=_CONSEQUENCES[subject.stage],
+            reason=CONSEQUENCES[subject.stage],
             advice=CHOOSE_RECIPE,
         )
 
@@ -80,12 +75,17 @@ def _may_use_old_tables(subject: LintedOperation) -> bool:
         model for model in judged.models if mentions.has_model(model, judged.models)
     }
     old_models = judged.models.keys() - judged.new_release.models
+    if is_being_installed(subject) and conf.is_third_party(subject.migration.app_label):
+        # Its own tables are empty, so their relations lead to no existing row.
+        is_named = any(
+            mentions.has_full_name(each, judged.models) for each in old_models
+        )
+        return is_named and not mentions.why_unreadable
     if used & old_models:
         return True
     # Code that Syzygy can't read may use any table of its app.
     is_unknown = bool(mentions.why_unreadable) or not used
-    old_app_labels = {app_label for app_label, _ in old_models}
-    return is_unknown and subject.migration.app_label in old_app_labels
+    return is_unknown and not is_being_installed(subject)
 
 
 def diagnose_renamed_models(

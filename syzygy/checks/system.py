@@ -57,8 +57,9 @@ def check_stages(
     A mixed migration has both pre-deploy and post-deploy operations.
     This check skips third-party apps, and the migrations up to the baseline.
 
-    W014: a migration declares a stage in which it breaks a release. The declaration
-    decides. The comment that ``check_migrations`` accepts also silences this warning.
+    W014: a migration declares a stage in which it breaks a release. Syzygy uses the
+    declared stage anyway. To silence the warning, add a comment with its code to the
+    file, such as ``# syzygy: ignore[wrong-stage]``.
 
     E004: a migration has a ``Backfill``, and doesn't set ``atomic = False``.
 

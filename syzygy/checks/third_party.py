@@ -1,7 +1,7 @@
 """Refuse a copy in files that the project can't edit, and say how to go on."""
 
 import json
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
@@ -159,11 +159,7 @@ def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
 
 
 def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
-    codes = {}
-    for pair in pairs:
-        ignored = conf.get_ignored_codes(*pair.drop.judged.key) | {COPY_THEN_DROP}
-        codes[str(pair.drop.migration)] = json.dumps(sorted(ignored))
-    setting = _format_setting("MIGRATION_IGNORED_CHECKS", codes)
+    setting = format_ignoring(COPY_THEN_DROP, [pair.drop.migration for pair in pairs])
     if any(_misses_source(pair, schedule) for pair in pairs):
         return (
             "A real copy would run after its drop, and all its data would be lost. "
@@ -180,8 +176,9 @@ def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
     if breaking:
         price += f" Requests may still fail because of {format_names(breaking)}."
     return (
-        "If nothing is copied, or no client changes the data, you can ignore the "
-        f"error. {price} To accept that, add to the settings:\n"
+        "If the data migration doesn't copy the dropped data, or if no client changes "
+        "that data during the rollout, you can ignore the error. "
+        f"{price} To accept that, add to the settings:\n"
         f"{setting}"
     )
 
@@ -191,6 +188,15 @@ def _misses_source(pair: CopyAndDrop, schedule: Schedule) -> bool:
     if _is_running(pair.copy, schedule):
         return pair.is_drop_first and _is_running(pair.drop, schedule)
     return pair.is_drop_first or _is_running(pair.drop, schedule)
+
+
+def format_ignoring(code: str, migrations: Iterable[Migration]) -> str:
+    """Return the lines for the settings that ignore a finding in these migrations."""
+    entries = {}
+    for migration in migrations:
+        ignored = conf.get_ignored_codes(migration.app_label, migration.name) | {code}
+        entries[str(migration)] = json.dumps(sorted(ignored))
+    return _format_setting("MIGRATION_IGNORED_CHECKS", entries)
 
 
 def _format_setting(name: str, entries: Mapping[str, str]) -> str:

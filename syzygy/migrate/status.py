@@ -25,7 +25,12 @@ from syzygy.database.journal.tables import TolerantJournal
 from syzygy.migrate.planning.guards import rewritten_history
 from syzygy.migrate.reversals import find_first_stages, find_second_stages
 from syzygy.utils.diagnostics import Diagnostic, Level, render
-from syzygy.utils.output import format_database_options, pluralize
+from syzygy.utils.output import (
+    format_database_options,
+    format_migration,
+    format_names,
+    pluralize,
+)
 
 _DESCRIPTIONS = {
     Status.EXPANDING: '"migrate --pre-deploy" has begun, and has not succeeded yet',
@@ -63,7 +68,7 @@ class StatusReport:
     # Syzygy, or no version writes them.
     unreadable: list[str]
     malformed: list[str]
-    # What to do about the entries that no migration will end, if there are any.
+    # What to do about the entries that this release can't end, if there are any.
     stranded: str = ""
     # Why ``lock_holder`` is unknown, if it is.
     lock_problem: str = ""
@@ -112,8 +117,8 @@ class StatusReport:
         if self.temporary:
             return (
                 "Temporary changes are left over. If rows violate the models, correct "
-                "them. Then name the last migration of the app: "
-                f"migrate APP NAME{option}"
+                "those rows. Then run this command, in which NAME is the last "
+                f"migration of the app: migrate APP NAME{option}"
             )
         return "Nothing."
 
@@ -165,10 +170,25 @@ def read_status(connection: BaseDatabaseWrapper) -> StatusReport:
     history = History(connection)
     stranded = rewritten_history.find_stranded(history)
     if not stranded:
-        return report
+        return replace(report, stranded=_describe_withdrawn(report, history))
     warning = rewritten_history.diagnose_stranded(history.loader, stranded)
     advice = f"{warning.headline} {warning.reason} {warning.advice}"
     return replace(report, stranded=advice)
+
+
+def _describe_withdrawn(report: StatusReport, history: History) -> str:
+    """Return why the leftovers stay if only another release can end them, or ""."""
+    withdrawn = report.applied - history.loader.get_known()
+    owners = {entry.owner for entry in report.temporary}
+    if not owners <= withdrawn:
+        return ""
+    changes = format_names(entry.describe() for entry in report.temporary)
+    migrations = format_names(map(format_migration, sorted(owners)))
+    return (
+        f"Nothing, with this release. Temporary changes stay ({changes}), because a "
+        f"withdrawn release has applied {migrations}. Only the code of that release "
+        'can revert its migrations: see "Withdrawing a release" in the documentation.'
+    )
 
 
 def _find_postponed(

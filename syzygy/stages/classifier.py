@@ -36,6 +36,7 @@ from syzygy.analysis.table_changes import AlteredColumn, TableChange, find_table
 from syzygy.constants import Stage
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.drops import Drop, find_drops
+from syzygy.stages.file_advice import advise_on_file
 from syzygy.stages.new_release import FieldKey, NewRelease
 from syzygy.stages.old_release import OldRelease
 from syzygy.stages.ordering import can_swap
@@ -59,17 +60,6 @@ from syzygy.stages.rules.verdicts import (
     unsafe,
 )
 from syzygy.stages.stops import refuse_postponed_stop
-from syzygy.utils.diagnostics import split_advice
-
-_REPLACE_FILES = (
-    "A fix in models.py doesn't change a migration that exists. Unless it is "
-    "deployed:\n"
-    "  1. If your own database has applied it, revert all migrations whose files you "
-    "delete.\n"
-    "  2. Delete its file, and those that depend on it. Keep a copy of anything that "
-    "was written by hand.\n"
-    "  3. Run makemigrations."
-)
 
 
 class Refusal(NamedTuple):
@@ -574,40 +564,6 @@ def _explain_refusals(
         return
     if combine_verdicts(safe_operations) is None:
         yield Refusal(_explain_conflict(migration, operations))
-
-
-def advise_on_file(
-    verdict: Verdict, migration: Migration, similar: Sequence[Verdict] = ()
-) -> str:
-    """Return the fix for an unsafe operation that is already in a migration's file.
-
-    The rules word most fixes for ``makemigrations``, which hasn't written a file yet.
-    The steps include the edits for ``similar`` verdicts on the same file.
-    """
-    app_label = migration.app_label
-    if Trait.FIXED_IN_FILE in verdict.traits or conf.is_third_party(app_label):
-        return verdict.fix
-    if Trait.NAME_TAKEN in verdict.traits:
-        # Its fixes are alternatives, and the removal may be in an earlier file.
-        return f"{verdict.fix}\n{_REPLACE_FILES}"
-    earlier = [name for label, name in migration.dependencies if label == app_label]
-    target = min(earlier, default="zero")
-    steps = [
-        f'If your own database has applied it, run "migrate {app_label} {target}".',
-        "Delete its file, and those that depend on it. Keep a copy of anything that "
-        "was written by hand.",
-    ]
-    for fix in dict.fromkeys(each.fix for each in [*similar, verdict]):
-        edit, _ = split_advice(fix)
-        steps.append(edit)
-    steps.append("Run makemigrations.")
-    goal = "Replace the migration"
-    if verdict.renamed_tables:
-        goal = "Keep the name in the database"
-    lines = [f"{goal}. Unless the file is deployed:"]
-    lines += [f"  {number}. {step}" for number, step in enumerate(steps, start=1)]
-    _, notes = split_advice(verdict.fix)
-    return "\n".join([*lines, *notes])
 
 
 def _explain_conflict(

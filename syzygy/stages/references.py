@@ -109,6 +109,11 @@ class Mentions:
             pending |= set(self._find_origins(current, models)) - visited
         return False
 
+    def has_full_name(self, model: ModelKey, models: Models) -> bool:
+        """Return whether a model is named with its app, or by its table."""
+        has_label = ".".join(model) in self.strings or self.strings.issuperset(model)
+        return has_label or self._has_word(get_table(model, models))
+
     def may_hide_use(self, model: ModelKey, models: Models) -> bool:
         """Return whether the code may use a model's fields without mentioning them."""
         if self.reach is Reach.ALL_MODELS:

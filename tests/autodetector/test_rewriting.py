@@ -422,7 +422,7 @@ def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
     [db_column] = re.findall(r'add db_column="(\w+)" to pages', hint)
     models = get_models({"Book.pages": IntegerField(null=True, db_column=db_column)})
 
-    [command] = re.findall(r'"(migrate .*?)"', hint)
+    [command] = re.findall(r'applied it, run "(migrate .*?)"', hint)
     run_and_reload(*command.split())
     assert "Delete its file, and those that depend on it" in hint
     books.project.path("shop", "0002_step").unlink()

@@ -55,7 +55,7 @@ def test_undeclared_stage_gets_both_stages_and_no_guess(
     write(shop, 2, operations, head=define("Book.objects.update(size=1)"))
     report = check_migrations()
     assert find_diagnostics(report, "warning", "undeclared-stage")
-    assert "may miss or overwrite" in report
+    assert "misses the rows that the old release writes later" in report
     assert report.index(POINTER) < report.index("stage = ")
     assert re.findall(r"stage = Stage\.(\w+)", report) == ["PRE_DEPLOY", "POST_DEPLOY"]
     assert not re.search("Backfill|where", report)

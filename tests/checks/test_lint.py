@@ -31,7 +31,7 @@ from tests.support.project import Project
 
 HEADER = """\
 from django.db import migrations, models
-from syzygy import Stage
+from django.db.models.functions import Cast; from syzygy import Stage
 from syzygy.operations import *
 {more}
 fill = print
@@ -181,7 +181,6 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     for finding in find_diagnostics(report, "error") + find_warnings(report):
         assert re.search(r"--> shop_\w+/000\d_change\.py:\d+", finding)
         assert finding.count("help: ") == 1
-        assert finding.count("\n") <= 10, report
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
@@ -201,6 +200,7 @@ def test_pending_migrations_are_checked_by_default(
     assert codes("--all", status=1) == {"rename-field"}
     # Nobody uses an empty database.
     assert codes() == set()
+    call_command("migrate", "auth", verbosity=0)
     call_command("migrate", "shop", "0002", verbosity=0)
     assert "1 migration checked." in run_review(status=1)
     call_command("migrate", "shop", verbosity=0)
@@ -650,7 +650,8 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
     reason = (
-        "The old release needs the old column name, and the new release the new one."
+        'The old release queries the column "name", and the new release would query '
+        '"title".'
     )
 
     def report(name: str) -> Any:

@@ -54,7 +54,7 @@ def test_one_line_names_both(books: Books, files: Files) -> None:
     assert "0 errors" in report
     assert not find_warnings(report, "copy-then-drop")
     [note] = find_diagnostics(report, "note", "copy-then-drop")
-    _, line = note.splitlines()
+    _, line, *_ = note.splitlines()
     assert LINE in line
     assert "shop.0003_step" in line
     assert "shop.book.pages" in line

@@ -451,7 +451,7 @@ def test_query_of_the_warning_finds_the_rows_to_correct(
     write(shop, 2, 'm.RunSQL("UPDATE shop_book SET pages = id", "")')
     write(shop, 3, restriction)
     output = migrate("--pre-deploy")
-    assert "shop.0002_step may prepare the rows before the rollout" in output
+    assert "shop.0002_step runs before the rollout, so it can't correct" in output
     [sql] = find_queries(output)
     assert not query(sql)
     execute(f"INSERT INTO shop_book (title, pages) VALUES ('a', {values})")
@@ -465,7 +465,7 @@ def test_index_by_sql_gets_no_guessed_query(shop: Books) -> None:
     write(shop, 2, 'm.RunSQL("DELETE FROM shop_book WHERE id > 1", "")')
     write(shop, 3, 'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")')
     output = migrate("--pre-deploy")
-    assert "shop.0002_step may prepare the rows" in output
+    assert "shop.0002_step runs before the rollout, so it can't correct" in output
     assert "SELECT" not in output
 
 

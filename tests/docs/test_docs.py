@@ -108,3 +108,9 @@ def test_generated_text_is_up_to_date() -> None:
         check=False,
     )
     assert result.returncode == 0, result.stderr
+
+
+def test_readme_begins_with_a_diagnostic_and_the_two_commands() -> None:
+    lines = (ROOT / "README.rst").read_text().splitlines()
+    assert "error[" in "".join(lines[:60])
+    assert "python manage.py migrate  " in "".join(lines[:80])

@@ -27,13 +27,22 @@ UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
 AT_80_COLUMNS = """\
 error[rename-field]: Renaming a field breaks one of the releases.
   --> FILE:8: Rename field title on book to name
-    The old release needs the old column name, and the new release the new one.
+    The old release queries the column "title", and the new release would query
+    "name".
     help: Keep the name in the database. Unless the file is deployed:
           1. If your own database has applied it, run "migrate shop 0001_step".
           2. Delete its file, and those that depend on it. Keep a copy of
              anything that was written by hand.
           3. In models.py, add db_column="title" to name.
           4. Run makemigrations.
+    note: If the field isn't deployed yet, replace the migration that adds it
+          instead:
+          1. If your own database has applied that migration, run
+             "migrate shop NAME" with the name of the previous migration.
+          2. If it is the last migration of the app, run
+             "makemigrations --update".
+          3. Otherwise delete its file and those that depend on it, and run
+             makemigrations. Keep a copy of anything that was written by hand.
     note: To rename the column too, see "Rename a field" in the documentation.
 
 note: You can deploy without a fix, at this price:
@@ -65,7 +74,7 @@ def test_terminal_wraps_what_a_log_has_in_whole_lines(shop: Books) -> None:
     screen = print_to(Screen(), "check_migrations", "--no-color")
     assert screen == AT_80_COLUMNS.replace("FILE", "0002_step.py")
     log = check_migrations()
-    assert log == re.sub(r"\n {13}", " ", screen)
+    assert log == re.sub(r'\n( {13}| {10}(?=instead)| {4}(?="))', " ", screen)
     assert find_diagnostics(refusal()) == find_diagnostics(log)
     assert find_codes(log, "error") == ["rename-field"]
     assert len(find_diagnostics(log, "note")) == 1

@@ -78,7 +78,7 @@ def test_stage_that_was_asked_for_runs(
         ("backfill", {"enqueue": ""}),
         ("check_migrations", {"since": "HEAD", "all": True}),
         ("check_migrations", {"format": "xml"}),
-        ("check_migrations", {"explain": True}),
+        ("check_migrations", {"explain": ["long-lock"]}),
         ("rehearse", {"since": True}),
         ("rehearse", {"revert": "0"}),
         ("makemigrations", {"disable_syzygy": "false"}),

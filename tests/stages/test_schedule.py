@@ -477,7 +477,7 @@ REUSE_TABLE = m.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
         (
             m.RenameField("Book", "rank", "place"),
             m.AddField("Book", "rank", char(null=True)),
-            "another field of this name",
+            "also removes a field",
         ),
     ],
     ids=["deleted", "deleted-from-the-state", "renamed"],

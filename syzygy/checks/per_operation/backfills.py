@@ -109,7 +109,10 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     operation = _get_alteration_without_backfill(subject)
     if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
         return
-    reason = "The migration fails on rows that the old release has inserted with NULL."
+    reason = (
+        f"{operation.name} becomes NOT NULL after the rollout. The old release doesn't "
+        "know the field, so the rows that it inserts have NULL there."
+    )
     fix = _suggest_backfill(operation, goal="Backfill the field")
     yield Finding(reason, fix, is_error=True)
 
@@ -210,10 +213,11 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
         fix = (
             "Give each row its own value:\n"
             f"  1. Give {name} null=True and no default in its AddField.\n"
-            "  2. In the next migration, with atomic = False, use syzygy.operations:\n"
+            "  2. Fill it in the next migration, with atomic = False. Import Backfill "
+            "from syzygy.operations:\n"
             f'       Backfill("{model_name}", "{name}", from_row=...)\n'
-            f"  3. Give {name} the options of the model with an AlterField, and add "
-            "the constraint.\n"
+            f"  3. In a third migration, give {name} its final options with an "
+            "AlterField, and add the constraint.\n"
             f'"{EXPLAIN} initialize" says what your code must do.\n'
             f'If {exception}, add "# syzygy: ignore[shared-key]".'
         )
@@ -342,7 +346,7 @@ def _get_alteration_without_backfill(subject: LintedOperation) -> AlterField | N
 
 def _suggest_backfill(operation: AlterField, goal: str) -> str:
     return (
-        f"{goal} in an earlier migration that has atomic = False, with "
+        f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
         "syzygy.operations:\n"
         f'  Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
         f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '

@@ -3,12 +3,12 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from django.db.migrations import CreateModel
+from django.db.migrations import CreateModel, Migration
 
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.copies import (
     COPY_THEN_DROP,
-    WAYS_TO_MOVE,
+    advise_on_copies,
     find_copies_and_drops,
     find_lost_copies,
 )
@@ -16,9 +16,10 @@ from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
 from syzygy.checks.saves import saves_loaded_rows
+from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
 from syzygy.stages.recipes import (
-    EXPLAIN_RECIPES,
+    CHOOSE_RECIPE,
     IMPORT_STAGE,
 )
 from syzygy.stages.references import read_mentions
@@ -30,12 +31,24 @@ from syzygy.stages.rules.verdicts import (
 )
 
 UNDECLARED_STAGE = "undeclared-stage"
-_STAGES_BY_PURPOSE = (
-    "  - To copy, fill or rewrite rows that clients write, no stage is enough. Follow "
-    f'a recipe: "{EXPLAIN_RECIPES}".\n'
-    "  - To create fixed rows, or a view:     stage = Stage.PRE_DEPLOY\n"
-    "  - To drop, or to prepare a constraint: stage = Stage.POST_DEPLOY"
+_CHOOSE_BY_PURPOSE = (
+    "What does the data migration do?\n"
+    "  - It copies, fills or rewrites rows that clients write. No stage is enough for "
+    f"that. {CHOOSE_RECIPE}\n"
+    "  - It creates fixed rows, or a view. Add to its class: stage = Stage.PRE_DEPLOY\n"
+    "  - It drops something, or prepares rows for a constraint. Add to its class: "
+    "stage = Stage.POST_DEPLOY\n"
+    f"{IMPORT_STAGE}"
 )
+CONSEQUENCES = {
+    Stage.PRE_DEPLOY: (
+        "It runs before the rollout, so it misses the rows that the old release writes "
+        "later."
+    ),
+    Stage.POST_DEPLOY: (
+        "It runs after the rollout, so the new release starts on uncorrected rows."
+    ),
+}
 _VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
 
 
@@ -88,12 +101,17 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
         return  # That error names the recipes.
     if _only_seeds_new_models(subject, old_models):
         return
-    stage = judged.verdict.stage or subject.verdict.stage
-    reason = f"It runs {stage}. Either stage may miss or overwrite clients' writes."
-    if subject.verdict.code == PREPARE.code:
-        reason += " The new release starts on uncorrected rows."
-    yield Finding(
-        reason, f"Choose by its purpose. {IMPORT_STAGE}\n{_STAGES_BY_PURPOSE}"
+    if _is_reported_later(subject):
+        return
+    yield Finding(CONSEQUENCES[subject.stage], _CHOOSE_BY_PURPOSE)
+
+
+def _is_reported_later(subject: LintedOperation) -> bool:
+    """Return whether the next migration gets an error about the same missing stage."""
+    return any(
+        _find_undeclared_preparation(later) is subject.migration
+        and not is_ignored(UNDECLARED_STAGE, later.migration, later.position)
+        for later in subject.rollout[len(subject.earlier) :]
     )
 
 
@@ -114,33 +132,35 @@ def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) 
 
 
 def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Finding]:
-    """Report a data migration that declares no stage.
+    if previous := _find_undeclared_preparation(subject):
+        reason = (
+            f"The data migration {previous} declares no stage, so it runs before the "
+            "rollout. If it prepares rows for this operation, it misses the rows that "
+            "the old release writes later."
+        )
+        yield Finding(reason, _CHOOSE_BY_PURPOSE, is_error=True)
 
-    The migration is reported if it may prepare rows for this post-deploy operation.
+
+def _find_undeclared_preparation(subject: LintedOperation) -> Migration | None:
+    """Return the previous migration if it is a data migration without a stage.
+
+    It only counts if it may prepare rows for this post-deploy operation.
     """
     if subject.model is None or not subject.table:
-        return
+        return None
     if subject.verdict.required_stage is not Stage.POST_DEPLOY:
-        return
+        return None
     previous = _find_last_operation_of_previous_migration(subject)
     if previous is None:
-        return
+        return None
     is_data_migration = previous.verdict.code == OPAQUE.code
     if not is_data_migration or previous.judged.verdict.is_declared:
-        return
+        return None
     if not _may_prepare_for(previous, subject, subject.model):
-        return
+        return None
     if any(find_lost_copies(subject, drop) for drop in subject.drops):
-        return  # No stage would help, as report_copies() says.
-    reason = (
-        f"{previous.migration} declares no stage, so it runs before the rollout. It "
-        "may prepare rows for this operation, and misses later writes."
-    )
-    fix = (
-        f"Choose by the purpose of {previous.migration}. {IMPORT_STAGE}\n"
-        f"{_STAGES_BY_PURPOSE}"
-    )
-    yield Finding(reason, fix, is_error=True)
+        return None  # No stage would help, as report_copies() says.
+    return previous.migration
 
 
 def _may_prepare_for(
@@ -217,17 +237,20 @@ def report_copies(
             migrations.RemoveField("product", "sku"),
         ]
     """
-    for pair in find_copies_and_drops(subjects):
+    pairs = find_copies_and_drops(subjects)
+    for pair in pairs:
         reason = pair.describe()
         if pair.is_drop_first:
             reason += (
                 " Even with downtime, the drop would come first, so make it depend on "
                 "the copy."
             )
-        yield (
-            pair.drop,
-            Finding(reason, WAYS_TO_MOVE, is_error=True, code=COPY_THEN_DROP),
+        reason += (
+            "\nA copy before the rollout misses what the old release writes later. A "
+            "copy after the rollout overwrites what the new release has written."
         )
+        fix = advise_on_copies(pairs)
+        yield pair.drop, Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
 
 
 @check("stale-save")
@@ -257,11 +280,16 @@ def check_stale_save(subject: LintedOperation) -> Iterator[Finding]:
         operations = [Backfill("product", "name", from_row=clean, where=models.Q())]
     """
     if saves_loaded_rows(subject):
-        reason = "It writes all fields of a loaded row, and inserts deleted rows again."
+        reason = (
+            "The code loads a row, and save() writes all its fields back. That undoes "
+            "what a client has changed in between, and inserts the row again if a "
+            "client has deleted it."
+        )
         fix = (
             "Use update() with F(), load the rows with select_for_update() in a "
             "transaction, or use Backfill for a single field.\n"
-            "update_fields doesn't protect a value that is computed from itself."
+            "save(update_fields=...) isn't enough if you compute a field's new value "
+            "from its old value."
         )
         yield Finding(reason, fix)
 
@@ -292,7 +320,7 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
     if subject.operation.reversible:
         return
     yield Finding(
-        reason="",
+        reason="The operation has no reverse, so Django can't revert its migration.",
         fix=(
             "Give the operation a reverse. If there is nothing to revert, add:\n"
             f"  {argument}"

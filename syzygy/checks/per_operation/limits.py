@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+import django
 from django.apps import apps
 from django.db.migrations import RenameModel
 from django.db.models import ForeignKey
@@ -21,9 +22,12 @@ RENAME_CONTENT_TYPE = "rename-content-type"
 def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
     """Django renames the model's content type, which the old release looks up by name.
 
-    For the rest of the rollout, users of the old release lose their permissions on the
-    model, and the old release can't follow generic relations to it. The generic
-    relations that the old release creates meanwhile stay broken after the rollout.
+    For the rest of the rollout, the old release can't follow generic relations to the
+    model. The generic relations that it creates meanwhile stay broken for good.
+
+    Django 6.1 also renames the model's permissions, so users lose them in the old
+    release. Earlier versions create new permissions instead. Users then lack those in
+    the new release, also after ``migrate``, until you grant them.
 
     Bad, even if the table keeps its name::
 
@@ -41,12 +45,26 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
         return
     if not apps.is_installed("django.contrib.contenttypes"):
         return
+    if django.VERSION >= (6, 1):
+        permissions = (
+            "Django renames the model's permissions, so users lose them in the old "
+            "release."
+        )
+    else:
+        permissions = (
+            "Django doesn't rename the model's permissions, so users lose them in the "
+            'new release, also after "migrate".'
+        )
     yield Finding(
         reason=(
-            "The old release loses the model's permissions and generic relations. The "
-            "generic relations that it creates meanwhile stay broken for good."
+            f"{permissions}\n"
+            "The old release can't follow generic relations to the model, and those "
+            "that it creates during the rollout stay broken for good."
         ),
-        fix="If the old release needs them, keep the class name, and set verbose_name.",
+        fix=(
+            "If you use the model's permissions or generic relations, keep the class "
+            "name, and set verbose_name."
+        ),
     )
 
 
@@ -75,7 +93,10 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
         is_deleted = get_table(drop.model, judged.models) in judged.new_release.tables
         if subject.stage is Stage.POST_DEPLOY and not is_deleted:
             yield Finding(
-                reason=f"The old release can't follow {drop} in new rows: it is NULL.",
+                reason=(
+                    f"The new release inserts rows with NULL in {drop}. If the old "
+                    "release follows the key of such a row, it gets DoesNotExist."
+                ),
                 fix=(
                     "If the old release reads the key, first deploy a release that "
                     "writes the key but doesn't read it.\n"

@@ -9,7 +9,7 @@ from syzygy.checks.operation import LintedOperation
 from syzygy.checks.registry import check
 from syzygy.checks.source import is_ignored
 from syzygy.constants import Stage
-from syzygy.stages.classifier import advise_on_file
+from syzygy.stages.file_advice import advise_on_file
 from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.verdicts import (
     ALTER_TYPE,
@@ -20,6 +20,7 @@ from syzygy.stages.rules.verdicts import (
     Verdict,
     describe_failure,
 )
+from syzygy.utils.output import format_database_options
 
 # The kinds of DDLAction that can make the database reject writes of the old release.
 RESTRICTING_SQL = {
@@ -53,9 +54,10 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
     # Only a fallback setting gives a stage to a migration that is unsafe and declares
     # none.
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
+    options = format_database_options(subject.backend.connection.alias)
     yield Finding(
         reason=verdict.reason,
-        fix=advise_on_file(verdict, subject.migration, _find_similar(subject)),
+        fix=advise_on_file(verdict, subject.migration, _find_similar(subject), options),
         is_error=not has_fallback,
         code=verdict.code,
     )
@@ -107,8 +109,8 @@ def check_wrong_stage(subject: LintedOperation) -> Iterator[Finding]:
     This includes pre-deploy SQL that adds a restriction which the old release may
     violate.
 
-    A declared stage decides, so ``check`` and ``migrate --pre-deploy`` only warn of it.
-    The ignore comment silences these warnings too.
+    Syzygy uses a declared stage anyway, so ``check`` and ``migrate --pre-deploy`` only
+    warn. To silence the warning, add ``# syzygy: ignore[wrong-stage]`` to the file.
 
     Bad::
 

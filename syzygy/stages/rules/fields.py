@@ -68,17 +68,19 @@ _REGENERATE = (
     f"{IMPORT_STAGE}"
 )
 _OVERRIDE_TYPE = (
-    "If both releases can use the same column, use syzygy.operations.AlterField."
+    "If both releases can use the same column, use syzygy.operations.AlterField, and "
+    "give it a stage."
 )
 _RENAME_FIRST = (
     "Deploy the rename first, with the old type and the old column. "
     "Change the type in a later release.\n"
     f"{_OVERRIDE_TYPE}"
 )
-_COLUMN_IS_RENAMED = (
-    "The old release needs the old column name, and the new release the new one."
-)
 _KEY_IS_REPLACED = "The old release and the new release use different primary keys."
+NO_CAST = (
+    "No cast between the two types keeps the values, so makemigrations can't write the "
+    "conversion."
+)
 COLLATION = post(
     "collation", "The old release relies on the old collation.", traits=Trait.TOLERABLE
 )
@@ -210,8 +212,8 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
 
     if _is_field_name_taken(name, context):
         reason = (
-            "The old release has another field of this name, in the model or in a "
-            "subclass."
+            f"This rollout also removes a field {name}, from the model or from a "
+            "subclass. The old release still uses that field."
         )
         fix = (
             "Give the field another name, or add it in a later release. Either way, "
@@ -330,7 +332,15 @@ def _rename_column(
         f'In models.py, add db_column="{column}" to {operation.new_name}.\n'
         'To rename the column too, see "Rename a field" in the documentation.'
     )
-    return with_renamed_tables(unsafe("rename-field", _COLUMN_IS_RENAMED, fix), table)
+    reason = _describe_new_name(column, get_column(operation.new_name, field))
+    return with_renamed_tables(unsafe("rename-field", reason, fix), table)
+
+
+def _describe_new_name(old_column: str, new_column: str) -> str:
+    return (
+        f'The old release queries the column "{old_column}", and the new release would '
+        f'query "{new_column}".'
+    )
 
 
 @rule(ops.AlterField)
@@ -356,11 +366,35 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
         for verdict in _compare_fields(name, old, new, context):
             if verdict is ADD_UNIQUE:
                 yield judge_unique(name, context)
+            elif verdict.code == "alter-type" and _only_changes_relation(
+                name, old, new
+            ):
+                yield _refuse_changed_relation(name, new)
             elif is_renamed and verdict.code in {"alter-generated", "alter-type"}:
                 # With another name and another column, it would be another field.
                 yield verdict._replace(fix=_RENAME_FIRST)
             else:
                 yield verdict
+
+
+def _only_changes_relation(name: str, old: Field, new: Field) -> bool:
+    """Return whether a column becomes a foreign key, or stops being a foreign key."""
+    keeps_column = get_column(name, old) == get_column(name, new)
+    return keeps_column and old.is_relation != new.is_relation
+
+
+def _refuse_changed_relation(name: str, new: Field) -> Verdict:
+    # Like any constraint, that of a foreign key is added late, and dropped early.
+    stage = Stage.POST_DEPLOY if new.is_relation else Stage.PRE_DEPLOY
+    return unsafe(
+        "alter-type",
+        f"Only one release has {name} as a foreign key. Syzygy can't tell whether the "
+        f"column {get_column(name, new)} keeps its type.",
+        "If the column keeps its type, use syzygy.operations.AlterField with "
+        f"stage=Stage.{stage.name}. In a terminal, makemigrations offers to write it.\n"
+        f"If the type changes, keep the old field. {_CONVERT_IN_APPLICATION}",
+        traits=Trait.FIXED_IN_FILE,
+    )
 
 
 def _alter_new_field(
@@ -377,7 +411,8 @@ def _alter_new_field(
     if becomes_unique and has_default_value:
         yield unsafe(
             "add-unique-field",
-            "All rows that the old release inserts get the same default value.",
+            f"{name} becomes unique, but all rows that the old release inserts get the "
+            "same default value.",
             _suggest_distinct_values(name, old, context),
             traits=Trait.NEEDS_DISTINCT_VALUES,
         )
@@ -421,8 +456,8 @@ def _suggest_distinct_values(name: str, added: Field, context: Context) -> str:
     return (
         f"Give {name} null=True and no default in its AddField. Before this migration, "
         "add a migration with atomic = False that backfills the field after the "
-        "rollout, with syzygy.operations:\n"
-        f'Backfill("{model_name}", "{name}", value=...)'
+        "rollout. Import Backfill from syzygy.operations:\n"
+        f'  Backfill("{model_name}", "{name}", value=...)'
     )
 
 
@@ -456,9 +491,8 @@ def _compare_fields(
     elif old.is_relation == new.is_relation and old_column != new_column:
         fix = f'In models.py, give {name} db_column="{old_column}".'
         table = get_table(context.model, context.state.models)
-        yield with_renamed_tables(
-            unsafe("rename-column", _COLUMN_IS_RENAMED, fix), table
-        )
+        reason = _describe_new_name(old_column, new_column)
+        yield with_renamed_tables(unsafe("rename-column", reason, fix), table)
     elif old.primary_key != new.primary_key:
         yield unsafe(
             "primary-key",
@@ -565,14 +599,15 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
     if not can_compute(old, new):
         return unsafe(
             "alter-type",
-            "The old release and the new release store the values in different "
-            "formats.",
+            "No column type is compatible with both releases. A conversion isn't "
+            "possible for a primary key, a relation, a generated field, a field with "
+            "db_default, or a custom field with its own format.",
             f"{_CONVERT_IN_APPLICATION}\n{_OVERRIDE_TYPE}",
         )
     if not can_cast(old, new):
         return unsafe(
             "alter-type",
-            "No cast between the two types keeps the values.",
+            NO_CAST,
             "Give the new field another name, and write a ConvertFields operation.\n"
             f"{_OVERRIDE_TYPE}",
         )
@@ -581,6 +616,7 @@ def _refuse_incompatible_type(name: str, old: Field, new: Field) -> Verdict:
     return unsafe(
         "alter-type",
         "No column type is compatible with both releases.",
-        f'In models.py, give {name} a new column: add db_column="{column}".\n'
+        f'In models.py, give {name} a new column: add db_column="{column}". '
+        "makemigrations then writes a conversion, which copies the values.\n"
         f"{_OVERRIDE_TYPE}",
     )

@@ -59,11 +59,14 @@ def is_table_name_taken(table: str, context: Context) -> bool:
 def refuse_existing_table(table: str) -> Verdict:
     """Return the verdict on creating a table whose name is taken."""
     fix = (
-        "If a model was renamed, run makemigrations for the rename alone, and then for "
-        "its other changes. Another db_table would lose the rows.\n"
-        'If it was moved, see "Move a model to another app" in the documentation. '
-        "For a many-to-many field, delete the files of the removal and of the "
-        "addition, and run makemigrations: it keeps the table."
+        "If you have renamed a model, run makemigrations for the rename alone, and "
+        "then for the model's other changes. Don't choose another db_table, because "
+        "the rows would be lost.\n"
+        'If you have moved a model, see "Move a model to another app" in the '
+        "documentation.\n"
+        "If you have renamed a many-to-many field, delete the files of the removal and "
+        "of the addition, and run makemigrations. It writes a rename, which keeps the "
+        "table."
     )
     return unsafe(
         "existing-table",
@@ -87,7 +90,8 @@ def _rename_model(operation: ops.RenameModel, context: Context) -> Verdict:
     if join_tables:
         verdict = unsafe(
             "rename-model",
-            "The join tables of the model have a column that is named after the model.",
+            "The join tables of the model have a column that is named after the model. "
+            "Django renames that column, and the old release still queries it.",
             "First give each join table a through model. See "
             '"Rename a model with a many-to-many relation" in the documentation.',
         )
@@ -118,7 +122,8 @@ def _alter_order(operation: ops.AlterOrderWithRespectTo, context: Context) -> Ve
         return NO_EFFECT
     return unsafe(
         "alter-order",
-        "The column _order is required, but only one of the releases writes it.",
+        "order_with_respect_to adds or drops the NOT NULL column _order. Only one of "
+        "the releases writes that column, so the other release can't insert rows.",
         "Leave order_with_respect_to as it is, or order by an IntegerField with a "
         "default.",
     )

@@ -201,8 +201,8 @@ def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Ver
     requirements = [verdict.reason for verdict in verdicts if verdict.required]
     reasons = " ".join(dict.fromkeys(requirements))  # Without duplicates.
     fix = (
-        "Write two migrations: the first lifts the old restriction, the second adds "
-        "the new one."
+        "Write two migrations. The first allows what the new release writes, such as "
+        "NULL. The second forbids what only the old release writes."
     )
     return unsafe(
         "both-stages",

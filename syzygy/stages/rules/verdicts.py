@@ -282,7 +282,12 @@ REMOVE_CONSTRAINT = pre(
     "The new release may write rows that violate this constraint.",
     traits=Trait.TOLERABLE | Trait.EXPANDABLE,
 )
-SPLIT = pre("split", "The remaining operations run after the rollout.")
+# The two parts of a migration. The reasons also have to explain a rollback.
+SPLIT = pre("split", "The new release needs what the file's pre-deploy operations do.")
+SECOND_PART = post(
+    SPLIT.code,
+    "The old release needs what the file's post-deploy operations drop or change.",
+)
 INSTALLATION = pre(
     "installation", "The app is being installed, and its required stop depends on it."
 )

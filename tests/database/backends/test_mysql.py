@@ -615,6 +615,35 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
     books.assert_same_as_django()
 
 
+def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
+    if is_mariadb():
+        pytest.skip("MariaDB indexes a prefix.")
+    index = Index(fields=["title"], name="by_title")
+    books.deploy("'a'", options={"indexes": [index]})
+    add = m.AddField("Book", "note", char(null=True))
+    to_text = m.AlterField("Book", "title", TextField())
+    removal = m.RemoveIndex("Book", "by_title")
+    books.add(add, to_text)
+    with pytest.raises(CommandError, match="used in key specification"):
+        migrate(PRE)
+
+    books.project.add(
+        "shop",
+        "0001_unindex",
+        [removal],
+        dependencies=[("shop", "0001_step")],
+        run_before=[("shop", "0002_step")],
+    )
+    books.declare_pre_deploy("shop", "0001_unindex")
+    advice = "move the operations of shop.0001_unindex into shop.0002_step"
+    with pytest.raises(CommandError, match=advice):
+        migrate(PRE)
+    books.project.path("shop", "0001_unindex").unlink()
+    books.correct(add, removal, to_text)
+    migrate(PRE)
+    books.assert_same_as_django()
+
+
 class FullTextIndex(Index):
     def create_sql(self, *args: Any, **kwargs: Any) -> Any:
         statement = super().create_sql(*args, **kwargs)

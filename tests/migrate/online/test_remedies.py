@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import Any
 
@@ -365,3 +366,16 @@ def test_conflict_is_found_without_a_database_and_takes_two_files(
     for number, (_, positions) in zip([3, 4], read_files(message), strict=True):
         write(shop, number, ", ".join(operations[each] for each in positions), "", head)
     migrate()
+
+
+def test_longer_column_names_the_check_that_is_validated_again(shop: Books) -> None:
+    filled = 'models.CheckConstraint(condition=~models.Q(title=""), name="filled")'
+    write(shop, 2, f'm.AddConstraint("book", {filled})')
+    migrate()
+    lengthen = 'm.AlterField("book", "title", models.CharField(max_length=999))'
+    write(shop, 3, lengthen)
+    message = refusal()
+    assert "each check constraint of the column again (filled)" in message
+    [attribute] = re.findall(r"help: .* Set (.+) in the migration", message)
+    write(shop, 3, lengthen, attribute)
+    migrate("--pre-deploy")

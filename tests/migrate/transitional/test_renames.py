@@ -107,7 +107,7 @@ def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) ->
     assert read_columns() == {"n"}
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
     output = migrate(PRE)
-    assert "runs pre-deploy by a fallback" in output
+    assert "runs pre-deploy, which is the fallback" in output
     assert OLD_FAILS in output
     books.assert_same_as_django()
 

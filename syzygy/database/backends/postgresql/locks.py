@@ -32,6 +32,7 @@ from syzygy.database.backends.postgresql.predictions import (
     VOLATILE_DEFAULT,
 )
 from syzygy.database.backends.statements import Access, Obstacle, Statement
+from syzygy.utils.output import format_names
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
@@ -53,6 +54,12 @@ _FIND_PARTITIONED_INDEX = """
     SELECT 1 FROM pg_class c JOIN pg_index ON indrelid = c.oid
     JOIN pg_attribute ON attrelid = c.oid AND attnum = ANY(indkey)
     WHERE c.oid = to_regclass(%s) AND relkind = 'p' AND attname = %s
+"""
+_FIND_CHECKS_OF_COLUMN = """
+    SELECT conname FROM pg_constraint
+    JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY(conkey)
+    WHERE conrelid = to_regclass(%s) AND contype = 'c' AND convalidated AND attname = %s
+    ORDER BY conname
 """
 
 # The first pattern that matches a statement decides.
@@ -182,11 +189,34 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
             return None
         assumption = f"the statement can't be tried on a temporary table: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
+    if work is Work.SCAN:
+        obstacle = _find_validated_checks(backend, statement, forecast)
+        return Access(table, ACCESS_EXCLUSIVE, work, obstacle=obstacle)
     if work is not Work.NONE:
         return Access(table, ACCESS_EXCLUSIVE, work)
     if _rebuilds_partitioned_index(backend, statement, forecast):
         return Access(table, ACCESS_EXCLUSIVE, Work.SCAN)
     return None
+
+
+def _find_validated_checks(
+    backend: Backend, statement: Statement, forecast: Forecast
+) -> Obstacle | None:
+    """Return an obstacle if a column with check constraints gets a new type."""
+    table = backend.quote(forecast.get_current_name(statement.table))
+    names = []
+    for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):
+        rows = backend.query_rows(_FIND_CHECKS_OF_COLUMN, table, unquote(column))
+        names += [name for (name,) in rows]
+    if not names:
+        return None
+    return Obstacle(
+        "for the new type, PostgreSQL validates each check constraint of the column "
+        f"again ({format_names(names)})",
+        "Nothing avoids the lock while the column has a check constraint. Set "
+        "allow_long_locks = True in the migration, and deploy it while few clients use "
+        "the table.",
+    )
 
 
 def _rebuilds_partitioned_index(

@@ -98,11 +98,22 @@ def refuse_half_done(point: ResumePoint, outline: Outline) -> CommandError:
     )
 
 
-def refuse_altered_table(point: ResumePoint, table: str) -> CommandError:
-    """Return the error for a step that alters a table of an interrupted migration."""
+def refuse_altered_table(
+    point: ResumePoint, table: str, dependency: str
+) -> CommandError:
+    """Return the error for a step that alters a table of an interrupted migration.
+
+    ``dependency`` names the step's migration if the interrupted one depends on it.
+    """
     subject = point.subject
     app_label, _, name = subject.label.partition(".")
-    if subject.is_backward:
+    if dependency:
+        finishing = (
+            f"move the operations of {dependency} into {subject.label}, directly "
+            f"before the operation that has failed. Delete {dependency}, correct the "
+            "dependencies, and run this command again."
+        )
+    elif subject.is_backward:
         finishing = "repeat the interrupted command."
     elif subject.key != point.entry.owner:
         # Only that stage runs the first part of a migration by itself.

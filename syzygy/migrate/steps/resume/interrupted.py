@@ -35,7 +35,7 @@ from syzygy.migrate.steps.resume.tracking import run_statements
 from syzygy.migrate.steps.step import JournalUpdate, Step, StepKind, Steps
 from syzygy.stages import split
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.output import say
+from syzygy.utils.output import format_migration, say
 
 
 def find_pending(
@@ -94,17 +94,29 @@ def refuse_unknown_option(database: Database, loader: Loader) -> None:
 
 
 def refuse_altering(
-    points: Iterable[ResumePoint], statements: Sequence[Statement]
+    points: Iterable[ResumePoint],
+    statements: Sequence[Statement],
+    migration: MigrationKey | None = None,
 ) -> None:
     """Raise ``CommandError`` if statements alter a table of an interrupted migration.
 
-    The table could no longer prove how far that migration has come.
+    The table could no longer prove how far that migration has come. ``migration`` is
+    the key of the migration that has the statements, if there is one.
     """
     for point in points:
         for statement in statements:
             for table in find_altered_tables(statement.sql):
                 if table in point.progress.tables or not point.is_trusted:
-                    raise advice.refuse_altered_table(point, table)
+                    dependency = _name_dependency(point.subject, migration)
+                    raise advice.refuse_altered_table(point, table, dependency)
+
+
+def _name_dependency(subject: ResumeTarget, other: MigrationKey | None) -> str:
+    """Return the name of ``other`` if the subject can't run before it, or else ""."""
+    graph = Loader(None).graph
+    if other is None or subject.is_backward or subject.key not in graph.nodes:
+        return ""
+    return format_migration(other) if other in graph.forwards_plan(subject.key) else ""
 
 
 def settle(

@@ -74,7 +74,7 @@ class Resumption:
             point.progress = find_progress(point, self.outline, database.resume_at)
         if others:
             statements = collect(self.get_remaining()).statements
-            interrupted.refuse_altering(others, statements)
+            interrupted.refuse_altering(others, statements, point.subject.key)
         if not self.is_resumed:
             return
         yield JournalUpdate(partial(point.save, point.progress))

@@ -25,7 +25,7 @@ from syzygy.migrate.transitional.strategies.base import (
     with_field,
 )
 from syzygy.operations import ConvertFields, RevertConversion
-from syzygy.stages.classifier import advise_on_file
+from syzygy.stages.file_advice import advise_on_file
 from syzygy.stages.rules.fields import refuse_taken_column
 from syzygy.utils.diagnostics import make_error
 

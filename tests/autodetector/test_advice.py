@@ -1,0 +1,148 @@
+"""The advice of a refused rename or type works if it is followed to the letter."""
+
+from __future__ import annotations
+
+import re
+from io import StringIO
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+from django.core.management import CommandError
+from django.db import IntegrityError
+from django.db.migrations.state import ProjectState
+from django.db.models import CASCADE, ForeignKey, IntegerField
+
+from tests.autodetector import test_makemigrations
+from tests.autodetector.test_makemigrations import written
+from tests.support.books import Books, column, execute, migrate, roll_out
+from tests.support.changes import changed
+from tests.support.fields import char, money
+from tests.support.project import Project
+from tests.support.sources import check_migrations
+
+NUMBER = IntegerField(null=True)
+DEPLOYED = {"Book.title": char(), "Book.shelf_id": NUMBER, "Shelf.size": NUMBER}
+# What a branch adds, and how it changes that later.
+BRANCHES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
+    "field": ({"Book.stars": NUMBER}, {"Book.stars": None, "Book.rating": NUMBER}),
+    "type": ({"Book.stars": NUMBER}, {"Book.stars": money(9, 2, null=True)}),
+    "model": ({"Tag.word": char()}, {"Tag": None, "Label.word": char()}),
+}
+
+
+def make(project: Project, models: ProjectState, *options: str, **more: Any) -> str:
+    # Django's autodetector removes options from the state that it gets.
+    return test_makemigrations.make(project, models.clone(), *options, **more)
+
+
+@pytest.fixture
+def deployed(books: Books) -> ProjectState:
+    models = changed(ProjectState(), DEPLOYED)
+    make(books.project, models)
+    migrate()
+    execute("INSERT INTO shop_shelf (id) VALUES (1)")
+    execute("INSERT INTO shop_book (title, shelf_id) VALUES ('a', 1)")
+    return models
+
+
+def refuse(books: Books, models: ProjectState) -> str:
+    with pytest.raises(CommandError) as refusal:
+        make(books.project, models)
+    return str(refusal.value)
+
+
+@pytest.mark.parametrize("files", ["last", "earlier", "already written"])
+@pytest.mark.parametrize("branch", BRANCHES)
+def test_migration_that_is_not_deployed_is_replaced(
+    books: Books, deployed: ProjectState, branch: str, files: str
+) -> None:
+    addition, change = BRANCHES[branch]
+    project = books.project
+    models = changed(deployed, addition)
+    make(project, models, "--name", "add")
+    if files == "earlier":
+        models = changed(models, {"Shelf.row": NUMBER})
+        make(project, models, "--name", "later")
+    migrate()
+    models = changed(models, change)
+    if files == "already written":
+        books.monkeypatch.setattr("builtins.input", lambda *args: "y")
+        make(project, models, "--disable-syzygy", "--name", "later", interactive=True)
+        message = check_migrations()
+    else:
+        message = refuse(books, models)
+
+    _, _, steps = message.partition("isn't deployed yet")
+    revert, update = re.findall(r'run "(.+?)"', steps)[:2]
+    migrate(*revert.replace("NAME", "0001_initial").split()[1:])
+    if files == "last":
+        make(project, models, *update.split()[1:])
+    else:
+        for name in ("0002_add", "0003_later"):
+            project.path("shop", name).unlink()
+        make(project, models)
+
+    _, operations = written(project).values()
+    assert all(each.startswith(("Add field", "Create model")) for each in operations)
+    roll_out()
+    assert "No changes detected" in make(project, models)
+    assert column("title") == ["a"]
+
+
+@pytest.mark.parametrize(
+    ("added", "removed", "advice"),
+    [
+        ({"Book.name": char(default="")}, "Book.code", "name is a new field, put code"),
+        ({"Label.word": char()}, "Tag", "Label is a new model, put Tag back"),
+    ],
+)
+def test_what_only_looks_like_a_rename_takes_two_runs(
+    books: Books,
+    deployed: ProjectState,
+    added: dict[str, Any],
+    removed: str,
+    advice: str,
+) -> None:
+    old = changed(deployed, {"Book.code": char(default=""), "Tag.word": char()})
+    make(books.project, old)
+    migrate()
+    new = changed(old, {**added, removed: None})
+    assert advice in refuse(books, new)
+    make(books.project, changed(old, added))
+    make(books.project, new)
+    roll_out()
+
+
+def test_integer_becomes_a_foreign_key_and_an_integer_again(
+    books: Books, deployed: ProjectState
+) -> None:
+    key = ForeignKey("shop.Shelf", CASCADE, null=True)
+    with_key = changed(deployed, {"Book.shelf_id": None, "Book.shelf": key})
+    for models, stage, answer in [(with_key, "POST", "3"), (deployed, "PRE", "2")]:
+        advice = f"use syzygy.operations.AlterField with stage=Stage.{stage}_DEPLOY"
+        assert f"help: If the column keeps its type, {advice}" in refuse(books, models)
+        books.monkeypatch.setattr("builtins.input", Mock(return_value=answer))
+        make(books.project, models, interactive=True)
+        migrate("--pre-deploy")
+        # One of the two releases may write such a key.
+        execute("UPDATE shop_book SET shelf_id = 7")
+        execute("UPDATE shop_book SET shelf_id = 1")
+        migrate()
+        assert column("shelf_id") == [1]
+        if models is with_key:
+            with pytest.raises(IntegrityError):
+                execute("UPDATE shop_book SET shelf_id = 7")
+
+
+def test_question_without_an_answer_is_printed_once(
+    books: Books, deployed: ProjectState
+) -> None:
+    books.monkeypatch.setattr("builtins.input", Mock(side_effect=EOFError))
+    models = changed(deployed, {"Shelf.size": money(9, 2, null=True)})
+    output = StringIO()
+    with pytest.raises(CommandError) as refusal:
+        make(books.project, models, interactive=True, stdout=output)
+    assert refusal.value.returncode == 3
+    assert f"{output.getvalue()}{refusal.value}".count("error[alter-type]") == 1
+    assert "Until then, the new release must not use size" in output.getvalue()

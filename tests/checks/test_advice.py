@@ -1,0 +1,210 @@
+"""A finding is true for its reader, says each thing once, and has advice that works."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import django
+import pytest
+from django.apps import apps
+from django.contrib.auth.models import Permission, User
+from django.core.management import call_command
+from django.db.migrations import AddField
+from django.db.models import IntegerField
+
+from syzygy import Stage
+from syzygy.utils.codes import CODES
+from tests.checks.test_third_party import paste
+from tests.support.books import Books, applied, column, migrate, read_status, roll_out
+from tests.support.diagnostics import find_diagnostics
+from tests.support.sources import check_migrations, refusal, remove, write
+
+PRE = "--pre-deploy"
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+FILL = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
+RENAME = 'm.RenameField("book", "title", "name")'
+CONVERT = (
+    'ConvertFields("book", {"total": models.F("pages") / 10}, '
+    '{"pages": models.F("total") * 10})'
+)
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 3", pages=IntegerField(null=True))
+    return books
+
+
+def count_as_third_party(books: Books, app_label: str) -> None:
+    books.monkeypatch.setattr(
+        "syzygy.conf.is_third_party", lambda label: label == app_label
+    )
+
+
+def test_command_that_reverts_names_the_database(shop: Books) -> None:
+    write(shop, 2, RENAME)
+    migrate("--database", "other")
+    report = check_migrations("--all", "--database", "other")
+    exact, general = re.findall(r'run "migrate (.+?)"', report)
+    assert general == "shop NAME --database other"
+    assert "Unapplying shop.0002_step" in migrate(*exact.split())
+
+
+@pytest.mark.parametrize("way", ["downtime", "override"])
+@pytest.mark.parametrize("operations", [RENAME, f"{ADD}, {DROP}"])
+def test_file_of_an_installed_application_needs_no_edit(
+    shop: Books, settings: Any, operations: str, way: str
+) -> None:
+    # Its settings are installed beside it, so it isn't a third-party app.
+    shop.monkeypatch.setattr(apps.get_app_config("shop"), "path", "/site-packages/shop")
+    count_as_third_party(shop, "press")
+    write(shop, 2, operations)
+    message = refusal()
+    [command] = re.findall(r'help: Don\'t edit this file.*? run "(.+?)"', message)
+    if way == "override":
+        [entry] = re.findall(r"MIGRATION_STAGES_OVERRIDE, .*\n(.*),  #", message)
+        settings.MIGRATION_STAGES_OVERRIDE = eval(f"{{{entry}}}", {"Stage": Stage})
+        migrate(PRE)
+    else:
+        call_command(command, verbosity=0)
+    assert applied() == ["0001", "0002"]
+
+
+def test_loss_in_a_third_party_app_is_accepted_in_the_settings(
+    shop: Books, settings: Any
+) -> None:
+    count_as_third_party(shop, "shop")
+    write(shop, 2, f"{ADD}, {CONVERT}, {DROP}")
+    message = refusal()
+    assert "comment" not in message
+    paste("MIGRATION_IGNORED_CHECKS", message, settings)
+    roll_out()
+    assert column("total") == [0]
+
+
+def test_renamed_model_names_the_release_that_loses_the_permissions(
+    shop: Books, settings: Any
+) -> None:
+    settings.INSTALLED_APPS += ["django.contrib.contenttypes", "django.contrib.auth"]
+    # Django skips the permissions of an app without a module of models.
+    shop.monkeypatch.setattr(apps.get_app_config("shop"), "models_module", django)
+    migrate()
+    user = User.objects.create(username="reader")
+    user.user_permissions.add(Permission.objects.get(codename="view_book"))
+    write(
+        shop, 2, 'm.AlterModelTable("book", "shop_book"), m.RenameModel("Book", "Work")'
+    )
+    [loser] = re.findall(r"users lose them in the (\w+) release", migrate(PRE))
+    migrate()
+    kept = {"old": "shop.view_work", "new": "shop.view_book"}[loser]
+    assert user.get_all_permissions() == {kept}
+
+
+def test_status_says_who_can_revert_a_withdrawn_migration(shop: Books) -> None:
+    required = 'm.AddField("book", "stars", models.IntegerField(default=0))'
+    write(shop, 2, required)
+    migrate(PRE)
+    remove(shop, 2)
+    shop.project.add(
+        "shop", "0002_next", [AddField("Book", "total", IntegerField(null=True))]
+    )
+    roll_out()
+    advice = read_status()["next"]
+    assert "shop_book.stars" in advice
+    assert "a withdrawn release has applied shop.0002_step" in advice
+    shop.project.path("shop", "0002_next").unlink()
+    write(shop, 2, required)
+    migrate("shop", "0001_step")
+    assert column("total") == [None]
+    assert read_status()["next"] == "Nothing."
+
+
+def test_rollback_says_why_each_part_is_reverted_then(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {CONVERT.replace('10', '1')}, {DROP}")
+    roll_out()
+    plan = migrate(PRE, "--undo", "--plan")
+    assert "reverted before the rollback: The old release needs" in plan
+
+
+def test_missing_stage_gets_one_menu(shop: Books) -> None:
+    require = 'm.AlterField("book", "pages", models.IntegerField())'
+    write(shop, 2, FILL)
+    write(shop, 3, require)
+    [error] = find_diagnostics(check_migrations(), code="undeclared-stage")
+    assert error.startswith("error")
+    write(shop, 3, require, "# syzygy: ignore[undeclared-stage]")
+    [warning] = find_diagnostics(check_migrations(), code="undeclared-stage")
+    assert warning.startswith("warning")
+    write(shop, 3, require)
+    [stage] = re.findall(r"for a constraint\. Add to its class: (.*)", error)
+    write(shop, 2, FILL, stage)
+    assert not find_diagnostics(check_migrations())
+    roll_out()
+
+
+@pytest.mark.parametrize(
+    ("value", "is_named"),
+    [
+        ('models.F("id")', False),
+        ('models.functions.Abs(models.F("id") + 1)', False),
+        ('models.expressions.RawSQL("1", [])', True),
+        ('models.Func(template="1", output_field=models.IntegerField())', True),
+        ("from_row=bool", True),
+    ],
+)
+def test_backfill_beside_a_drop_is_named_only_if_it_may_hide_a_copy(
+    shop: Books, settings: Any, value: str, is_named: bool
+) -> None:
+    backfill = f'Backfill("book", "pages", {value})'
+    write(shop, 2, backfill, "atomic = False")
+    write(shop, 3, 'm.RemoveField("book", "title")')
+    notes = find_diagnostics(check_migrations(), code="copy-then-drop")
+    assert bool(notes) == is_named
+    for note in notes:
+        [comment] = re.findall('"(# syzygy.*?)"', note)
+        write(shop, 2, f"\n{comment}\n{backfill}", "atomic = False")
+        assert not find_diagnostics(check_migrations(), code="copy-then-drop")
+        write(shop, 2, backfill, "atomic = False")
+        settings.MIGRATION_IGNORED_CHECKS = {"shop.0002_step": ["copy-then-drop"]}
+        assert not find_diagnostics(check_migrations(), code="copy-then-drop")
+
+
+@pytest.mark.parametrize(
+    ("query", "is_named"),
+    [
+        ('get_model("press", "Review").objects.filter(book=1)', False),
+        ('get_model("shop", "Book").objects', True),
+    ],
+)
+def test_new_third_party_app_gets_a_note_only_about_existing_tables(
+    shop: Books, query: str, is_named: bool
+) -> None:
+    count_as_third_party(shop, "press")
+    source = f"""
+from django.db import migrations as m, models
+def clean(apps, editor):
+    apps.{query}.update(title="")
+class Migration(m.Migration):
+    dependencies = [("shop", "0001_step")]
+    fields = [
+        ("id", models.AutoField(primary_key=True)),
+        ("title", models.TextField()),
+        ("book", models.ForeignKey("shop.Book", models.CASCADE)),
+    ]
+    operations = [m.CreateModel("Review", fields), m.RunPython(clean)]
+"""
+    shop.project.write("press", "0001_initial", source)
+    assert ("[undeclared-stage]" in migrate(PRE, "--plan")) == is_named
+
+
+def test_migrations_of_a_third_party_app_are_counted(shop: Books) -> None:
+    count_as_third_party(shop, "shop")
+    write(shop, 2, RENAME)
+    assert check_migrations().endswith("1 migration checked. 0 errors, 1 warning.\n")
+
+
+def test_explain_alone_lists_the_codes() -> None:
+    listed = re.findall(r"^(\S+)  ", check_migrations("--explain"), re.MULTILINE)
+    assert listed == sorted(CODES)
