@@ -21,8 +21,8 @@ _CHANGED_BY_CODE = {
 }
 _KEEP_COPY = "Keep a copy of anything that was written by hand."
 _REPLACE_FILES = (
-    "A fix in models.py doesn't change a migration that exists. Unless it is "
-    "deployed:\n"
+    "A fix in models.py doesn't change a migration that exists. If the migration isn't "
+    "deployed yet:\n"
     "  1. If your own database has applied it, revert all migrations whose files you "
     "delete.\n"
     f"  2. Delete its file, and those that depend on it. {_KEEP_COPY}\n"
@@ -70,10 +70,10 @@ def _describe_replacement(
         edit, _ = split_advice(fix)
         steps.append(edit)
     steps.append("Run makemigrations.")
-    goal = "Replace the migration"
+    goal = "If this migration isn't deployed yet, replace it:"
     if verdict.renamed_tables:
-        goal = "Keep the name in the database"
-    lines = [f"{goal}. Unless the file is deployed:"]
+        goal = f"Keep the name in the database. {goal}"
+    lines = [goal]
     lines += [f"  {number}. {step}" for number, step in enumerate(steps, start=1)]
     _, notes = split_advice(verdict.fix)
     return "\n".join([*lines, *notes])

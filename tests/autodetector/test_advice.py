@@ -73,7 +73,7 @@ def test_migration_that_is_not_deployed_is_replaced(
     else:
         message = refuse(books, models)
 
-    _, _, steps = message.partition("isn't deployed yet")
+    _, _, steps = message.partition("replace the migration that adds it")
     revert, update = re.findall(r'run "(.+?)"', steps)[:2]
     migrate(*revert.replace("NAME", "0001_initial").split()[1:])
     if files == "last":

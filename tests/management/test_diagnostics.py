@@ -29,7 +29,8 @@ error[rename-field]: Renaming a field breaks one of the releases.
   --> FILE:8: Rename field title on book to name
     The old release queries the column "title", and the new release would query
     "name".
-    help: Keep the name in the database. Unless the file is deployed:
+    help: Keep the name in the database. If this migration isn't deployed yet,
+          replace it:
           1. If your own database has applied it, run "migrate shop 0001_step".
           2. Delete its file, and those that depend on it. Keep a copy of
              anything that was written by hand.
@@ -74,7 +75,7 @@ def test_terminal_wraps_what_a_log_has_in_whole_lines(shop: Books) -> None:
     screen = print_to(Screen(), "check_migrations", "--no-color")
     assert screen == AT_80_COLUMNS.replace("FILE", "0002_step.py")
     log = check_migrations()
-    assert log == re.sub(r'\n( {13}| {10}(?=instead)| {4}(?="))', " ", screen)
+    assert log == re.sub(r'\n( {13}| {10}(?=[a-z])| {4}(?="))', " ", screen)
     assert find_diagnostics(refusal()) == find_diagnostics(log)
     assert find_codes(log, "error") == ["rename-field"]
     assert len(find_diagnostics(log, "note")) == 1

@@ -110,8 +110,8 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
         return
     reason = (
-        f"{operation.name} becomes NOT NULL after the rollout. The old release doesn't "
-        "know the field, so the rows that it inserts have NULL there."
+        f"{operation.name} becomes NOT NULL. The old release doesn't know the field, "
+        "so the rows that it inserts have NULL there."
     )
     fix = _suggest_backfill(operation, goal="Backfill the field")
     yield Finding(reason, fix, is_error=True)

@@ -77,7 +77,8 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
         remedy = "Remove atomic = False from the migration."
     if migration.atomic:
         return Obstacle("its migration also runs Python code or SQL", remedy)
-    return Obstacle("its migration has atomic = False", remedy)
+    cause = "its migration has atomic = False, which turns off online DDL"
+    return Obstacle(cause, remedy)
 
 
 def find_optional_unique_field(migration: Migration) -> Obstacle | None:
