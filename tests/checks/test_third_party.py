@@ -519,7 +519,7 @@ def test_file_is_not_split_if_both_parts_run_before_the_rollout(shop: Books) -> 
     write(shop, 3, f'{widen}, m.AddField("book", "n", models.IntegerField(null=True))')
     output = migrate("--pre-deploy")
     assert len(re.findall("Applying shop.0002", output)) == 1
-    assert "by a fallback" in output
+    assert "is the fallback" in output
     assert applied() == ["0001", "0002", "0003"]
     migrate()
     shop.assert_same_as_django()

@@ -465,7 +465,7 @@ def test_unsafe_migration_that_runs_by_a_fallback_is_named(
     for option in ({"plan": True}, {}):
         call_migrate(PRE, verbosity=1, **option)
         assert (
-            "no stage is safe. The old release needs the old column"
+            "no stage is safe. The old release queries the column"
             in capsys.readouterr().out
         )
     assert "0004" in applied_in_shop()

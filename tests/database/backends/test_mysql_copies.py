@@ -349,7 +349,8 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
     )
     migrate()
     books.add(m.AlterField("Book", "id", models.BigAutoField(primary_key=True)))
-    announced = re.findall(r"This can lock (\w+)", check_migrations("--all"))
+    sentences = re.findall("This can lock (.+?) for a", check_migrations("--all"))
+    announced = ", ".join(sentences).split(", ")
     assert sorted(announced) == ["shop_book", "shop_shelf", "shop_shelf_books"]
     migrate()
     books.add(m.RenameModel("Book", "Volume"), comment="# syzygy: ignore[rename-model]")
