@@ -257,13 +257,19 @@ def _find_referring_keys(
 def is_referenced(
     name: str, field: Field, model: ModelKey, state: ProjectState
 ) -> bool:
-    """Return whether an index, a constraint or a foreign key may refer to a field."""
+    """Return whether an index, a constraint or another field may refer to a field."""
     options = state.models[model].options
     # The name may be anywhere in an expression or a condition, so search their text.
     definitions = [index.deconstruct() for index in options["indexes"]]
     definitions += [constraint.deconstruct() for constraint in options["constraints"]]
     unique_together = options.get("unique_together")
-    text = f"{definitions} {unique_together}"
+    # What generated fields compute, and the parts of a composite primary key.
+    sources = [
+        getattr(other, "expression", getattr(other, "field_names", ""))
+        for other in state.models[model].fields.values()
+    ]
+    order = options.get("order_with_respect_to")
+    text = f"{definitions} {unique_together} {order} {sources}"
     if re.search(rf"\b{name}(\b|__)", text):
         return True
     return field_is_referenced(state, model, (name, field))

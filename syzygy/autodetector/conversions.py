@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from inspect import signature
+from types import UnionType
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.migrations import Migration
@@ -46,7 +47,7 @@ _CONVERT_BY_HAND = (
 def add_conversions(migration: Migration, state: ProjectState) -> list[Operation]:
     """Return the operations, with conversions for fields that change type and column.
 
-    Raises :class:`Refused` if an index, a constraint or a foreign key still refers to
+    Raises :class:`Refused` if an index, a constraint or another field still refers to
     such a field: Django wouldn't recreate it for the new column. Also raises it if no
     cast between the two types has a meaning.
     """
@@ -72,10 +73,14 @@ def _rewrite_alteration(
     if not _needs_conversion(name, old_field, operation.field):
         return [operation]
     model = app_label, model_name
-    states = state, _apply_constraint_changes(migration, model, state)
-    if all(is_referenced(name, old_field, model, each) for each in states):
+    # A new generated field would follow the old column when its field is renamed.
+    before = _apply_some(migration, model, state, ops.AddField)
+    after = _apply_some(
+        migration, model, before, IndexOperation | ops.AlterUniqueTogether
+    )
+    if all(is_referenced(name, old_field, model, each) for each in (before, after)):
         reason = (
-            "An index, a constraint or a foreign key refers to the field, so "
+            "An index, a constraint or another field refers to this field, so "
             "makemigrations can't write the conversion."
         )
         raise _refuse(operation, app_label, reason)
@@ -84,13 +89,13 @@ def _rewrite_alteration(
     return _make_conversion(operation, old_field)
 
 
-def _apply_constraint_changes(
-    migration: Migration, model: ModelKey, state: ProjectState
+def _apply_some(
+    migration: Migration, model: ModelKey, state: ProjectState, kind: type | UnionType
 ) -> ProjectState:
-    """Return a state in which a model has its final indexes and constraints."""
+    """Return the state after a migration's operations of one kind on one model."""
     changed = ProjectState({**state.models, model: state.models[model].clone()})
     for operation in migration.operations:
-        is_relevant = isinstance(operation, IndexOperation | ops.AlterUniqueTogether)
+        is_relevant = isinstance(operation, kind)
         if is_relevant and model_key(operation, migration.app_label) == model:
             operation.state_forwards(migration.app_label, changed)
     return changed

@@ -278,7 +278,7 @@ def test_a_constraint_keeps_a_field_from_getting_another_column(
     """Django would leave it on the column that goes."""
     fields = {"Product.size": IntegerField(unique=True), "Product.name": blank_char()}
     with pytest.raises(
-        CommandError, match="An index, a constraint or a foreign key refers to"
+        CommandError, match="An index, a constraint or another field refers to"
     ):
         develop(
             {**fields, **reference},
