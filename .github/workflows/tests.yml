@@ -48,6 +48,29 @@ jobs:
         env:
           ENVIRONMENT: ${{ matrix.environment }}
 
+  # All cases of tests/enumeration. Other runs have only a sample of them.
+  enumeration:
+    name: ${{ matrix.environment }} ${{ matrix.shard }}/8
+    if: github.event_name == 'schedule'
+    strategy:
+      fail-fast: false
+      matrix:
+        environment: [enumerate, enumerate-postgresql18, enumerate-mysql, enumerate-mariadb]
+        shard: [1, 2, 3, 4, 5, 6, 7, 8]
+    timeout-minutes: 350
+    runs-on: ubuntu-latest
+    container: debian:12
+    steps:
+      - run: apt-get update -q && apt-get install -qy --no-install-recommends ca-certificates git python3-venv
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: mamba-org/setup-micromamba@v2
+        with: {init-shell: none}
+      - run: .ci/run "$ENVIRONMENT" -- --shard "$SHARD/8"
+        env:
+          ENVIRONMENT: ${{ matrix.environment }}
+          SHARD: ${{ matrix.shard }}
+
   # The next version of Django. It runs weekly, so a failure shows, but blocks no pull request.
   next-django:
     if: github.event_name == 'schedule'

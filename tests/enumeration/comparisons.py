@@ -1,13 +1,12 @@
 """How rows and schemas are compared. Each function returns a line for a difference."""
 
 import re
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping
 from decimal import Decimal
 from functools import cache
 
 from tests.enumeration.databases import Cell, Snapshot
-from tests.enumeration.rows import FIRST_ROWS, is_in_rows
 
 Values = Mapping[Cell, str | None]
 
@@ -41,20 +40,6 @@ def compare_rows(expected: Snapshot, actual: Snapshot) -> dict[Cell, str]:
 def _describe(values: Values, cell: Cell) -> str:
     value = values.get(cell, "missing")
     return "NULL" if value is None else RANDOM_UUID.sub("random", value)
-
-
-def find_emptier_rows(expected: Snapshot, actual: Snapshot) -> list[str]:
-    """Return the first rows that have more NULLs, whatever their columns are called."""
-    additional_nulls = _count_nulls(actual) - _count_nulls(expected)
-    return [f"a value of row {row} is NULL" for row in additional_nulls]
-
-
-def _count_nulls(snapshot: Snapshot) -> Counter[str]:
-    return Counter(
-        cell.row
-        for cell, value in snapshot.values.items()
-        if value is None and is_in_rows(cell, FIRST_ROWS)
-    )
 
 
 def compare_sequences(expected: Snapshot, actual: Snapshot) -> list[str]:

@@ -3,7 +3,6 @@
 import re
 from dataclasses import dataclass
 
-from tests.enumeration.alphabet import FIELDS
 from tests.enumeration.results import Finding, Kind, Result
 
 
@@ -16,7 +15,7 @@ class Expected:
     sentence: str
     kinds: set[Kind]
     # Regular expressions for the whole name of the case, and of the database.
-    cases: str
+    cases: str = ".*"
     databases: str = ".*"
     # A regular expression for all the details of the finding, each on its own line.
     details: str = "(?s:.*)"
@@ -35,7 +34,6 @@ class Expected:
 # The value of the changed field in the row that the old release inserts.
 OLD_VALUE = r"shop_book\.(f|f_\w+|g|other) of row 108"
 THIS_CENTURY = r"'?20(?!01)\d\d-\d\d-\d\d[ \d:.+]*'?"
-NULLABLE = "|".join(name for name, field in FIELDS.items() if "null=True" in field)
 
 EXPECTED = [
     Expected(
@@ -60,21 +58,6 @@ EXPECTED = [
         details=rf"{OLD_VALUE} is {THIS_CENTURY}, not '?2001-02-03 .*",
     ),
     Expected(
-        reason="A conversion to a required field stops at an existing NULL.",
-        page="converting.rst",
-        sentence=(
-            "If only the old field or only the new field allows NULL, your expression "
-            "must replace NULL with a value"
-        ),
-        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES},
-        # A field that is added with a default has no NULLs.
-        cases=rf"(?!add/syzygy/\w+default>)\w+/syzygy/({NULLABLE})>\w+",
-        details=(
-            r"(?s).*(the conversion gives NULL for|NOT NULL constraint failed"
-            r"|violates not-null constraint|cannot be null).*"
-        ),
-    ),
-    Expected(
         reason="Syzygy stops where Django would truncate a value.",
         page="rare-cases.rst",
         sentence="Syzygy stops instead, also when it reverts the opposite change.",
@@ -82,6 +65,30 @@ EXPECTED = [
         cases=r"\w+/\w+/((uuid\w*|datetime)>char\w+|char\w+>(?!char)\w+)",
         databases="PostgreSQL",
         details=r"(?s).*value too long for type character varying.*",
+    ),
+    Expected(
+        reason="Django leaves the default of a text column behind.",
+        page="rare-cases.rst",
+        sentence="Django leaves some defaults of text columns behind",
+        kinds={Kind.SCHEMA},
+        databases="MySQL|MariaDB",
+        details=r"lacks (\w+: `\w+` (?:longtext|json).*?) DEFAULT \S+(.*)\nhas \1\2",
+    ),
+    Expected(
+        reason="The index of a restored foreign key has another name.",
+        page="rare-cases.rst",
+        sentence=(
+            "On MySQL and MariaDB, so can the name of the index of a restored foreign "
+            "key."
+        ),
+        kinds={Kind.UNDO_SCHEMA},
+        databases="MySQL|MariaDB",
+        # A model has up to two foreign keys.
+        details=(
+            r"lacks (.* KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
+            r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
+            r"\nhas \3\4\nhas \5\6"
+        ),
     ),
 ]
 

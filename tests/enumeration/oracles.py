@@ -8,7 +8,6 @@ from tests.enumeration.comparisons import (
     compare_rows,
     compare_schemas,
     compare_sequences,
-    find_emptier_rows,
     find_lost,
     select_kept,
 )
@@ -81,21 +80,15 @@ class Oracles:
         if django.has_succeeded and run.has_succeeded:
             yield from self._compare(django.after, run.after, rows)
         elif run.has_succeeded:
-            yield from self._judge_success_alone(run, rows)
-        elif django.has_succeeded or not self.original.migrate(rows).has_succeeded:
-            yield from self._judge_stop(run, django)
-        elif rows:
-            yield from self._judge_stop(run, self.original.migrate(rows))
+            yield from self._judge_success_alone(run, django)
         else:
-            yield Kind.BAD_FILES, run.error
+            yield from self._judge_stop(run, django)
+            fails_when_empty = not rows and not django.has_succeeded
+            if fails_when_empty and self.original.migrate(()).has_succeeded:
+                yield Kind.BAD_FILES, run.error
 
-    def _judge_success_alone(self, run: Run, rows: Sequence[Row]) -> Objections:
-        """Judge files that Django can't apply to rows, such as many conversions."""
-        original = self.original.migrate(rows)
-        before = self.django.migrate(rows).before
-        yield Kind.CHANGES_VALUES, self._find_changed(before, run.after)
-        if original.has_succeeded:
-            yield Kind.ROWS, find_emptier_rows(original.after, run.after)
+    def _judge_success_alone(self, run: Run, django: Run) -> Objections:
+        yield Kind.CHANGES_VALUES, self._find_changed(django.before, run.after)
         empty = self.django.migrate(())
         if empty.has_succeeded:
             yield Kind.SCHEMA, compare_schemas(empty.after, run.after)

@@ -12,18 +12,16 @@ import logging
 import shutil
 import sys
 import traceback
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from collections.abc import Mapping
+from contextlib import redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 from django.apps import apps
 from django.core.management import BaseCommand, call_command
 from django.db.models import Model
 
 from tests.enumeration.databases import Database
-from tests.simulator import plain_operations
 from tests.simulator.commands import Report, Status, classify
 
 logger = logging.getLogger(__name__)
@@ -147,14 +145,3 @@ def forget_migrations() -> None:
             sys.modules.pop(f"shop.migrations.{name}", None)
     importlib.invalidate_caches()
     linecache.clearcache()
-
-
-@contextmanager
-def using_plain_operations() -> Iterator[None]:
-    """Keep a fault in one of Syzygy's operations out of Django's result."""
-    with mock.patch.multiple(
-        "syzygy.operations",
-        Backfill=plain_operations.Backfill,
-        ConvertFields=plain_operations.ConvertFields,
-    ):
-        yield

@@ -1,12 +1,52 @@
 """What plain Django does with the same files."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
+from unittest import mock
+
+from django.db import migrations
 
 from tests.enumeration.deployment import Deployment, Run
-from tests.enumeration.project import Project, using_plain_operations
-from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row
-from tests.enumeration.writers import Rollout
+from tests.enumeration.project import Project
+from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row, get_ordinary_value
+from tests.enumeration.writers import ONE_OFF_DEFAULT, Rollout
+from tests.simulator import plain_operations
+
+
+class PlainMigration(migrations.Migration):
+    """A migration in which Django can add the required field of a conversion to rows.
+
+    The field gets a one-off default, which the conversion overwrites in each row.
+    """
+
+    def __init__(self, name: str, app_label: str) -> None:
+        super().__init__(name, app_label)
+        converted = [
+            field_name
+            for operation in self.operations
+            if isinstance(operation, plain_operations.ConvertFields)
+            for field_name in operation.forwards
+        ]
+        for operation in self.operations:
+            if (
+                isinstance(operation, migrations.AddField)
+                and operation.name in converted
+            ):
+                field = operation.field
+                if not (field.null or field.has_default() or field.has_db_default()):
+                    field.default = get_ordinary_value(field, ONE_OFF_DEFAULT)
+                    operation.preserve_default = False
+
+
+@contextmanager
+def using_plain_operations() -> Iterator[None]:
+    """Keep a fault in one of Syzygy's operations out of Django's result."""
+    with (
+        mock.patch("django.db.migrations.Migration", PlainMigration),
+        mock.patch("syzygy.operations.ConvertFields", plain_operations.ConvertFields),
+    ):
+        yield
 
 
 class Reference:
