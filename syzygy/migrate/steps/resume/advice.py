@@ -109,9 +109,11 @@ def refuse_altered_table(
     app_label, _, name = subject.label.partition(".")
     if dependency:
         finishing = (
-            f"move the operations of {dependency} into {subject.label}, directly "
-            f"before the operation that has failed. Delete {dependency}, correct the "
-            "dependencies, and run this command again."
+            f"repeat the interrupted command if that has postponed {dependency}. If "
+            f"you have added {dependency} since, move its operations into "
+            f"{subject.label}, directly before the operation that has failed. Then "
+            f"delete {dependency}, correct the dependencies, and run this command "
+            "again."
         )
     elif subject.is_backward:
         finishing = "repeat the interrupted command."
