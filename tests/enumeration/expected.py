@@ -14,9 +14,10 @@ class Expected:
     page: str
     sentence: str
     kinds: set[Kind]
-    # Regular expressions for the whole name of the case, and of the database.
+    # Regular expressions for the whole name of the case, the database and the pipeline.
     cases: str = ".*"
     databases: str = ".*"
+    pipelines: str = ".*"
     # A regular expression for all the details of the finding, each on its own line.
     details: str = "(?s:.*)"
 
@@ -27,6 +28,7 @@ class Expected:
             finding.kind in self.kinds
             and re.fullmatch(self.cases, result.name)
             and re.fullmatch(self.databases, database)
+            and re.fullmatch(self.pipelines, finding.pipeline)
             and re.fullmatch(self.details, "\n".join(finding.details))
         )
 
@@ -34,6 +36,14 @@ class Expected:
 # The value of the changed field in the row that the old release inserts.
 OLD_VALUE = r"shop_book\.(f|f_\w+|g|other) of row 108"
 THIS_CENTURY = r"'?20(?!01)\d\d-\d\d-\d\d[ \d:.+]*'?"
+REJECTED_VALUE = (
+    r"(?s).*(constraint failed|invalid foreign key|invalid input syntax|violates "
+    r"|contains null values|Incorrect \w+ value|Invalid JSON|constraint fails).*"
+)
+# Django takes a field with another name for a new one, unless it is the same field.
+LOSES_COLUMN = r"(\w+>(absent|int_f_id|int_g)|(int_f_id|int_g)>\w+)"
+GAINS_COLUMN = r"((absent|int_f_id|int_g)>\w+|\w+>(int_f_id|int_g))"
+COLUMN = r"shop_book: (?!.*(CONSTRAINT|INDEX|KEY)).*"
 
 EXPECTED = [
     Expected(
@@ -46,6 +56,50 @@ EXPECTED = [
         kinds={Kind.OLD_ROW},
         cases="add/.*",
         details=rf"{OLD_VALUE} is (?!missing).*, not (?!missing).*",
+    ),
+    Expected(
+        reason="The first type can't store the default that the old release's row has.",
+        page="rare-cases.rst",
+        sentence=(
+            "If the first type can't store that value, a rollback stops until you "
+            "correct the row."
+        ),
+        kinds={Kind.UNDO_STOPS},
+        cases="add/django/.*",
+        pipelines="undo",
+        details=REJECTED_VALUE,
+    ),
+    Expected(
+        reason="The old field rejects the placeholder of a field that was removed.",
+        page="rare-cases.rst",
+        sentence=(
+            "If the old field rejects that value, the rollback stops until you correct "
+            "the rows."
+        ),
+        kinds={Kind.UNDO_STOPS},
+        cases="remove/syzygy/.*",
+        pipelines="undo",
+        details=r"(?s).*a value that the old field can take.*",
+    ),
+    Expected(
+        reason="A required column that no model has stays optional.",
+        page="rare-cases.rst",
+        sentence=(
+            "a required column that no model has any more keeps a default, or allows "
+            "NULL, so that the new release can insert rows."
+        ),
+        kinds={Kind.SCHEMA},
+        cases=rf"state/django/{LOSES_COLUMN}",
+        # PostgreSQL 18 also lists NOT NULL as a constraint.
+        details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
+    ),
+    Expected(
+        reason="A new column that no model has keeps its temporary default.",
+        page="rare-cases.rst",
+        sentence="keeps its temporary default until a model has its field",
+        kinds={Kind.SCHEMA},
+        cases=rf"database/django/{GAINS_COLUMN}",
+        details=rf"(lacks shop_book: .*\n){{1,2}}has {COLUMN}",
     ),
     Expected(
         reason="The old release's row gets the time of the server.",

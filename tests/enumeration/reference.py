@@ -54,6 +54,9 @@ class Reference:
 
     def __init__(self, project: Project, rollout: Rollout) -> None:
         self._deployment = Deployment(project, rollout)
+        self.removes_field = any(
+            "RemoveField" in text for text in rollout.files.values()
+        )
         self.migrate = cache(self._migrate)
         self.revert = cache(self._revert)
 

@@ -13,9 +13,9 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.column_types import can_store, get_kind
-from syzygy.analysis.fields import find_field
+from syzygy.analysis.fields import find_field, get_options, has_table
 from syzygy.analysis.graph import MigrationKey
-from syzygy.analysis.operation_info import analyze
+from syzygy.analysis.operation_info import analyze, analyze_migration
 from syzygy.analysis.states import advance
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -40,6 +40,7 @@ from syzygy.migrate.transitional.elements import (
 from syzygy.migrate.transitional.recording import with_origins
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.strategies.adapter import Adapter
+from syzygy.migrate.transitional.strategies.alter_field import find_unfit_defaults
 from syzygy.migrate.transitional.strategies.base import StrategyContext
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import find_conversions
@@ -89,6 +90,7 @@ class Reverter:
                 yield make_fake_step(self.history, migration, is_backward=True)
             else:
                 yield from self._restore_before(migration, states)
+                yield from self._restore_unmanaged(migration, states[migration])
                 yield from self._restore_replaced(migration, states[migration])
                 yield from self._revert(migration, states[migration])
                 self._reverted.add(get_key(migration))
@@ -144,6 +146,23 @@ class Reverter:
         # What the rows violate is tried again, and reported, after the last migration.
         yield from temporary.restore(self.database, schema, elements)
 
+    def _restore_unmanaged(self, migration: Migration, state: ProjectState) -> Steps:
+        """End the temporary changes of the models that become unmanaged again.
+
+        Once the migration is reverted, Django no longer alters their tables.
+        """
+        unmanaged = {
+            info.model
+            for info in analyze_migration(migration)
+            if info.model and not has_table(get_options(info.model, state.models))
+        }
+        if not unmanaged:
+            return
+        schema = self.database.read_schema(advance(state, migration))
+        ending = [entry for key, entry in schema.entries if key.model in unmanaged]
+        elements = schema.get_restored_elements(lambda entry: entry in ending)
+        yield from temporary.restore(self.database, schema, elements)
+
     def _restore_replaced(self, migration: Migration, state: ProjectState) -> Steps:
         """Restore what another file has removed, before its replacement is reverted."""
         for replacement in self._replacements:
@@ -197,6 +216,7 @@ class Reverter:
 
         adapter = self._make_adapter(state, current, earlier)
         adapted = adapter.adapt(migration)
+        earlier.assume(find_unfit_defaults(adapted, earlier.state))
         if find_conversions([adapted]):
             later_state = advance(earlier.state, adapted)
             adapted = yield from self.synchronizer.verify(adapted, later_state)
@@ -265,8 +285,9 @@ class Reverter:
     ) -> Elements:
         """Return the converted fields that reverting a migration restores, relaxed.
 
-        The migration has removed these fields. They are the old fields of a conversion
-        in an earlier migration, which is going to fill them again.
+        The migration has removed these fields, and an earlier migration converts them.
+        Its old fields are going to be filled again. Its new fields have lost their
+        values, and return like any other field, unless they would get an empty text.
         """
         position = self.selection.migrations.index(migration)
         predecessors = self.selection.migrations[:position]
@@ -275,10 +296,24 @@ class Reverter:
             for conversion in find_conversions(predecessors)
             for name in conversion.operation.backwards
         }
-        returning = old_fields & _find_removed_fields(migration)
+        returning = {
+            key
+            for key in _find_removed_fields(migration)
+            if key in old_fields or self._avoids_empty_text(key, state)
+        }
         converting = [other for other in predecessors if find_conversions([other])]
         relaxed = strategies.relax(converting, state, self.connection)
         return {key: field for key, field in relaxed.items() if key in returning}
+
+    def _avoids_empty_text(self, key: ElementKey, state: ProjectState) -> bool:
+        """Return whether NULL replaces an empty text, which few casts accept.
+
+        Before a rollback it can't, because the old release is going to read the result.
+        """
+        field = find_field(state, *key.model, key.field_name)
+        if field is None or self.stage is Stage.PRE_DEPLOY:
+            return False
+        return get_kind(field) == "text" and not field.has_default()
 
 
 def is_only_recorded(selection: Selection, migration: Migration) -> bool:

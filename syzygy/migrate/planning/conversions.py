@@ -11,6 +11,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
 
+from django.core.management import CommandError
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
@@ -48,6 +49,10 @@ from syzygy.utils.diagnostics import make_error
 # Raises ``CommandError`` if a conversion would lose values. The other arguments are its
 # migration as it is written, and the position of its operation.
 RefuseLosses: TypeAlias = Callable[[Conversion, Migration, int], None]
+_CORRECT_NEW_FIELDS = (
+    "In each such row, give {} a value that the old field can take, and run the "
+    "command again."
+)
 
 
 def has_triggers(database: Database, conversion: Conversion) -> bool:
@@ -334,7 +339,13 @@ class Synchronizer:
         # A rollback keeps the old values that still exist. After an interrupted
         # rollout, their rows may have no new values yet.
         only_empty = is_backward and self._has_columns(conversion, added_side)
-        conversion.check_rows(added_side, only_empty=only_empty)
+        try:
+            conversion.check_rows(added_side, only_empty=only_empty)
+        except CommandError as error:
+            if is_backward:
+                columns = _format_columns(conversion, conversion.forwards)
+                error.add_note(_CORRECT_NEW_FIELDS.format(columns))
+            raise
         # After the backfill, the new release may be running, and needs its triggers.
         if not gets_triggers or conversion.is_backfilled(self.database.journal):
             return

@@ -195,6 +195,34 @@ def test_converted_field_that_was_removed_returns_with_its_default(
     assert schema() == before
 
 
+def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
+    books: Books,
+) -> None:
+    books.deploy("'x', 7", a=IntegerField())
+    before = schema()
+    change_type(FloatField(null=True))
+    books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
+    roll_out()
+    with pytest.raises(CommandError, match="give b a value that the old field can"):
+        migrate("--pre-deploy", "--undo")
+    execute("UPDATE shop_book SET b = 1")
+    migrate("--pre-deploy", "--undo")
+    migrate("--undo")
+    assert column("a") == [1]
+    assert schema() == before
+
+
+def test_plain_command_converts_no_empty_text_of_a_removed_field(books: Books) -> None:
+    books.deploy("'x', 7", a=IntegerField(default=2))
+    before = schema()
+    change_type(TextField(blank=True))
+    books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
+    migrate()
+    migrate("shop", "0001")
+    assert column("a") == [2]
+    assert schema() == before
+
+
 def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     books: Books,
 ) -> None:

@@ -3,7 +3,7 @@
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import Field
+from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.analysis.column_types import find_common, get_kind, may_lose_values, widen
 from syzygy.analysis.field_copies import with_options
@@ -52,13 +52,18 @@ class AlterFieldStrategy(Strategy):
         return self._alter(context, may_be_omitted=False)
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Revert the operation. A field that its file converts has to return empty."""
+        """Revert the operation, from a column that may have a temporary default."""
+        field = self.operation.field
         actual = self.find_field(context.actual, self.operation.name)
-        converts = any(isinstance(each, ConvertFields) for each in context.following)
-        if actual is None or not converts or not is_null_default(actual):
+        if actual is None:
             return [self.operation]
-        empty = with_default(self.operation.field, context.connection, empty=NULL)
-        field = with_options(empty, db_default=actual.db_default)
+        converts = any(isinstance(each, ConvertFields) for each in context.following)
+        if converts and is_null_default(actual):
+            # The old field of a conversion has to return empty.
+            field = with_default(field, context.connection, empty=NULL)
+        elif not _has_unfit_default(actual, field):
+            return [self.operation]
+        field = with_options(field, db_default=actual.db_default)
         return [with_field(self.operation, field)]
 
     def loses_values(self, context: StrategyContext, *, is_backward: bool) -> bool:
@@ -144,3 +149,26 @@ def find_early_defaults(migration: Migration, actual: ProjectState) -> Elements:
             key = field_key(model, operation.name)
             elements[key] = with_options(old, db_default=new.db_default)
     return elements
+
+
+def find_unfit_defaults(migration: Migration, earlier: ProjectState) -> Elements:
+    """Return the fields that lose their temporary defaults when they are reverted.
+
+    ``earlier`` is the state of the database without the migration. The defaults are
+    values of the later type, which the server may be unable to convert.
+    """
+    elements: Elements = {}
+    for operation in migration.operations:
+        if not isinstance(operation, AlterField):
+            continue
+        model = (migration.app_label, operation.model_name_lower)
+        field = find_field(earlier, *model, operation.name)
+        if field is not None and _has_unfit_default(field, operation.field):
+            key = field_key(model, operation.name)
+            elements[key] = with_options(field, db_default=NOT_PROVIDED)
+    return elements
+
+
+def _has_unfit_default(actual: Field, altered: Field) -> bool:
+    """Return whether a column with a temporary default has another kind of type."""
+    return bool(get_purpose(actual)) and get_kind(actual) != get_kind(altered)
