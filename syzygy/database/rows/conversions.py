@@ -435,8 +435,8 @@ class Conversion:
         """Return the condition that a row loses no data with the ``dropped`` side."""
         # Each row has to meet one of these conditions.
         conditions = [
-            self.get_is_computed_sql(self.forwards, alias=self.table),
-            self.get_is_computed_sql(self.backwards, alias=self.table),
+            self.get_is_computed_sql(self.get_other_side(dropped), alias=self.table),
+            self.get_is_computed_sql(dropped, alias=self.table),
         ]
         if accepts_empty:
             # A side that was never backfilled has no data to lose.

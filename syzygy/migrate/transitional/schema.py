@@ -12,6 +12,7 @@ from django.db.models import BaseConstraint, Field, Model
 
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.restrictions import find_restrictions
 from syzygy.analysis.states import ModelKey, copy_models, get_models_by_key
 from syzygy.database.backends import get_backend
@@ -96,7 +97,11 @@ class TransitionalSchema:
         """
         schema_class = type(self)
         earlier = schema_class(self.journal, models, self.known_defaults)
+        infos = analyze(migration.operations, migration.app_label)
+        added = {info.added for info in infos}
         for key, entry in self.entries:
+            if (key.model, key.name) in added:
+                continue  # An earlier column of the same name is another one.
             place = find_earlier_place(entry.key, key, migration, before=models)
             earlier._include(entry, place)  # noqa: SLF001
         earlier._build_state()  # noqa: SLF001
