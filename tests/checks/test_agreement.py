@@ -59,7 +59,12 @@ GUARDS = {
         "require_visible_rows",
         "require_working_triggers",
     },
-    "the rows": {"describe_refused_locks", "refuse_losses", "require_repeatable"},
+    "the rows": {
+        "describe_refused_locks",
+        "refuse_losses",
+        "require_repeatable",
+        "require_storable_backwards",
+    },
 }
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'

@@ -201,5 +201,7 @@ def _has_crashed(run: Run, *djangos: Run) -> bool:
     """Return whether a command has raised an exception that Django doesn't raise."""
     errors = [django.error[0] for django in djangos if not django.has_succeeded]
     messages = [error.partition(": ")[2] for error in errors]
+    if messages and "No such model or field" in run.report.error:
+        return False  # Django can't render these models, but may have failed earlier.
     is_like_django = any(message in run.report.error for message in messages)
     return run.report.status is Status.CRASHED and not is_like_django

@@ -531,9 +531,9 @@ def test_invalid_conversion_is_refused_before_anything_changes(
                 expression=F("price") + 1, output_field=IntegerField(), db_persist=True
             ),
             False,
-            "no field source",
+            "source must be a field",
         ),
-        (IntegerField(null=True), True, "no field source"),
+        (IntegerField(null=True), True, "also adds the column source"),
     ],
     ids=["relation", "generated", "unknown-to-the-old-release"],
 )
