@@ -22,7 +22,7 @@ from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
-_OLD_RELEASE_FAILS = "The old release may fail until it is replaced."
+_OLD_RELEASE_FAILS = "The old release may fail until that release stops."
 _NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
 _DROPPED_IN_USE = "Until it is replaced, the old release fails on what is dropped."
 _WRITES_REJECTED = "The database may reject writes of the old release."

@@ -101,8 +101,8 @@ def advise_on_copies(pairs: Sequence[CopyAndDrop]) -> str:
     return (
         f"{SAFE_WAYS_TO_MOVE}\n"
         f"If {copying} doesn't copy {dropped}, or if no client changes {dropped} "
-        "during the rollout, you can ignore this error. A copy must then run before "
-        "the rollout, and what clients write to the copied data later is lost. To "
+        "during the rollout, you can ignore this error. Run any copy before the "
+        "rollout. If a client does change the copied data, that write is lost. To "
         "accept that, add this comment above the operation:\n"
         f"  # syzygy: ignore[{COPY_THEN_DROP}]"
     )

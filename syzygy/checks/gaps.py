@@ -221,14 +221,14 @@ def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str
     if advanced and not has_new_key and not _has_gap(advanced, replacement):
         consequence = _CONSEQUENCE.format(holding="new", failing="old")
         yield (
-            f"Or exchange them before the rollout. {consequence} In "
+            f"Or exchange the constraints before the rollout. {consequence} In "
             f"{adding.migration}, set stage = Stage.PRE_DEPLOY."
         )
     yield IMPORT_STAGE
     yield (
-        "Or accept the gap. Neither release gets an IntegrityError in it, but "
-        '"migrate" fails if clients write rows that violate the new constraint '
-        f'meanwhile. In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+        "Or accept the gap. Neither release then gets an IntegrityError, but "
+        '"migrate" fails if clients have written rows that violate the new '
+        f'constraint. In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
     )
 
 
@@ -256,8 +256,8 @@ def _suggest_safest_edit(schedule: Schedule, replacement: Replacement) -> str:
     else:
         edit = (
             "Move the removal and the addition to one atomic migration with stage = "
-            "Stage.POST_DEPLOY, after the pre-deploy operations and before any field "
-            "of the old constraint is removed."
+            "Stage.POST_DEPLOY. Put that migration after the pre-deploy operations. "
+            "Remove fields of the old constraint only after it."
         )
     consequence = _CONSEQUENCE.format(holding="old", failing="new")
     return (

@@ -114,7 +114,7 @@ def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
     can't see which migrations the upgrade of a dependency brings.
 
     For example, if an upgrade brings this operation, the old release fails on the table
-    until it is replaced::
+    until that release stops::
 
         migrations.RenameField("token", "key", "digest")
     """

@@ -138,7 +138,7 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagn
             stage = Stage.PRE_DEPLOY if is_running else Stage.POST_DEPLOY
             failure = describe_failure(tables, stage)
         elif is_running:
-            failure = f"The new release fails on {names} until it is replaced."
+            failure = f"The new release fails on {names} until that release stops."
         else:
             failure = f"The old release fails on {names} until the undo is finished."
         yield Diagnostic(

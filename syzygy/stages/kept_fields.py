@@ -41,7 +41,8 @@ def find_kept_fields(
         names = ", ".join(kept)
         reason = (
             f"{conversion.describe()}: the new release keeps {names}, which the "
-            "conversion would overwrite."
+            "conversion would overwrite. It syncs both ways, so each write to the new "
+            f"fields also changes {names}."
         )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.\n"

@@ -108,12 +108,12 @@ class Replacement:
 
     def describe_gap(self) -> str:
         """Return a sentence about what a gap lets happen."""
-        constraints = f"neither {self.old} nor {self.new}"
+        constraints = f"neither the old constraint {self.old} nor the new {self.new}"
         if str(self.old) == str(self.new):
-            constraints = f"neither the old nor the new {self.old}"
+            constraints = f"neither the old nor the new constraint {self.old}"
         return (
-            f"For a time, {constraints} protects {self.old.table} from rows that "
-            "both releases forbid."
+            f"For a time, {self.old.table} has {constraints}. It then accepts rows "
+            "that both releases forbid."
         )
 
     def diagnose_gap(self, cause: str = "") -> Diagnostic:

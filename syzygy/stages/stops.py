@@ -48,7 +48,8 @@ def make_stop_error(
         )
         return AmbiguousPlan(stop, reason, fix)
     reason = (
-        f"{stop} is a required stop. It waits for the post-deploy migration {awaited}, "
-        "which isn't applied."
+        f"{stop} is a required stop, so the previous release has to be completely "
+        f"deployed first. It waits for the post-deploy migration {awaited}, which "
+        "isn't applied."
     )
     return AmbiguousPlan(stop, reason, DEPLOY_IN_TURN)

@@ -391,7 +391,7 @@ def test_question_about_a_rename_says_which_release_fails(
     with pytest.raises(CommandError):
         develop({"Product.name": blank_char()}, TITLE, interactive=True)
     assert len(asked) == 3
-    assert "The old release fails on shop_product until it is replaced" in asked[1]
+    assert "The old release fails on shop_product until that release stops" in asked[1]
     assert 'The new release fails on shop_product until "migrate"' in asked[2]
 
 

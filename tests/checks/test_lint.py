@@ -742,7 +742,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
     [
         (
             'RenameField("product", "name", "title", Stage.PRE_DEPLOY)',
-            "The old release fails on shop_product until it is replaced.",
+            "The old release fails on shop_product until that release stops.",
         ),
         (
             'RenameField("product", "name", "title", Stage.POST_DEPLOY)',
@@ -750,7 +750,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
         ),
         (
             'RenameModel("Product", "Item", Stage.PRE_DEPLOY)',
-            "The old release fails on shop_product until it is replaced.",
+            "The old release fails on shop_product until that release stops.",
         ),
         ('RenameModel("Brand", "Label", Stage.PRE_DEPLOY)', None),  # It has db_table.
         (

@@ -272,7 +272,7 @@ def test_declared_stage_does_not_end_a_conversion_early(
     ("operation", "stage", "failure"),
     [
         (DROP, "PRE", "The old release may fail until the undo is finished."),
-        (ADD, "POST", "The new release may fail until it is replaced."),
+        (ADD, "POST", "The new release may fail until that release stops."),
         (DROP, "POST", ""),
     ],
 )

@@ -47,7 +47,7 @@ error[rename-field]: Renaming a field breaks one of the releases.
     note: To rename the column too, see "Rename a field" in the documentation.
 
 note: You can deploy without a fix, at this price:
-    - The old release may fail until it is replaced (shop_book).
+    - The old release may fail until that release stops (shop_book).
     To accept these risks, add to the class in FILE:
       # syzygy: ignore[rename-field] Your reason.
       stage = Stage.PRE_DEPLOY  # from syzygy import Stage

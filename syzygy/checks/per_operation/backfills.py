@@ -203,9 +203,10 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
         _, model_name = constraint.model
         names = list(constraint.columns)
         name = names[0]
+        fields = [f"{model_name}.{each}" for each in names]
         reason = (
             "The existing rows and those that the old release inserts get the same "
-            f"{' and '.join(names)}, so they violate {constraint}."
+            f"value in {' and '.join(fields)}, so they violate {constraint}."
         )
         exception = "the table has at most one such row"
         if constraint.terms:
@@ -285,12 +286,15 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
         if other.may_backfill(FieldOrModel(model, name)):
             yield Finding(
                 reason=(
-                    "The rows that the old release inserts get the db_default, so the "
-                    f"Backfill in {other.migration} can miss them."
+                    "The rows that the old release inserts get the db_default instead "
+                    f"of NULL. The Backfill in {other.migration} looks for NULL, so it "
+                    "can miss them."
                 ),
                 fix=(
                     f"Remove the db_default of {name} from this operation and from the "
-                    "model, and add it in a later rollout, after a RequiredStop."
+                    "model, and add it in a later release.\n"
+                    "To make that release wait for this one, begin it with a "
+                    f'RequiredStop: see "{EXPLAIN} required-stops".'
                 ),
                 is_error=True,
             )
@@ -322,7 +326,10 @@ def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
         fix = _suggest_backfill(alteration, goal="Give each row its own value")
     elif isinstance(operation, AddField) and subject.has_effect:
         field = operation.field
-        fix = "To give each row its own value, set unique=True here and in the model."
+        fix = (
+            "Set unique=True here and in the model. For a new unique field, Syzygy "
+            "calls the default once for each row."
+        )
     else:
         return
     if not subject.table or field.unique or field.has_db_default():

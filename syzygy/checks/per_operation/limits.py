@@ -134,7 +134,8 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
             yield Finding(
                 reason="The old release truncates longer items when it saves a row.",
                 fix=(
-                    "Write longer items only from the next release on.\n"
+                    "In the release that has this migration, keep writing items that "
+                    "fit the old size. Use the new size only in a later release.\n"
                     f"{KEEP_RELEASES_APART}"
                 ),
             )

@@ -197,9 +197,9 @@ def _suggest_stage(stage: Stage) -> str:
 def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
     """A rename that declares a stage breaks one of the two releases.
 
-    If it runs before the rollout, the old release fails on the table until it is
-    replaced. If it runs after the rollout, the new release fails on the table until
-    ``migrate`` has run.
+    If it runs before the rollout, the old release fails on the table until that
+    release stops. If it runs after the rollout, the new release fails on the table
+    until ``migrate`` has run.
 
     Bad::
 

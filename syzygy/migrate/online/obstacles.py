@@ -77,7 +77,7 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
         remedy = "Remove atomic = False from the migration."
     if migration.atomic:
         return Obstacle("its migration also runs Python code or SQL", remedy)
-    cause = "its migration has atomic = False, which turns off online DDL"
+    cause = "its migration has atomic = False, and Syzygy runs only atomic ones online"
     return Obstacle(cause, remedy)
 
 

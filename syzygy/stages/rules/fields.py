@@ -219,7 +219,7 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
             "Give the field another name, or add it in a later release. Either way, "
             "the values of the old field are lost.\n"
             "If the release that removes the old field is already deployed, run "
-            "migrate first."
+            '"migrate" with the code of that release first.'
         )
         if field.generated:
             fix = _REGENERATE
@@ -503,8 +503,8 @@ def _compare_fields(
         yield unsafe(
             "alter-generated",
             "Django can't alter a generated column.",
-            "Give the new field another name. "
-            "One rollout can add it and remove the old field.",
+            f"In models.py, remove {name}, and add the changed field under another "
+            "name. One rollout can do both.",
         )
     elif isinstance(old, ForeignKey) and isinstance(new, ForeignKey):
         yield from _compare_targets(old, new, context)

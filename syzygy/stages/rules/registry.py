@@ -201,8 +201,9 @@ def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Ver
     requirements = [verdict.reason for verdict in verdicts if verdict.required]
     reasons = " ".join(dict.fromkeys(requirements))  # Without duplicates.
     fix = (
-        "Write two migrations. The first allows what the new release writes, such as "
-        "NULL. The second forbids what only the old release writes."
+        "Write two migrations. The first runs before the rollout, and has the change "
+        "that allows more, such as null=True. The second runs after the rollout, and "
+        "has the change that forbids more, such as a unique constraint."
     )
     return unsafe(
         "both-stages",

@@ -172,7 +172,7 @@ def describe_failure(tables: Iterable[str], stage: Stage | None) -> str:
     names = format_names(tables)
     if stage is Stage.POST_DEPLOY:
         return f'The new release fails on {names} until "migrate" has run.'
-    return f"The old release fails on {names} until it is replaced."
+    return f"The old release fails on {names} until that release stops."
 
 
 def combine(verdicts: Iterable[Verdict]) -> Verdict | None:

@@ -322,4 +322,4 @@ def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
     assert "The rows get the current time." in refusal()
     report = check_migrations()
     for name in by_name:
-        assert f"{name} on Book can select no row" in report
+        assert f"{name} on Book: it can select no row" in report

@@ -27,7 +27,7 @@ from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-OLD_FAILS = "The old release fails on shop_book until it is replaced."
+OLD_FAILS = "The old release fails on shop_book until that release stops."
 NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'
 
 
@@ -82,7 +82,7 @@ def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
     books.assert_same_as_django()
 
     output = migrate(PRE, "--undo")
-    assert "The new release fails on shop_book until it is replaced." in output
+    assert "The new release fails on shop_book until that release stops." in output
     assert schema() == before
 
 
@@ -143,7 +143,9 @@ def test_warning_names_the_renamed_tables(
     )
     migrate()
     books.add(operation)
-    assert f"The old release fails on {tables} until it is replaced." in migrate(PRE)
+    assert f"The old release fails on {tables} until that release stops." in migrate(
+        PRE
+    )
 
 
 @pytest.mark.parametrize(

@@ -28,8 +28,9 @@ from syzygy.stages.recipes import EXPLAIN, EXPLAIN_RECIPES
 
 _ONLY_NULLS = 'Without "where", only NULLs are filled.'
 _TWO_RECIPES = (
-    "To initialize the field, add it with null=True and no default. To derive it from "
-    "other fields, pass where=models.Q(), which overwrites all rows.\n"
+    "To initialize a new field once, add it with null=True and no default. To keep "
+    "computing a field from other fields, pass where=models.Q(), which overwrites all "
+    "rows.\n"
     f'"{EXPLAIN} initialize" and "--explain derive" have the two recipes.'
 )
 _TIMESTAMPS = (
@@ -71,7 +72,9 @@ def find_empty_backfills(
                     found = _find_cause(nested, migration.app_label, state)
                     found = found or _find_default(nested, key, graph, rollout)
                     if found:
-                        reason = f"{nested.describe()} can select no row. {found.cause}"
+                        reason = (
+                            f"{nested.describe()}: it can select no row. {found.cause}"
+                        )
                         yield StageError(migration, reason, found.fix)
             operation.state_forwards(migration.app_label, state)
 
@@ -90,7 +93,7 @@ def _find_cause(backfill: Backfill, app_label: str, state: State) -> _NoRows | N
             "The field has no column to write.", f'For links, see "{EXPLAIN_RECIPES}".'
         )
     if backfill.where is None and not field.null:
-        return _NoRows(f"The field is NOT NULL. {_ONLY_NULLS}", _TWO_RECIPES)
+        return _NoRows(f"{_ONLY_NULLS} But the field is NOT NULL.", _TWO_RECIPES)
     return None
 
 
