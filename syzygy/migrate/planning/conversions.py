@@ -471,6 +471,7 @@ class Synchronizer:
             field
             for field in self.converted
             if field.conversion.forwards is operation.forwards
+            and field.conversion.model_name == operation.model_name
             and field.is_added_by(migrations)
         ]
         return len(added) >= len(operation.forwards)

@@ -18,6 +18,7 @@ pytestmark = pytest.mark.sampled
 
 ONCE = UniqueConstraint(fields=["size"], name="once")
 REMOVE_SIZE = m.RemoveField("book", "size")
+DROP_SIZE = "ALTER TABLE shop_book DROP COLUMN size"
 ADD_LENGTH = m.AddField("book", "length", IntegerField(db_column="size"))
 REMOVE_KEY = m.RemoveField("book", "prequel")
 ADD_KEY = m.AddField("book", "follows", refer("shop.Book", db_column="prequel_id"))
@@ -78,6 +79,46 @@ def test_forgotten_key_may_be_omitted_and_keeps_its_constraint(books: Books) -> 
     execute("INSERT INTO shop_book (id, title, size) VALUES (2, 'b', 4)")
     with pytest.raises(IntegrityError):
         execute("UPDATE shop_book SET prequel_id = 9")
+
+
+@pytest.mark.parametrize("is_dropped", [False, True], ids=["kept", "dropped"])
+def test_forgotten_column_may_be_omitted_despite_its_constraint(
+    books: Books, is_dropped: bool
+) -> None:
+    books.deploy("'a', 3", options={"constraints": [ONCE]}, size=IntegerField())
+    books.add(in_state(m.RemoveConstraint("book", "once"), REMOVE_SIZE))
+    if is_dropped:
+        books.add(m.RunSQL(DROP_SIZE))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
+    assert column("size") == ([3, 0, 0] if is_dropped else [3, None, None])
+    migrate()
+
+
+@pytest.mark.parametrize("sql", ["", DROP_SIZE], ids=["kept", "dropped"])
+def test_column_of_a_renamed_model_may_be_omitted(books: Books, sql: str) -> None:
+    books.deploy(options={"db_table": "shop_book"}, size=IntegerField())
+    books.add(m.RenameModel("Book", "Tome"), stage="post_deploy")
+    removal = m.RemoveField("tome", "size")
+    books.add(m.RunSQL(sql, state_operations=[removal]), stage="post_deploy")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [m.AddField("book", "pages", IntegerField(default=1)), REMOVE_SIZE],
+    ids=["addition", "removal"],
+)
+def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
+    books.deploy("'a', 3", size=IntegerField())
+    before = schema()
+    books.add(m.SeparateDatabaseAndState([operation]), in_state(operation))
+    roll_out()
+    migrate("--pre-deploy", "--undo")
+    execute("INSERT INTO shop_book (title, size) VALUES ('b', 4)")
+    migrate("--undo")
+    assert schema() == before
 
 
 @pytest.mark.parametrize(

@@ -5,8 +5,9 @@ from django.db.migrations import RemoveField
 from django.db.models import NOT_PROVIDED, Field
 
 from syzygy.analysis.column_types import find_custom_classes
+from syzygy.analysis.constraints import find_constraints
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import has_through_model
+from syzygy.analysis.fields import get_column, has_through_model
 from syzygy.database.journal.records import DefaultPurpose
 from syzygy.migrate.transitional.defaults import get_empty_value, with_default
 from syzygy.migrate.transitional.elements import Elements, field_key
@@ -40,12 +41,19 @@ class ForgetFieldStrategy(RemoveFieldStrategy):
     """Changes a column that stays no more than the new release's INSERTs need."""
 
     def relax(self, context: RelaxContext) -> Elements:
-        """Let the new release omit the column. A foreign key keeps its constraint."""
+        """Let the new release omit the column, which keeps all its constraints."""
         name = self.operation.name
         field = context.get_field(self.model, name)
         if field is None:
             return {}
-        return {field_key(self.model, name): _allow_omitting(field, context.connection)}
+        optional = _allow_omitting(field, context.connection)
+        constraints = find_constraints(self.model, context.models)
+        column = get_column(name, field)
+        is_constrained = any(column in each.sources for each in constraints)
+        if optional is not field and is_constrained:
+            # Unlike a constant, NULL violates neither a unique constraint nor a check.
+            optional = with_options(field, null=True, default=NOT_PROVIDED)
+        return {field_key(self.model, name): optional}
 
 
 def make_optional(field: Field, connection: BaseDatabaseWrapper) -> Field:

@@ -6,13 +6,14 @@ database doesn't follow, so such an operation gets none. The exception is a requ
 column that no model has any more: the new release has to be able to omit it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Sequence, Set
 
 from django.db.migrations import operations as ops
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
+from django.db.models import Field
 
-from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.fields import get_column
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, flatten_infos
 from syzygy.analysis.states import copy_models
 from syzygy.migrate.transitional.elements import combine_changes, get_state_field
@@ -27,8 +28,8 @@ def select_for_relaxing(
 ) -> Iterator[tuple[str, Operation]]:
     """Yield the postponed operations that may need temporary changes, with their apps.
 
-    ``models`` is the state without them. Database operations are left out: the state
-    operations tell what the new release expects.
+    ``models`` is the state without them. A database operation counts by itself only if
+    it adds or drops something: no temporary change outlasts a column that is dropped.
     """
     everything = flatten_infos(postponed)
     dropped_by_sql = {
@@ -41,14 +42,28 @@ def select_for_relaxing(
         if not (info.is_separate or info.is_sql):
             yield from ((info.app_label, each.operation) for each in info.flattened)
             continue
+        for nested in flatten_infos(info.database_operations):
+            if nested.added or nested.dropped:
+                yield info.app_label, nested.operation
         for nested in flatten_infos(info.state_operations):
             dropped = nested.dropped
-            is_real = dropped in dropped_by_sql or _is_carried_out(nested, by=info)
-            if is_real or nested.renamed:
+            is_dropped = _is_dropped(nested, dropped_by_sql)
+            if is_dropped or nested.renamed or _is_carried_out(nested, by=info):
                 yield info.app_label, nested.operation
             elif dropped and _stays_without_field(dropped, everything, models):
                 _, model_name = dropped.model
                 yield info.app_label, ForgetField(model_name, dropped.name)
+
+
+def _is_dropped(state_operation: OperationInfo, drops: Set[FieldOrModel]) -> bool:
+    """Return whether what a state operation removes goes with the drops of some SQL.
+
+    A constraint is taken to go with any column of its model.
+    """
+    operation = state_operation.operation
+    if isinstance(operation, ops.RemoveConstraint | ops.AlterUniqueTogether):
+        return any(drop.model == state_operation.model for drop in drops)
+    return state_operation.dropped in drops
 
 
 def _is_carried_out(state_operation: OperationInfo, by: OperationInfo) -> bool:
@@ -60,9 +75,6 @@ def _is_carried_out(state_operation: OperationInfo, by: OperationInfo) -> bool:
     if isinstance(operation, ops.AddField | ops.AlterField):
         # As for the stages, such an operation describes what the SQL or the code does.
         return any(info.sql or info.is_about_rows for info in running)
-    if isinstance(operation, ops.RemoveConstraint | ops.AlterUniqueTogether):
-        # A constraint is dropped with its column. SQL that drops it by name needs it.
-        return any(info.sql_drops for info in running)
     return False
 
 
@@ -79,11 +91,11 @@ def _stays_without_field(
     removed: FieldOrModel, postponed: Sequence[OperationInfo], models: ProjectState
 ) -> bool:
     """Return whether the new release has a model, but no field for this column."""
-    field = find_field(models, *removed.model, removed.name)
-    if field is None:
-        return False
-    others = dict(models.models[removed.model].fields)
-    del others[removed.name]
+    others = {}
+    if removed.model in models.models:
+        others.update(models.models[removed.model].fields)
+    # A field that a postponed operation renames is taken for an ordinary column.
+    field = others.pop(removed.name, Field())
     for info in postponed:
         if info.dropped == FieldOrModel(removed.model):
             return False
