@@ -121,6 +121,14 @@ EXPECTED = [
         details=r"(?s).*value too long for type character varying.*",
     ),
     Expected(
+        reason="A negated check is added while its converted column allows NULL.",
+        page="rare-cases.rst",
+        sentence="its SQL keeps a needless ``IS NOT NULL``.",
+        kinds={Kind.SCHEMA, Kind.UNDO_SCHEMA},
+        cases=r"reference/\w+/\w+>(add|remove)_check",
+        details=r"(?i)lacks .*not_19.*\nhas .*not_19.* IS NOT NULL.*",
+    ),
+    Expected(
         reason="Django leaves the default of a text column behind.",
         page="rare-cases.rst",
         sentence="Django leaves some defaults of text columns behind",

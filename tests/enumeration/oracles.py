@@ -71,6 +71,7 @@ class Oracles:
     def __init__(self, case: Case, django: Reference, original: Reference) -> None:
         """``django`` has the case's files, and ``original`` has Django's own."""
         # Django replaces a field that gets another name and another definition.
+        self.replaces_field = case.keeps_field and original.removes_field
         self.keeps_field = case.keeps_field and not original.removes_field
         self.django = django
         self.original = original
@@ -119,7 +120,7 @@ class Oracles:
         values = {
             cell: value
             for cell, value in before.values.items()
-            if (cell.table, cell.column) in after.columns
+            if ((cell.table, cell.column) in after.columns and not self.replaces_field)
             or (self.keeps_field and cell.column not in OTHER_COLUMNS)
         }
         return find_lost(values, after)

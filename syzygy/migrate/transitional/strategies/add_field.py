@@ -6,6 +6,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import StateApps
 from django.db.models import NOT_PROVIDED
 
+from syzygy.analysis.column_types import get_kind
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import get_column
 from syzygy.analysis.operation_info import analyze, flatten_infos
@@ -72,7 +73,7 @@ class AddFieldStrategy(Strategy):
         if field_key(self.model, name) in context.removed:
             return {}  # The existing column is that of an earlier field of this name.
         connection = context.connection
-        if field.has_default():
+        if field.has_default() or get_kind(field) != get_kind(added):
             optional = with_default(field, connection)
         else:
             # With preserve_default=False, only the operation's field has the default.

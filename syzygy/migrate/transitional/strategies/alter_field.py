@@ -108,6 +108,13 @@ class AlterFieldStrategy(Strategy):
             purpose = get_purpose(actual) or DefaultPurpose.NEW
             field = with_default(field, context.connection, purpose)
         operations: list[Operation] = [with_field(operation, field)]
+        replaces_default = actual.has_db_default() and field.has_db_default()
+        is_retyped = get_kind(actual) != get_kind(field)
+        is_postgresql = context.connection.vendor == "postgresql"
+        if replaces_default and is_retyped and is_postgresql:
+            # The server would try to convert the old default with the column.
+            without_default = with_options(actual, db_default=NOT_PROVIDED)
+            operations.insert(0, with_field(operation, without_default))
         if keeps_default and not field.has_db_default():
             # In a single operation, Django would replace the NULLs with the temporary
             # default.
