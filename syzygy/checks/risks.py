@@ -311,9 +311,9 @@ def _find_accepted_errors(
 def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
     """Return what happens to a release if an operation runs in the wrong stage."""
     if subject.stage is Stage.POST_DEPLOY:
-        end = "it is replaced" if is_backward else '"migrate" has run'
+        end = "that release stops" if is_backward else '"migrate" has run'
         return f"The new release may fail until {end}."
     if subject.info.is_python and not is_backward:
         return ROWS_ARE_MISSED
-    end = "the undo is finished" if is_backward else "it is replaced"
+    end = "the undo is finished" if is_backward else "that release stops"
     return f"The old release may fail until {end}."
