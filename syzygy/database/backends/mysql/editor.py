@@ -241,8 +241,8 @@ class MySQLEditor(Editor):
             # Django allows NULL only in its next statement, but this default needs it.
             return self._get_modify_clause(model, new_field, new_field)
         # After DROP DEFAULT, a column that allows NULL has no default at all, not even
-        # NULL.
-        sets_null = drop and new_field.null
+        # NULL. A column that is still NOT NULL gets that default from its next clause.
+        sets_null = drop and old_field.null and new_field.null
         sets_default = sets_null or has_temporary_default(new_field)
         # MySQL has no SET DEFAULT for text, BLOB and JSON columns.
         if self.is_large_object(new_field) and sets_default:
