@@ -87,10 +87,10 @@ reads: list[int] = []
 
 
 def count_reads(connection: Any) -> float:
-    """Note the rows and index entries read so far. Stop at the sixth batch."""
+    """Note the rows and index entries read so far. Stop at the eighth batch."""
     execute("SELECT pg_stat_force_next_flush()")
     reads.append(query(COUNT_READS)[0][0])
-    if len(reads) == 6:
+    if len(reads) == 8:
         raise KeyboardInterrupt
     return 0
 
@@ -105,8 +105,9 @@ def test_batch_reads_only_its_range_of_keys(
     reads.clear()
     with pytest.raises(KeyboardInterrupt):
         roll_out()
-    # A batch has at most 210 rows, and several queries.
-    assert max(later - earlier for earlier, later in pairwise(reads[2:])) < 5000
+    # A batch has at most 210 rows, and several queries. The first batches of a
+    # conversion are those of its two trials, which lock no row and are larger.
+    assert max(later - earlier for earlier, later in pairwise(reads[4:])) < 5000
 
 
 @only_postgresql
