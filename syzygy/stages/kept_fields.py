@@ -40,9 +40,8 @@ def find_kept_fields(
             continue
         names = ", ".join(kept)
         reason = (
-            f"{conversion.describe()}: the new release keeps {names}, which the "
-            "conversion would overwrite. It syncs both ways, so each write to the new "
-            f"fields also changes {names}."
+            f"{conversion.describe()}: it syncs both ways, so each write to the new "
+            f"fields overwrites {names}. But the new release keeps {names}."
         )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.\n"

@@ -12,9 +12,9 @@ from syzygy.exceptions import AmbiguousPlan
 from syzygy.stages.rules.verdicts import AMBIGUOUS, Trait, Verdict, unsafe
 
 DEPLOY_IN_TURN = (
-    "First deploy the earlier commit, which doesn't have the stop yet, with both "
-    'commands: "migrate --pre-deploy" before its rollout, and "migrate" after it. Then '
-    "deploy this release."
+    "First deploy the earlier commit, which is the last one without the stop. Run "
+    '"migrate --pre-deploy" before its rollout, and "migrate" after it. Then deploy '
+    "this release."
 )
 
 

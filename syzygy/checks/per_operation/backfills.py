@@ -156,7 +156,8 @@ def check_duplicate_default(subject: LintedOperation) -> Iterator[Finding]:
         yield Finding(
             reason=(
                 "All NULLs get the same default, so two of them violate the unique "
-                "constraint."
+                "constraint. A backfill needs a function or an expression as its "
+                "value, which differs for each row."
             ),
             fix=_suggest_backfill(operation, goal="Give each row its own value"),
         )

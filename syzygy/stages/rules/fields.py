@@ -212,8 +212,9 @@ def _add_field(operation: ops.AddField, context: Context) -> Verdict:
 
     if _is_field_name_taken(name, context):
         reason = (
-            f"This rollout also removes a field {name}, from the model or from a "
-            "subclass. The old release still uses that field."
+            f"This rollout also removes a field {name} or renames it, and adds a new "
+            "field with the same name. The old release still uses the original field, "
+            "which may belong to a subclass."
         )
         fix = (
             "Give the field another name, or add it in a later release. Either way, "
