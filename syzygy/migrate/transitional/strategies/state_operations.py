@@ -29,7 +29,7 @@ def select_for_relaxing(
     """Yield the postponed operations that may need temporary changes, with their apps.
 
     ``models`` is the state without them. A database operation counts by itself only if
-    it adds or drops something: no temporary change outlasts a column that is dropped.
+    it adds something, or drops what a state operation removes too.
     """
     everything = flatten_infos(postponed)
     dropped_by_sql = {
@@ -38,12 +38,18 @@ def select_for_relaxing(
         if info.sql_drops
         for drop in find_dropped_by_sql(info, models)
     }
+    removed_from_state = {
+        nested.dropped
+        for info in postponed
+        for nested in flatten_infos(info.state_operations)
+        if nested.dropped
+    }
     for info in postponed:
         if not (info.is_separate or info.is_sql):
             yield from ((info.app_label, each.operation) for each in info.flattened)
             continue
         for nested in flatten_infos(info.database_operations):
-            if nested.added or nested.dropped:
+            if nested.added or nested.dropped in removed_from_state:
                 yield info.app_label, nested.operation
         for nested in flatten_infos(info.state_operations):
             dropped = nested.dropped
