@@ -311,7 +311,7 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         """Return whether a change of type on PostgreSQL leaves out USING."""
         return False
 
-    def amend_column_change(self, model: Any, field: Any, sql: str) -> str:
+    def amend_column_change(self, model: Any, fields: tuple[Any, Any], sql: str) -> str:
         """Return the clause that changes the type or the nullability of a column."""
         return sql
 
@@ -374,14 +374,15 @@ class EditorHooks(BaseDatabaseSchemaEditor):
         if not fragment:
             return None
         sql, params = fragment
-        return self.amend_column_change(model, old_field, sql), params
+        return self.amend_column_change(model, (old_field, new_field), sql), params
 
     def _alter_column_type_sql(
-        self, model: Any, old_field: Any, *args: Any, **options: Any
+        self, model: Any, old_field: Any, new_field: Any, *args: Any, **options: Any
     ) -> Any:
+        fields = old_field, new_field
         method = self._django._alter_column_type_sql
-        (sql, params), other_actions = method(model, old_field, *args, **options)
-        return (self.amend_column_change(model, old_field, sql), params), other_actions
+        (sql, params), other_actions = method(model, *fields, *args, **options)
+        return (self.amend_column_change(model, fields, sql), params), other_actions
 
     def _using_sql(self, new_field: Any, old_field: Any) -> str:
         if self.omits_cast(old_field, new_field):

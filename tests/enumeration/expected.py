@@ -152,6 +152,22 @@ EXPECTED = [
             r"\nhas \3\4\nhas \5\6"
         ),
     ),
+    Expected(
+        reason="A restored foreign key has an index that MySQL wouldn't need.",
+        page="rare-cases.rst",
+        sentence=(
+            "That key has an index of its own even if another index begins with its "
+            "column."
+        ),
+        kinds={Kind.UNDO_SCHEMA},
+        cases="model/.*",
+        databases="MySQL|MariaDB",
+        # The join table's other key has an index with another name.
+        details=(
+            r"lacks (shop_book_readers: KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
+            r"\nhas shop_book_readers: KEY `\w+` \(`book_id`\)"
+        ),
+    ),
 ]
 
 

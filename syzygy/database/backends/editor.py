@@ -64,12 +64,14 @@ class EditorOptions:
     # Whether the editor makes or ends a temporary change. Such a change must keep
     # everything that raw SQL has added to a table.
     is_temporary: bool = False
+    # Whether the editor reverts a migration.
+    is_backward: bool = False
     # Whether the editor only ends temporary changes. It then acts on the word of the
     # journal alone, which may be forged.
     only_ends_changes: bool = False
-    # Whether a column that no model declares has to stay, because postponed SQL is
-    # going to drop it.
-    precedes_dropped_column: bool = False
+    # Whether a column that no model declares has to stay: postponed SQL is going to
+    # drop it, or another release may use it.
+    keeps_unknown_columns: bool = False
     # Whether a new column gets its constraints from separate statements, so that they
     # can be built online.
     separates_constraints: bool = False

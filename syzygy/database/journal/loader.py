@@ -149,6 +149,11 @@ class Loader(MigrationLoader):
                 known.add(key)
         return known
 
+    def get_unknown(self, app_label: str) -> set[MigrationKey]:
+        """Return the applied migrations of an app that this release doesn't have."""
+        unknown = self.applied_migrations.keys() - self.get_known()
+        return {(app, name) for app, name in unknown if app == app_label}
+
     def project_state(self, nodes: Any = None, at_end: bool = True) -> ProjectState:
         """Return the same models as Django's method, in a :class:`State`."""
         if nodes is None:
@@ -230,8 +235,7 @@ class Loader(MigrationLoader):
         migration that a rollout has postponed under its present name isn't renamed.
         """
         app_label, _ = key
-        unknown = self.applied_migrations.keys() - self.get_known()
-        orphans = {(app, name) for app, name in unknown if app == app_label}
+        orphans = self.get_unknown(app_label)
         infos = analyze_migration(self.get_node(key))
         if not orphans or not any(info.may_write_rows for info in infos):
             return set()

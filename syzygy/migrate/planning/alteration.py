@@ -167,8 +167,9 @@ class AlterationPlanner:
         return EditorOptions(
             find_views=find_views,
             is_temporary=alteration.migration_run is None,
+            is_backward=alteration.is_backward,
             only_ends_changes=alteration.only_ends_changes,
-            precedes_dropped_column=alteration.precedes_dropped_column,
+            keeps_unknown_columns=alteration.keeps_unknown_columns,
             separates_constraints=is_online and database.backend.builds_online,
             is_guarded=partial(
                 database.is_guarded, allow_long_locks=self._allow_long_locks

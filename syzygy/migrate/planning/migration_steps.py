@@ -43,12 +43,14 @@ def make_alteration(
     precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
         loader.graph, get_graph_key(migration), loader.applied_migrations
     )
+    # Another release may have added columns since this migration was applied.
+    has_other_release = is_backward and bool(loader.get_unknown(migration.app_label))
     return Alteration(
         description=description,
         migration=migration,
         state=state,
         owner=key,
-        precedes_dropped_column=precedes_dropped_column,
+        keeps_unknown_columns=precedes_dropped_column or has_other_release,
         migration_run=MigrationRun(migration, is_backward),
         claim=partial(claim, history.recorder, migration, is_applied=is_backward),
         run_and_record=run_and_record,

@@ -33,8 +33,8 @@ class Alteration:
     after: TemporaryChanges = field(default_factory=dict)
     only_ends_changes: bool = False
     destructive_operations: Sequence[str] = ()
-    # Whether the migration overtakes SQL that drops a column.
-    precedes_dropped_column: bool = False
+    # Whether SQLite's copy of a table needs the columns that no model declares.
+    keeps_unknown_columns: bool = False
     # How many operations of ``migration`` stand for each of the file's. See Adapter.
     piece_counts: list[int] | None = None
     # The next three are set only for a migration of the project.

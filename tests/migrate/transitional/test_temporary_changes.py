@@ -9,6 +9,7 @@ import pytest
 from django.core.management import CommandError
 from django.db import DatabaseError, IntegrityError, connection
 from django.db import migrations as m
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import (
     CASCADE,
     BigAutoField,
@@ -186,6 +187,22 @@ def test_withdrawn_conversion_loses_its_triggers(
     columns = {each["column"] for each in read_status()["temporary"]}
     assert "n" not in columns
     assert "size" in columns
+
+
+@pytest.mark.parametrize(
+    "command", [["shop", "0001"], ["--undo", "1"]], ids=["target", "undo"]
+)
+def test_withdrawn_code_keeps_the_column_of_a_later_release(
+    books: Books, command: list[str]
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("Book", "size", IntegerField(null=True, unique=True)))
+    migrate(PRE)
+    execute("ALTER TABLE shop_book ADD COLUMN pages integer")
+    execute("UPDATE shop_book SET pages = 7")
+    MigrationRecorder(connection).record_applied("shop", "0002_later")
+    migrate(*command)
+    assert query("SELECT * FROM shop_book") == [(1, "a", 7)]
 
 
 def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(

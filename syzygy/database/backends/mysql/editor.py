@@ -75,6 +75,13 @@ def is_empty_relation(field: Field) -> bool:
     return not field.has_default() or field.default is None
 
 
+def _have_same_attributes(field: Field, other: Field) -> bool:
+    """Return whether two fields declare the same collation and the same comment."""
+    collation = getattr(field, "db_collation", None)
+    has_same_collation = collation == getattr(other, "db_collation", None)
+    return has_same_collation and field.db_comment == other.db_comment
+
+
 def _escape_percent_signs(sql: str) -> str:
     """Protect SQL from the formatting that Django later applies to the statement."""
     return sql.replace("%", "%%")
@@ -278,11 +285,17 @@ class MySQLEditor(Editor):
         definition = _LITERAL_DEFAULT_OF_TEXT.sub(_DEFAULT_AS_EXPRESSION, definition)
         return _escape_percent_signs(definition)
 
-    def amend_column_change(self, model: type[Model], field: Field, sql: str) -> str:
-        """In a temporary change, keep the column attributes that raw SQL has added."""
-        if not self.syzygy_options.is_temporary:
-            return sql
-        return self._with_attributes(model, field, sql)
+    def amend_column_change(
+        self, model: type[Model], fields: tuple[Field, Field], sql: str
+    ) -> str:
+        """In a temporary change, keep the attributes that MODIFY would remove."""
+        old_field, new_field = fields
+        options = self.syzygy_options
+        # To allow NULL may be a temporary change that a reverted operation makes.
+        allows_null = options.is_backward and new_field.null and not old_field.null
+        if options.is_temporary or (allows_null and _have_same_attributes(*fields)):
+            return self._with_attributes(model, old_field, sql)
+        return sql
 
     def _with_attributes(self, model: type[Model], field: Field, sql: str) -> str:
         """Return a MODIFY clause with the column attributes that it would remove."""

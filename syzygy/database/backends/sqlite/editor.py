@@ -41,7 +41,7 @@ class SQLiteEditor(Editor):
     that way. A temporary change, for which Django wouldn't have copied the table at
     all, also keeps the columns and indexes that the model doesn't declare: raw SQL or a
     newer release has added them. So does a migration that overtakes SQL which drops
-    such a column.
+    such a column, or that is reverted while another release's migrations are applied.
     """
 
     def __enter__(self) -> Self:
@@ -94,7 +94,7 @@ class SQLiteEditor(Editor):
     @property
     def _keeps_undeclared_objects(self) -> bool:
         options = self.syzygy_options
-        return options.is_temporary or options.precedes_dropped_column
+        return options.is_temporary or options.keeps_unknown_columns
 
     def copy_table(
         self, run: Callable[[], None], model: type[Model], new_field: Field | None
