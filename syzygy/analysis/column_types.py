@@ -271,7 +271,8 @@ def can_cast(old: Field, new: Field) -> bool:
     if hasattr(old, "srid") and hasattr(new, "srid"):
         return bool(old.srid == new.srid)
     kinds = {get_kind(old), get_kind(new)}
-    is_postgresql = connections[DEFAULT_DB_ALIAS].vendor == "postgresql"
+    vendor = connections[DEFAULT_DB_ALIAS].vendor
+    is_postgresql = vendor == "postgresql"
     lengths = _POSTGRESQL_TEXT_LENGTHS if is_postgresql else _TEXT_LENGTHS
     for text, other in (old, new), (new, old):
         limit = get_max_length(text)
@@ -281,6 +282,8 @@ def can_cast(old: Field, new: Field) -> bool:
         return not is_postgresql  # Its cast appends a netmask.
     if kinds == {"text", "UUIDField"}:
         return is_postgresql  # Other databases may store a UUID without its hyphens.
+    if kinds == {"text", "BooleanField"}:
+        return vendor != "mysql"  # MySQL and MariaDB cast nothing to a flag.
     if len(kinds) == 1 or "text" in kinds:
         return True
     return any(kinds <= related for related in _RELATED_KINDS)
