@@ -14,6 +14,7 @@ _CHANGED_BY_CODE = {
     "alter-join-table": "field",
     "alter-target": "field",
     "alter-type": "field",
+    "primary-key": "model",
     "rename-column": "field",
     "rename-field": "field",
     "rename-model": "model",

@@ -44,7 +44,7 @@ CHECK_CODES = {
     "missing-migration": "The database won't match the new release's models.",
     "new-foreign-key": "The old release can't delete some rows.",
     "nulls-not-filled": "NULLs will stop a migration after the rollout.",
-    "removed-foreign-key": "The old release may fail to read new rows.",
+    "removed-foreign-key": "A release may fail to read or to delete rows.",
     "rename-content-type": "Permissions and generic relations may break.",
     "shared-default": "Many rows get the same random value.",
     "shared-key": "Duplicates will stop a new unique constraint.",

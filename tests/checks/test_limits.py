@@ -140,6 +140,29 @@ def test_removed_key_is_reported_if_new_rows_need_it(shop: Books) -> None:
     assert "0 warnings" in check_migrations()
 
 
+@pytest.mark.parametrize(
+    "removal",
+    [m.RemoveField("Note", "book"), m.DeleteModel("Note")],
+    ids=["field", "model"],
+)
+def test_forgotten_key_is_reported_until_it_has_no_constraint(
+    shop: Books, removal: Any
+) -> None:
+    shop.add(create("Note", book=link_to("Book", null=True)))
+    migrate()
+    execute("INSERT INTO shop_note (book_id) SELECT id FROM shop_book")
+    forgetting = m.SeparateDatabaseAndState(state_operations=[removal])
+    shop.add(forgetting)
+    assert "The constraint of shop.note.book stays" in check_migrations()
+
+    unconstrained = link_to("Book", null=True, db_constraint=False)
+    shop.correct(m.AlterField("Note", "book", unconstrained))
+    shop.add(forgetting)
+    assert "0 warnings" in check_migrations()
+    migrate("--pre-deploy")
+    execute("DELETE FROM shop_book")
+
+
 @only_postgresql
 def test_array_is_reported_if_a_cast_changes_its_items(books: Books) -> None:
     from django.contrib.postgres.fields import ArrayField

@@ -72,6 +72,17 @@ def test_database_operation_is_not_taken_back(books: Books) -> None:
     books.assert_same_as_django()
 
 
+def test_forgotten_column_is_altered_as_its_author_says(books: Books) -> None:
+    books.deploy("'a', 3", size=IntegerField())
+    halves = m.SeparateDatabaseAndState([NULLABLE_SIZE], [REMOVE_SIZE])
+    books.add(halves, stage="post_deploy")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    migrate()
+    books.execute_in_both("DELETE FROM shop_book WHERE size IS NULL")
+    books.assert_same_as_django()
+
+
 def test_forgotten_key_may_be_omitted_and_keeps_its_constraint(books: Books) -> None:
     deploy(books)
     books.add(in_state(REMOVE_KEY))

@@ -29,7 +29,7 @@ def select_for_relaxing(
     """Yield the postponed operations that may need temporary changes, with their apps.
 
     ``models`` is the state without them. A database operation counts by itself only if
-    it adds something, or drops what a state operation removes too.
+    it adds something, or drops or alters what a state operation removes.
     """
     everything = flatten_infos(postponed)
     dropped_by_sql = {
@@ -49,7 +49,7 @@ def select_for_relaxing(
             yield from ((info.app_label, each.operation) for each in info.flattened)
             continue
         for nested in flatten_infos(info.database_operations):
-            if nested.added or nested.dropped in removed_from_state:
+            if nested.added or _get_subject(nested) in removed_from_state:
                 yield info.app_label, nested.operation
         for nested in flatten_infos(info.state_operations):
             dropped = nested.dropped
@@ -59,6 +59,13 @@ def select_for_relaxing(
             elif dropped and _stays_without_field(dropped, everything, models):
                 _, model_name = dropped.model
                 yield info.app_label, ForgetField(model_name, dropped.name)
+
+
+def _get_subject(info: OperationInfo) -> FieldOrModel | None:
+    """Return the field that an operation alters, or else what it drops, if anything."""
+    if info.model and isinstance(info.operation, ops.AlterField):
+        return FieldOrModel(info.model, info.operation.name)
+    return info.dropped
 
 
 def _is_dropped(state_operation: OperationInfo, drops: Set[FieldOrModel]) -> bool:
