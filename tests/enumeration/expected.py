@@ -83,6 +83,17 @@ EXPECTED = [
         details=r"(?s).*a value that the old field can take.*",
     ),
     Expected(
+        reason="The new release writes a text that the old column can't take.",
+        page="converting.rst",
+        sentence=(
+            "During the rollout, the database rejects a write whose value can't be "
+            "converted, with the same error."
+        ),
+        kinds={Kind.NEW_RELEASE},
+        cases=r"pair/syzygy/(date|datetime|uuid\w*)>(char|text)\w*",
+        details=r".*(invalid input syntax|Incorrect date\w* value).*",
+    ),
+    Expected(
         reason="A required column that no model has stays optional.",
         page="rare-cases.rst",
         sentence=(

@@ -242,6 +242,12 @@ def _raise_for_single_row(
         raise CommandError(f"Row {key} of {table} can't be changed: {error}") from error
 
 
+def is_about_rejected_row(error: CommandError | DatabaseError) -> bool:
+    """Return whether the database has rejected a row, in a batch or a statement."""
+    cause = error.__cause__ if isinstance(error, CommandError) else error
+    return isinstance(cause, DatabaseError) and errors.is_caused_by_rows(cause)
+
+
 def get_db_table(rows: Rows) -> str:
     """Return the ``db_table`` of the model of some rows."""
     return str(rows.model._meta.db_table)

@@ -191,8 +191,7 @@ def require_storable_backwards(conversion: Conversion) -> None:
         if errors.get_code(error) not in errors.ACCESS_DENIED:
             raise
     except CommandError as error:
-        cause = error.__cause__
-        if not isinstance(cause, DatabaseError) or not errors.is_caused_by_rows(cause):
+        if not batches.is_about_rejected_row(error):
             raise
         raise make_error(
             f'"backwards" fails for a row of {conversion.table}, or gives a value that '

@@ -5,6 +5,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
+from django.core.management import CommandError
 from django.db import DatabaseError, DataError
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.operations.base import Operation
@@ -17,10 +18,9 @@ from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.states import advance
-from syzygy.database.backends.errors import is_caused_by_rows
 from syzygy.database.journal.records import EntryKind
 from syzygy.database.rows import backfills
-from syzygy.database.rows.batches import has_rows
+from syzygy.database.rows.batches import has_rows, is_about_rejected_row
 from syzygy.database.rows.fields import get_field
 from syzygy.database.rows.violations import find_rounded, loses_decimal_places
 from syzygy.migrate.planning.alteration import AlterationPlanner
@@ -285,8 +285,8 @@ class _Restorer:
                     owner=self.owner,
                     only_ends_changes=True,
                 )
-            except DatabaseError as error:
-                if not is_caused_by_rows(error):
+            except (CommandError, DatabaseError) as error:
+                if not is_about_rejected_row(error):
                     raise
                 rejected.append(app_operation)
                 if not features.can_rollback_ddl:
