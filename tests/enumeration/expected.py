@@ -83,6 +83,15 @@ EXPECTED = [
         details=r"(?s).*a value that the old field can take.*",
     ),
     Expected(
+        reason="Django writes a file that it can neither apply nor revert.",
+        page="rare-cases.rst",
+        sentence="Syzygy can apply such a file in two stages, but can't revert it.",
+        kinds={Kind.CRASH},
+        cases=r"reference/\w+/remove>remove_to_field",
+        pipelines="undo",
+        details=r"(?s).*Delete model Review: No such model or field.*",
+    ),
+    Expected(
         reason="The new release writes a text that the old column can't take.",
         page="converting.rst",
         sentence=(

@@ -191,6 +191,7 @@ CASES: list[tuple[str, Operation]] = [
     ("-", m.CreateModel("New", [], {"managed": False})),
     ("never", m.CreateModel("New", [], {"db_table": "shop_product"})),
     ("never", m.CreateModel("New", [], {"db_table": "shop_product_tags"})),
+    ("post", m.AlterField("Tag", "id", BigIntegerField(primary_key=True))),
     ("post", m.DeleteModel("Product")),
     ("-", m.DeleteModel("Cheap")),
     ("-", m.AddField("Foreign", "new", char())),
@@ -378,6 +379,13 @@ def sum_up(operation: Operation, new: NewRelease) -> str:
 @pytest.mark.parametrize(("expected", "operation"), CASES)
 def test_each_operation_gets_its_verdict(expected: str, operation: Operation) -> None:
     assert sum_up(operation, NewRelease()) == expected
+
+
+def test_key_can_not_become_wider_and_lose_its_generator_at_once() -> None:
+    before = state()
+    before.models["shop", "tag"].fields["id"] = models.AutoField(primary_key=True)
+    operation = m.AlterField("Tag", "id", BigIntegerField(primary_key=True))
+    assert judge(operation, "shop", before).code == "both-stages"
 
 
 def with_new_field(name: str) -> NewRelease:

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Hashable, Iterator
 
 from django.db.migrations import operations as ops
-from django.db.models import Field, ForeignKey
+from django.db.models import AutoField, Field, ForeignKey
 
 from syzygy.analysis.column_types import (
     can_cast,
@@ -154,6 +154,11 @@ _COLUMN_PROPERTIES = [
             traits=Trait.EXPANDABLE,
         ),
         removed=post("remove-default", "The old release relies on the DEFAULT."),
+    ),
+    _ColumnProperty(
+        get_value=lambda field: isinstance(field, AutoField),
+        added=pre("add-default", "The new release relies on generated keys."),
+        removed=post("remove-default", "The old release relies on generated keys."),
     ),
     _ColumnProperty(
         get_value=has_constraint,
@@ -574,6 +579,9 @@ def _compare_types(name: str, old: Field, new: Field) -> Iterator[Verdict]:
         return
     if find_common(old, new) is None:
         yield _refuse_incompatible_type(name, old, new)
+        return
+    if widens and isinstance(old, AutoField) and not isinstance(new, AutoField):
+        yield pre("widen", "The new release may write larger keys.")
         return
     if old.primary_key:
         yield either("alter-key", Stage.PRE_DEPLOY, "The database generates the keys.")
