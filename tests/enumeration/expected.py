@@ -45,6 +45,12 @@ REJECTED_VALUE = (
 LOSES_COLUMN = r"(\w+>(absent|int_f_id|int_g)|(int_f_id|int_g)>\w+)"
 GAINS_COLUMN = r"((absent|int_f_id|int_g)>\w+|\w+>(int_f_id|int_g))"
 COLUMN = r"shop_book: (?!.*(CONSTRAINT|INDEX|KEY)).*"
+# MySQL has named the indexes of one or two foreign keys, which now have Django's names.
+RENAMED_INDEXES = (
+    r"lacks (.* KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
+    r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
+    r"\nhas \3\4\nhas \5\6"
+)
 
 EXPECTED = [
     Expected(
@@ -99,7 +105,7 @@ EXPECTED = [
             "converted, with the same error."
         ),
         kinds={Kind.NEW_RELEASE},
-        cases=r"pair/syzygy/(date|datetime|uuid\w*)>(char|text)\w*",
+        cases=r"pair/syzygy/(bool|date|datetime|uuid\w*)>(char|text)\w*",
         details=r".*(invalid input syntax|Incorrect date\w* value).*",
     ),
     Expected(
@@ -166,12 +172,7 @@ EXPECTED = [
         ),
         kinds={Kind.UNDO_SCHEMA},
         databases="MySQL|MariaDB",
-        # A model has up to two foreign keys.
-        details=(
-            r"lacks (.* KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
-            r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
-            r"\nhas \3\4\nhas \5\6"
-        ),
+        details=RENAMED_INDEXES,
     ),
     Expected(
         reason="A restored foreign key has an index that MySQL wouldn't need.",
@@ -183,10 +184,8 @@ EXPECTED = [
         kinds={Kind.UNDO_SCHEMA},
         cases="model/.*",
         databases="MySQL|MariaDB",
-        # The join table's other key has an index with another name.
         details=(
-            r"lacks (shop_book_readers: KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
-            r"\nhas shop_book_readers: KEY `\w+` \(`book_id`\)"
+            rf"(?:{RENAMED_INDEXES})\nhas shop_book_readers: KEY `\w+` \(`book_id`\)"
         ),
     ),
 ]

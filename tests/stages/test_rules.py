@@ -385,7 +385,7 @@ def test_key_can_not_become_wider_and_lose_its_generator_at_once() -> None:
     before = state()
     before.models["shop", "tag"].fields["id"] = models.AutoField(primary_key=True)
     operation = m.AlterField("Tag", "id", BigIntegerField(primary_key=True))
-    assert judge(operation, "shop", before).code == "both-stages"
+    assert judge(operation, "shop", before).code == "primary-key"
 
 
 def with_new_field(name: str) -> NewRelease:

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Hashable, Iterator
 
 from django.db.migrations import operations as ops
-from django.db.models import AutoField, Field, ForeignKey
+from django.db.models import AutoField, BigAutoField, Field, ForeignKey
 
 from syzygy.analysis.column_types import (
     can_cast,
@@ -580,8 +580,15 @@ def _compare_types(name: str, old: Field, new: Field) -> Iterator[Verdict]:
     if find_common(old, new) is None:
         yield _refuse_incompatible_type(name, old, new)
         return
-    if widens and isinstance(old, AutoField) and not isinstance(new, AutoField):
-        yield pre("widen", "The new release may write larger keys.")
+    loses_generator = isinstance(old, AutoField) and not isinstance(new, AutoField)
+    if widens and loses_generator and not isinstance(old, BigAutoField):
+        yield unsafe(
+            "primary-key",
+            "The old release relies on generated keys, and the new release may write "
+            "keys that don't fit the old column.",
+            f"In models.py, first make {name} a BigAutoField, and run makemigrations. "
+            "Then give the field its final type.",
+        )
         return
     if old.primary_key:
         yield either("alter-key", Stage.PRE_DEPLOY, "The database generates the keys.")
