@@ -106,7 +106,8 @@ class Oracles:
             yield Kind.ROWS, compare_sequences(expected, actual)
 
     def _judge_stop(self, run: Run, django: Run) -> Objections:
-        if _has_crashed(run, django):
+        # With rows, Django may fail before it reaches the operation that crashes.
+        if _has_crashed(run, django) and _has_crashed(run, self.django.migrate(())):
             yield Kind.CRASH, run.error
         elif django.has_succeeded and self._find_changed(django.before, django.after):
             yield Kind.STOPS_WHERE_DJANGO_LOSES, run.error
