@@ -88,13 +88,19 @@ class NullBackfills:
             if f"MODIFY {column} " in earlier.get_placeholder("changes"):
                 return True
             changes_type = shadow_columns.find_retyped_column(earlier) == column
-            if changes_type and not self._fits_current_type(backfill, field):
+            if changes_type and not self._fits_current_type(backfill, field, earlier):
                 return True
         return False
 
-    def _fits_current_type(self, backfill: Statement, field: Field) -> bool:
+    def _fits_current_type(
+        self, backfill: Statement, field: Field, retyping: Statement
+    ) -> bool:
+        """Return whether a backfill may precede the statement that changes the type."""
         value = _get_backfill_value(backfill)
         new_type = str(field.db_type(self.connection))
+        # The state's field has another type if only the database is changed.
+        if not shadow_columns.gives_type(retyping, new_type):
+            return False
         return shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
 
     def make_step(self, backfill: Statement) -> Step:

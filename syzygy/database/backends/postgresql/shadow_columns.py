@@ -238,6 +238,12 @@ def find_retyped_column(statement: Statement) -> str | None:
     return match["column"]
 
 
+def gives_type(statement: Statement, new_type: str) -> bool:
+    """Return whether a statement changes the type of a column to this one."""
+    pattern = rf" TYPE {re.escape(new_type)}( COLLATE | USING |, |$)"
+    return bool(re.search(pattern, statement.get_placeholder("changes")))
+
+
 def find_column_swap(
     backend: Backend, statements: Sequence[Statement], table: str, forecast: Forecast
 ) -> ColumnSwap:
