@@ -164,6 +164,20 @@ EXPECTED = [
         details=r"lacks (\w+: `\w+` (?:longtext|json).*?) DEFAULT \S+(.*)\nhas \1\2",
     ),
     Expected(
+        reason="A restored unique constraint has Django's name, not the server's.",
+        page="rare-cases.rst",
+        sentence=(
+            "If a rollback restores ``unique=True``, the constraint gets the name that "
+            "Django generates for an existing column."
+        ),
+        kinds={Kind.UNDO_SCHEMA},
+        databases="PostgreSQL",
+        details=(
+            r"lacks (.* )\w+_key( .*)\nlacks (.* )\w+_key( .*)"
+            r"\nhas \1\w+_uniq\2\nhas \3\w+_uniq\4"
+        ),
+    ),
+    Expected(
         reason="The index of a restored foreign key has another name.",
         page="rare-cases.rst",
         sentence=(
