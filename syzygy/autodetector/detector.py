@@ -5,6 +5,7 @@ from enum import IntEnum
 from graphlib import TopologicalSorter
 from typing import Any, cast
 
+from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.migrations import (
     AddIndex,
     AlterField,
@@ -21,9 +22,11 @@ from django.db.migrations.questioner import (
 from django.db.migrations.state import ProjectState
 
 from syzygy import operations
-from syzygy.analysis.fields import get_options
+from syzygy.analysis.column_types import can_store
+from syzygy.analysis.fields import find_field, get_options
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import OperationInfo, flatten_infos
+from syzygy.analysis.table_changes import is_referenced
 from syzygy.autodetector.conversions import add_conversions
 from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.autodetector.renames import RenameDetector, keep_tables
@@ -153,7 +156,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             _place_index(each, whole, self.from_state) for each in judged_operations
         ]
         files = _split_by_stage(judged_operations)
-        if files is None:
+        if files is None or _retypes_before_drop(judged_operations, self.from_state):
             self._refuse_order(judged_operations, app_label)
             files = [judged_operations]
         for file_operations in files:
@@ -290,6 +293,35 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             if stage is Stage.POST_DEPLOY or not may_overtake(migration, other):
                 return other
         return None
+
+
+def _retypes_before_drop(
+    judged_operations: list[JudgedOperation], state: ProjectState
+) -> bool:
+    """Return whether a column needs a new type while a generated column may use it.
+
+    PostgreSQL refuses that, and the old release needs the generated column.
+    """
+    if connections[DEFAULT_DB_ALIAS].vendor != "postgresql":
+        return False
+    losing_generated = set()
+    for judged in judged_operations:
+        dropped = judged.info.dropped
+        field = dropped and find_field(state, *dropped.model, dropped.name)
+        if field and field.generated:
+            losing_generated.add(judged.info.model)
+    for judged in judged_operations:
+        operation, model = judged.operation, judged.info.model
+        if model is None or model not in losing_generated:
+            continue
+        if not isinstance(operation, AlterField):
+            continue
+        old = find_field(state, *model, operation.name)
+        if old is None or can_store(old, operation.field):
+            continue
+        if is_referenced(operation.name, old, model, state):
+            return True
+    return False
 
 
 def _ask_nothing(field_name: str, model_name: str) -> None:
