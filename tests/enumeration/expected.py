@@ -98,6 +98,14 @@ EXPECTED = [
         details=r"(?s).*Delete model Review: No such model or field.*",
     ),
     Expected(
+        reason="Django's files delete a parent, and drop the key of its child with it.",
+        page="rare-cases.rst",
+        sentence="a rollback doesn't restore the foreign key to the parent.",
+        kinds={Kind.UNDO_SCHEMA},
+        cases=r"model/\w+/remove_parent>remove_unmanaged",
+        details=r"lacks shop_book: .*FOREIGN KEY \(.?item_ptr_id.*",
+    ),
+    Expected(
         reason="The new release writes a text that the old column can't take.",
         page="converting.rst",
         sentence=(
