@@ -136,8 +136,9 @@ def _find_forgotten_keys(subject: LintedOperation) -> Iterator[Drop]:
         if is_moved(subject, drop) or _is_dropped_with_rollout(subject, drop):
             continue
         fields = {drop.name: drop.field}
-        if drop.field is None:
-            fields = dict(subject.judged.models[drop.model].fields)
+        model_state = subject.judged.models.get(drop.model)
+        if drop.field is None and model_state is not None:
+            fields = dict(model_state.fields)
         for name, field in fields.items():
             if field is None or not has_constraint(field) or has_through_model(field):
                 continue
