@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -127,9 +126,7 @@ def test_rollback_keeps_a_longer_text(
     execute("UPDATE shop_book SET a = 'too long'")
     migrate(PRE, "--undo")
     assert "Destroys data: no" in migrate("--undo", "--plan")
-    # The backfill of a shadow column stops at the row, and names it.
-    with pytest.raises(CommandError, match="Row 1") if is_large else nullcontext():
-        migrate("--undo")
+    assert "Not restored" in migrate("--undo")
     assert column("a") == ["too long"]
 
 
