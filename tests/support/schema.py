@@ -67,6 +67,8 @@ def describe_on_mysql(cursor: Any) -> Iterator[str]:
         text = re.sub(r" AUTO_INCREMENT=\d+", "", cursor.fetchone()[1])
         # The collation implies the character set, which MySQL doesn't always show.
         text = re.sub(r" CHARACTER SET \w+(?= COLLATE )", "", text)
+        # When MySQL alters a table, it may give the literals of a check another prefix.
+        text = text.replace("_utf8mb3'", "_utf8mb4'")
         # Django leaves the DEFAULTs of JSON, TEXT and BLOB. Syzygy doesn't.
         text = re.sub(
             r"(?m)((?:json|text|blob)\b.*?) DEFAULT .*?(?=,?$| CHECK)", r"\1", text
