@@ -102,7 +102,7 @@ EXPECTED = [
         page="rare-cases.rst",
         sentence="a rollback doesn't restore the foreign key to the parent.",
         kinds={Kind.UNDO_SCHEMA},
-        cases=r"model/\w+/remove_parent>remove_unmanaged",
+        cases=r"model/\w+/(remove_parent>remove_unmanaged|add_unmanaged>remove_parent)",
         details=r"lacks shop_book: .*FOREIGN KEY \(.?item_ptr_id.*",
     ),
     Expected(
