@@ -11,7 +11,14 @@ import pytest
 from django.core.management import CommandError
 from django.db import IntegrityError
 from django.db.migrations.state import ProjectState
-from django.db.models import CASCADE, ForeignKey, IntegerField
+from django.db.models import (
+    CASCADE,
+    AutoField,
+    BigAutoField,
+    BigIntegerField,
+    ForeignKey,
+    IntegerField,
+)
 
 from tests.autodetector import test_makemigrations
 from tests.autodetector.test_makemigrations import written
@@ -133,6 +140,24 @@ def test_integer_becomes_a_foreign_key_and_an_integer_again(
         if models is with_key:
             with pytest.raises(IntegrityError):
                 execute("UPDATE shop_book SET shelf_id = 7")
+
+
+def test_key_becomes_wider_before_it_loses_its_generator(books: Books) -> None:
+    old = changed(ProjectState(), {"Book.title": char()})
+    old = changed(old, {"Book.id": AutoField(primary_key=True)})
+    make(books.project, old)
+    migrate()
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    new = changed(old, {"Book.id": BigIntegerField(primary_key=True)})
+    assert "first make id a BigAutoField" in refuse(books, new)
+
+    make(books.project, changed(old, {"Book.id": BigAutoField(primary_key=True)}))
+    make(books.project, new)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    execute(f"INSERT INTO shop_book (id, title) VALUES ({2**40}, 'new')")
+    migrate()
+    assert column("id") == [1, 2, 2**40]
 
 
 def test_question_without_an_answer_is_printed_once(

@@ -163,6 +163,28 @@ def test_forgotten_key_is_reported_until_it_has_no_constraint(
     execute("DELETE FROM shop_book")
 
 
+def test_forgotten_join_table_is_reported_until_it_has_no_constraint(
+    shop: Books,
+) -> None:
+    shop.add(m.AddField("Shelf", "books", models.ManyToManyField("shop.Book")))
+    migrate()
+    execute("INSERT INTO shop_shelf (id) VALUES (1)")
+    execute(
+        "INSERT INTO shop_shelf_books (shelf_id, book_id) SELECT 1, id FROM shop_book"
+    )
+    removal = m.RemoveField("Shelf", "books")
+    forgetting = m.SeparateDatabaseAndState(state_operations=[removal])
+    shop.add(forgetting)
+    assert "The constraint of shop.shelf.books stays" in check_migrations()
+
+    unconstrained: Any = models.ManyToManyField("shop.Book", db_constraint=False)
+    shop.correct(m.AlterField("Shelf", "books", unconstrained))
+    shop.add(forgetting)
+    assert "0 warnings" in check_migrations()
+    migrate("--pre-deploy")
+    execute("DELETE FROM shop_book")
+
+
 @only_postgresql
 def test_array_is_reported_if_a_cast_changes_its_items(books: Books) -> None:
     from django.contrib.postgres.fields import ArrayField
