@@ -33,8 +33,8 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
     model. The generic relations that it creates meanwhile stay broken for good.
 
     Django 6.1 also renames the model's permissions, so users lose them in the old
-    release. Earlier versions create new permissions instead. Users then lack those in
-    the new release, also after ``migrate``, until you grant them.
+    release. Earlier versions create new permissions instead. The new release checks
+    those, and users don't have them until you grant them, even after ``migrate``.
 
     Bad, even if the table keeps its name::
 

@@ -1,7 +1,7 @@
 """The ``state_operations`` of a ``SeparateDatabaseAndState`` or a ``RunSQL``.
 
 Their author has taken over from Django, so the rollout has to end in the schema that
-Django leaves. Nothing would take back a temporary change for a state operation that the
+Django leaves. Nothing would end a temporary change for a state operation that the
 database doesn't follow, so such an operation gets none. The exception is a required
 column that no model has any more: the new release has to be able to omit it.
 """
