@@ -164,6 +164,18 @@ EXPECTED = [
         details=r"(?i)lacks .*not_19.*\nhas .*not_19.* IS NOT NULL.*",
     ),
     Expected(
+        reason="Django only renames a column whose index changes too.",
+        page="rare-cases.rst",
+        sentence=(
+            "Syzygy may give you the index that the models have. A rollback that drops "
+            "the column then stops until you drop that index."
+        ),
+        kinds={Kind.SCHEMA, Kind.UNDO_STOPS},
+        cases=r"add/django/(int_column>int_index|int_index>int_column)",
+        databases="SQLite",
+        details=r"(lacks|has) shop_book: CREATE INDEX .*|(?s:.*error in index .*)",
+    ),
+    Expected(
         reason="Django leaves the default of a text column behind.",
         page="rare-cases.rst",
         sentence="Django leaves some defaults of text columns behind",

@@ -358,7 +358,11 @@ def _alter_field(operation: ops.AlterField, context: Context) -> Iterator[Verdic
         reason = "The old definition of the field is unknown."
         yield either("alter-field", Stage.PRE_DEPLOY, reason)
     elif context.is_new(name):
-        yield from _alter_new_field(name, old, new, context)
+        verdicts = list(_alter_new_field(name, old, new, context))
+        is_postponed = any(verdict.stage is Stage.POST_DEPLOY for verdict in verdicts)
+        if is_postponed and _replaces_column(name, old, new, context):
+            yield _refuse_late_column(name)
+        yield from verdicts
     else:
         becomes_required = old.null and not new.null and not new.many_to_many
         if becomes_required and new.has_default():
@@ -433,13 +437,35 @@ def _alter_new_field(
             traits=Trait.FIXED_IN_FILE,
         )
     else:
+        # The old release omits the column, so it does rely on the default. If the new
+        # release can't wait for its column, another default or NULL has to do.
+        is_optional = new.null or new.has_db_default() or new.has_default()
+        keeps_default = not (is_optional and _replaces_column(name, old, new, context))
         for verdict in _compare_fields(name, old, new, context):
-            if verdict.code == "remove-default":
-                # The old release omits the column, so it does rely on the default.
+            if verdict.code == "remove-default" and keeps_default:
                 yield verdict
             else:
                 reason = "Only the new release uses the column."
                 yield disregard_old_release(verdict, reason)
+
+
+def _replaces_column(name: str, old: Field, new: Field, context: Context) -> bool:
+    """Return whether a column changes in a way that no temporary change can bridge."""
+    codes = {verdict.code for verdict in _compare_fields(name, old, new, context)}
+    return bool(codes & {"alter-target", "alter-type", "rename-column"})
+
+
+def _refuse_late_column(name: str) -> Verdict:
+    return unsafe(
+        "both-stages",
+        f"This rollout also adds {name}. The new release needs the column's new name, "
+        "type or target. The old release omits the column, so it needs NULL or the "
+        "database default that this operation removes.",
+        "Add a copy of this AlterField in a migration of its own, directly after the "
+        "AddField. Give the copy null=True if the AddField has it, and otherwise a "
+        "db_default.",
+        traits=Trait.FIXED_IN_FILE,
+    )
 
 
 def _needs_another_default(old: Field, new: Field) -> bool:

@@ -5,6 +5,7 @@ Its new field takes over the name of the old field, so a name doesn't tell them 
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -14,6 +15,7 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError
+from django.db import connection
 from django.db import migrations as m
 from django.db.models import (
     BigIntegerField,
@@ -28,7 +30,7 @@ from django.db.models import (
     When,
 )
 
-from syzygy.operations import ConvertFields
+from syzygy.operations import Backfill, ConvertFields
 from tests.support.books import (
     Books,
     both_pipelines,
@@ -158,6 +160,71 @@ def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
     migrate()
     books.assert_same_as_django()
+
+
+def test_new_field_gets_its_final_column_before_it_loses_its_default(
+    books: Books,
+) -> None:
+    books.deploy("'x'")
+    books.add(m.AddField("book", "a", IntegerField(db_default=3)))
+    final = m.AlterField("book", "a", IntegerField(db_column="b"))
+    books.add(final)
+    assert "Add a copy of this AlterField" in refusal()
+
+    books.correct(m.AlterField("book", "a", IntegerField(db_column="b", db_default=3)))
+    books.add(final)
+    migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
+    execute("UPDATE shop_book SET b = b")  # The new release finds its column.
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> None:
+    def backfill_and_require() -> None:
+        books.add(Backfill("book", "a", value=3), atomic=False)
+        books.add(m.AlterField("book", "a", FloatField()))
+
+    books.deploy("'x'")
+    books.add(m.AddField("book", "a", IntegerField(null=True)))
+    backfill_and_require()
+    assert "Add a copy of this AlterField" in refusal()
+
+    delete_files(books, "0004", "0003")
+    books.add(m.AlterField("book", "a", FloatField(null=True)))
+    backfill_and_require()
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    execute("INSERT INTO shop_book (title, a) VALUES ('new', 0.5)")
+    migrate()
+    assert column("a") == [3, 3, 0.5]
+
+
+def test_new_field_with_a_default_gets_its_final_type_at_once(books: Books) -> None:
+    books.deploy("'x'")
+    books.add(m.AddField("book", "a", IntegerField(db_default=3)))
+    books.add(m.AlterField("book", "a", FloatField(default=3)))
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    execute("INSERT INTO shop_book (title, a) VALUES ('new', 0.5)")
+    migrate()
+    assert column("a") == [3, 3, 0.5]
+
+
+@pytest.mark.skipif(connection.vendor != "sqlite", reason="Only SQLite copies tables.")
+def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> None:
+    books.deploy("'x'")
+    first = schema()
+    added = IntegerField(default=3, db_column="b")
+    books.add(m.AddField("book", "a", added, preserve_default=False))
+    books.add(m.AlterField("book", "a", IntegerField(db_index=True)))
+    roll_out()
+    with pytest.raises(CommandError, match="error in index") as error:
+        migrate("--undo")
+    [index] = re.findall(r"error in index (\w+)", str(error.value))
+    execute(f"DROP INDEX {index}")
+    migrate("--undo")
+    assert schema() == first
 
 
 @pytest.mark.parametrize("command", [["shop", "0001"], ["--undo"]], ids=" ".join)
