@@ -138,6 +138,7 @@ class Applier:
             declared=self._declared,
             actual=alteration.state,
             converted=self.synchronizer.converted,
+            running=self.selection.schedule.running,
         )
         adapter = Adapter(context, is_backward=False)
         adapted = adapter.adapt(historical)

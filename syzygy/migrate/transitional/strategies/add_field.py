@@ -97,7 +97,8 @@ class AddFieldStrategy(Strategy):
         conversion = self._find_conversion(context)
         if conversion is not None:
             return self._add_converted_field(context, conversion)
-        if needs_distinct_values(self.operation.field):
+        field = self.operation.field
+        if needs_distinct_values(field) and not self._becomes_other_key(context):
             return self._add_unique_field(context)
         return [self.operation]
 
@@ -122,6 +123,24 @@ class AddFieldStrategy(Strategy):
         if not editor.skip_default_on_alter(field):
             return False
         return not editor.skip_default(field)
+
+    def _becomes_other_key(self, context: StrategyContext) -> bool:
+        """Return whether the command makes the field a primary key of another type.
+
+        Django stops at this operation, because all rows get the same value. With
+        distinct values, the command would only stop at their conversion. The old key is
+        dropped by then, and MySQL can't roll that back.
+        """
+        fitting_kinds = {get_kind(self.operation.field), "text"}
+        return any(
+            isinstance(operation, AlterField)
+            and operation.is_same_field_operation(self.operation)
+            and operation.field.primary_key
+            and get_kind(operation.field) not in fitting_kinds
+            for migration in context.running
+            if migration.app_label == self.app_label
+            for operation in migration.operations
+        )
 
     def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
         """Return the conversion that computes the new field, if there is one."""

@@ -90,6 +90,8 @@ class StrategyContext:
     converted: Sequence[ConvertedField]
     # The later operations of the same migration.
     following: Sequence[Operation] = ()
+    # The migrations that the command applies, including that of the operation.
+    running: Sequence[Migration] = ()
     # The constraints that the transitional schema omits when the migration is reverted.
     dropped: Collection[ElementKey] = ()
 
