@@ -117,6 +117,19 @@ EXPECTED = [
         details=r".*(invalid input syntax|Incorrect date\w* value).*",
     ),
     Expected(
+        reason="After the rollout, the new release writes a text that is no time.",
+        page="rare-cases.rst",
+        sentence=(
+            "The rollback of a conversion stops at a text that the old field can't "
+            "take, and names its row."
+        ),
+        kinds={Kind.UNDO_STOPS},
+        cases="pair/syzygy/datetime>text",
+        databases="SQLite",
+        pipelines="undo",
+        details=r"(?s).*a value that the old field can take.*",
+    ),
+    Expected(
         reason="A required column that no model has stays optional.",
         page="rare-cases.rst",
         sentence=(
