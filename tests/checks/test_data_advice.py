@@ -56,6 +56,7 @@ def test_undeclared_stage_gets_both_stages_and_no_guess(
     report = check_migrations()
     assert find_diagnostics(report, "warning", "undeclared-stage")
     assert "misses the rows that the old release writes later" in report
+    assert "it can overwrite the new release's values" in report
     assert report.index(POINTER) < report.index("stage = ")
     assert re.findall(r"stage = Stage\.(\w+)", report) == ["PRE_DEPLOY", "POST_DEPLOY"]
     assert not re.search("Backfill|where", report)

@@ -33,8 +33,9 @@ from syzygy.stages.rules.verdicts import (
 UNDECLARED_STAGE = "undeclared-stage"
 _CHOOSE_BY_PURPOSE = (
     "What does the data migration do?\n"
-    "  - It copies, fills or rewrites rows that clients write. Both stages can leave "
-    f"wrong rows then. {CHOOSE_RECIPE}\n"
+    "  - It copies, fills or rewrites rows that clients write. Then no stage is "
+    "enough: after the rollout, it can overwrite the new release's values. "
+    f"{CHOOSE_RECIPE}\n"
     "  - It creates fixed rows, or a view. Add to its class: stage = Stage.PRE_DEPLOY\n"
     "  - It drops something, or prepares rows for a constraint. Add to its class: "
     "stage = Stage.POST_DEPLOY\n"
