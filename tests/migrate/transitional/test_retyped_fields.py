@@ -15,10 +15,12 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
+from django.db import IntegrityError, connection
 from django.db import migrations as m
 from django.db.models import (
+    BigAutoField,
     BigIntegerField,
+    BooleanField,
     Case,
     F,
     Field,
@@ -369,3 +371,49 @@ def test_plain_command_adds_a_primary_key_as_django_does(books: Books) -> None:
     migrate()
     migrate_with_django()
     assert schema() == schema("other")
+
+
+@pytest.mark.parametrize("renamed", ["field", "model"])
+def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
+    books: Books, renamed: str
+) -> None:
+    books.deploy("'x'", "'y'")
+    books.add(m.AddField("book", "a", UUIDField(default=uuid4, unique=True)))
+    if renamed == "field":
+        model_name, name = "book", "b"
+        books.add(m.RenameField("book", "a", name))
+    else:
+        model_name, name = "novel", "a"
+        books.add(
+            m.AlterModelTable("book", "shop_book"), m.RenameModel("Book", "Novel")
+        )
+    books.add(
+        m.RemoveField(model_name, "id"),
+        m.AlterField(model_name, name, BigAutoField(primary_key=True)),
+    )
+    with pytest.raises(IntegrityError):
+        migrate_with_django()
+    with pytest.raises(CommandError):
+        migrate()
+    assert column("id") == [1, 2]
+
+
+@only_mysql
+def test_text_becomes_a_flag_as_advised(books: Books) -> None:
+    books.deploy("'x', 'yes'", "'y', 'no'", a=char())
+    books.add(m.AlterField("book", "a", BooleanField()))
+    assert "Give the new field another name, and write a ConvertFields" in refusal()
+
+    as_flag = Case(When(a="yes", then=True), default=False)
+    as_text = Case(When(b=True, then=Value("yes")), default=Value("no"))
+    books.correct(
+        m.AddField("book", "b", BooleanField(default=False)),
+        ConvertFields("book", {"b": as_flag}, {"a": as_text}),
+        m.RemoveField("book", "a"),
+    )
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, a) VALUES ('old', 'yes')")
+    execute("INSERT INTO shop_book (title, b) VALUES ('new', FALSE)")
+    assert column("a") == ["yes", "no", "yes", "no"]
+    migrate()
+    assert column("b") == [True, False, True, False]

@@ -1,7 +1,13 @@
 """``AddField``. The old release omits the new column, which needs a default."""
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import AddField, AlterField, RunPython
+from django.db.migrations import (
+    AddField,
+    AlterField,
+    RenameField,
+    RenameModel,
+    RunPython,
+)
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import StateApps
 from django.db.models import NOT_PROVIDED
@@ -131,15 +137,29 @@ class AddFieldStrategy(Strategy):
         distinct values, the command would only stop at their conversion. The old key is
         dropped by then, and MySQL can't roll that back.
         """
-        fitting_kinds = {get_kind(self.operation.field), "text"}
-        return any(
-            isinstance(operation, AlterField)
-            and operation.is_same_field_operation(self.operation)
-            and operation.field.primary_key
-            and get_kind(operation.field) not in fitting_kinds
+        operations = [
+            operation
             for migration in context.running
             if migration.app_label == self.app_label
             for operation in migration.operations
+        ]
+        # The field and its model may be renamed first, so each new name counts too.
+        model_names = {self.operation.model_name_lower}
+        field_names = {self.operation.name_lower}
+        for operation in operations:
+            if isinstance(operation, RenameModel):
+                model_names.add(operation.new_name_lower)
+            elif isinstance(operation, RenameField):
+                field_names.add(operation.new_name_lower)
+
+        fitting_kinds = {get_kind(self.operation.field), "text"}
+        return any(
+            isinstance(operation, AlterField)
+            and operation.model_name_lower in model_names
+            and operation.name_lower in field_names
+            and operation.field.primary_key
+            and get_kind(operation.field) not in fitting_kinds
+            for operation in operations
         )
 
     def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
