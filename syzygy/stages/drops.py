@@ -33,11 +33,8 @@ class Drop(NamedTuple):
 
     def follow(self, rename: Rename) -> "Drop":
         """Return the field or the model with the names that it has after a rename."""
-        if rename.old == FieldOrModel(self.model):
-            return self._replace(model=rename.new.model)
-        if rename.old == FieldOrModel(self.model, self.name):
-            return self._replace(name=rename.new.name)
-        return self
+        model, name = FieldOrModel(self.model, self.name).follow(rename)
+        return self._replace(model=model, name=name)
 
 
 def find_drops(info: OperationInfo, state: ProjectState, new: NewRelease) -> list[Drop]:

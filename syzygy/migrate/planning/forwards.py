@@ -7,7 +7,7 @@ from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import find_field
-from syzygy.analysis.operation_info import analyze, analyze_migration
+from syzygy.analysis.operation_info import FieldOrModel, analyze, analyze_migration
 from syzygy.analysis.states import advance, copy_models
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -220,7 +220,8 @@ class Applier:
 
         Later data migrations expect every row to have a value.
         """
-        for info in analyze(migration.operations, migration.app_label):
+        infos = analyze(migration.operations, migration.app_label)
+        for position, info in enumerate(infos):
             operation = info.operation
             if not isinstance(operation, AddField):
                 continue
@@ -228,12 +229,16 @@ class Applier:
             if not has_own_values(field) or self._is_converted(operation):
                 continue
             model = (migration.app_label, operation.model_name_lower)
-            # A later operation may have removed the field.
-            if find_field(state, *model, operation.name):
+            # A later operation may have renamed or removed the field.
+            added = FieldOrModel(model, operation.name)
+            for later in infos[position:]:
+                if later.renamed:
+                    added = added.follow(later.renamed)
+            if find_field(state, *added.model, added.name):
                 yield from temporary.backfill_unique_field(
                     self.database,
-                    model=state.apps.get_model(*model),
-                    name=operation.name,
+                    model=state.apps.get_model(*added.model),
+                    name=added.name,
                     field=field,
                     owner=get_key(migration),
                 )

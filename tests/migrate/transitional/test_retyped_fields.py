@@ -42,6 +42,7 @@ from tests.support.books import (
     migrate,
     migrate_with_django,
     only_mysql,
+    query,
     roll_out,
     run_advised_sql,
 )
@@ -417,3 +418,47 @@ def test_text_becomes_a_flag_as_advised(books: Books) -> None:
     assert column("a") == ["yes", "no", "yes", "no"]
     migrate()
     assert column("b") == [True, False, True, False]
+
+
+def assert_distinct_values_in_djangos_schema(name: str) -> None:
+    values = {value for (value,) in query(f"SELECT {name} FROM shop_book")}
+    assert len(values - {None}) == 2
+    # With rows, Django would stop at the AddField.
+    execute("DELETE FROM shop_book", "other")
+    migrate_with_django()
+    assert schema() == schema("other")
+
+
+@pytest.mark.parametrize("files", [1, 2])
+def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
+    books: Books, files: int
+) -> None:
+    books.deploy("'x'", "'y'")
+    addition = m.AddField("book", "a", UUIDField(default=uuid4, unique=True))
+    removal = m.RemoveField("book", "id")
+    key = m.AlterField("book", "a", UUIDField(default=uuid4, primary_key=True))
+    if files == 1:
+        books.add(addition, removal, key)
+    else:
+        books.add(addition, removal)
+        books.add(key)
+    migrate()
+    assert_distinct_values_in_djangos_schema("a")
+
+
+@both_pipelines
+@pytest.mark.parametrize("renamed", ["field", "model"])
+def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
+    books: Books, renamed: str, first_step: list[str]
+) -> None:
+    books.deploy("'x'", "'y'", options={"db_table": "shop_book"})
+    rename: m.RenameField | m.RenameModel
+    if renamed == "field":
+        model_name, name, rename = "book", "b", m.RenameField("book", "a", "b")
+    else:
+        model_name, name, rename = "novel", "a", m.RenameModel("Book", "Novel")
+    books.add(m.AddField("book", "a", UUIDField(default=uuid4, unique=True)), rename)
+    books.add(m.AlterField(model_name, name, UUIDField(unique=True, null=True)))
+    migrate(*first_step)
+    migrate()
+    assert_distinct_values_in_djangos_schema(name)

@@ -4,6 +4,7 @@ from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import (
     AddField,
     AlterField,
+    RemoveField,
     RenameField,
     RenameModel,
     RunPython,
@@ -14,8 +15,8 @@ from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.column_types import get_kind
 from syzygy.analysis.field_copies import with_options
-from syzygy.analysis.fields import get_column
-from syzygy.analysis.operation_info import analyze, flatten_infos
+from syzygy.analysis.fields import find_field, get_column
+from syzygy.analysis.operation_info import analyze, flatten, flatten_infos
 from syzygy.database.rows import backfills
 from syzygy.database.rows.defaults import NULL
 from syzygy.migrate.transitional.defaults import (
@@ -196,9 +197,13 @@ class AddFieldStrategy(Strategy):
             AlterField(operation.model_name, operation.name, field),
         ]
         # A required field is backfilled by a later step, in short transactions, unless
-        # a data migration needs it now. In a nullable field, that step couldn't tell
-        # which NULLs a release has written.
-        if self._precedes_custom_code(context) or not is_required:
+        # its own migration needs the values. In a nullable field, that step couldn't
+        # tell which NULLs a release has written.
+        if (
+            self._precedes_custom_code(context)
+            or self._precedes_new_key(context)
+            or not is_required
+        ):
             # Otherwise MySQL would run all batches in one transaction.
             operations.append(RunPython(self._backfill, atomic=False))
         return operations
@@ -207,6 +212,22 @@ class AddFieldStrategy(Strategy):
         """Return whether a later operation of the migration may read the rows."""
         following = analyze(context.following, self.app_label)
         return any(info.may_write_rows for info in flatten_infos(following))
+
+    def _precedes_new_key(self, context: StrategyContext) -> bool:
+        """Return whether a later operation of the migration replaces a primary key.
+
+        After that, a backfill may have no key by which it could find the rows.
+        """
+        for operation in flatten(context.following):
+            if not isinstance(operation, AlterField | RemoveField):
+                continue
+            model = (self.app_label, operation.model_name_lower)
+            old = find_field(context.declared, *model, operation.name)
+            was_key = old is not None and old.primary_key
+            is_key = isinstance(operation, AlterField) and operation.field.primary_key
+            if was_key != is_key:
+                return True
+        return False
 
     def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""
