@@ -204,10 +204,11 @@ EXPECTED = [
             "Django generates for an existing column."
         ),
         kinds={Kind.UNDO_SCHEMA},
-        databases="PostgreSQL",
+        databases="PostgreSQL|MySQL|MariaDB",
         details=(
             r"lacks (.* )\w+_key( .*)\nlacks (.* )\w+_key( .*)"
             r"\nhas \1\w+_uniq\2\nhas \3\w+_uniq\4"
+            r"|lacks (.* UNIQUE KEY `)f(` .*)\nhas \5\w+_uniq\6"
         ),
     ),
     Expected(
