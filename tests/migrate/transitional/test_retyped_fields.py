@@ -20,6 +20,7 @@ from django.db import migrations as m
 from django.db.models import (
     BigAutoField,
     BigIntegerField,
+    BinaryField,
     BooleanField,
     Case,
     F,
@@ -42,6 +43,7 @@ from tests.support.books import (
     migrate,
     migrate_with_django,
     only_mysql,
+    only_postgresql,
     query,
     roll_out,
     run_advised_sql,
@@ -462,3 +464,13 @@ def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
     migrate(*first_step)
     migrate()
     assert_distinct_values_in_djangos_schema(name)
+
+
+@only_postgresql
+def test_unchanged_database_default_is_converted_with_its_column(books: Books) -> None:
+    books.deploy("'x', 'b'", a=BinaryField(db_default=b"a"))
+    books.add(m.AlterField("book", "a", TextField(db_default=b"a")))
+    migrate()
+    migrate_with_django()
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
+    books.assert_same_as_django()

@@ -108,7 +108,9 @@ class AlterFieldStrategy(Strategy):
             purpose = get_purpose(actual) or DefaultPurpose.NEW
             field = with_default(field, context.connection, purpose)
         operations: list[Operation] = [with_field(operation, field)]
-        replaces_default = actual.has_db_default() and field.has_db_default()
+        has_defaults = actual.has_db_default() and field.has_db_default()
+        # Django leaves a declared default alone unless the operation changes it.
+        replaces_default = has_defaults and declared.db_default != field.db_default
         is_retyped = get_kind(actual) != get_kind(field)
         is_postgresql = context.connection.vendor == "postgresql"
         if replaces_default and is_retyped and is_postgresql:
