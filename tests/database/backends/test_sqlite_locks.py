@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from django.core.management import CommandError
@@ -52,8 +54,14 @@ def test_link_that_is_created_after_the_check_is_not_followed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, target = tmp_path / "lock", tmp_path / "target"
-    path.symlink_to(target)
-    monkeypatch.setattr(Path, "is_symlink", lambda path: False)
-    with pytest.raises(CannotLock):
-        is_free(path)
+    open_file = os.open
+
+    def create_link_and_open(*args: Any) -> int:
+        path.symlink_to(target)
+        return open_file(*args)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", create_link_and_open)
+        with pytest.raises(CannotLock):
+            is_free(path)
     assert not target.exists()

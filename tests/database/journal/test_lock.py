@@ -1,16 +1,21 @@
 from __future__ import annotations
 
+import os
 import signal
 import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 from django.core.files import locks
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 
+from syzygy.database.backends.sqlite.file_locks import try_to_lock
 from syzygy.database.journal.lock import migration_lock
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import only_postgresql
@@ -124,6 +129,31 @@ def test_lock_file_that_was_just_removed_is_created_again(
     monkeypatch.setattr(locks, "lock", remove_first)
     with migration_lock(connection, print):
         assert path.exists()
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
+@pytest.mark.parametrize("looks", [1, 2])
+@pytest.mark.parametrize("arguments", [[], ["--status"]], ids=["migrate", "status"])
+def test_lock_file_may_vanish_while_a_command_looks_at_it(
+    project: Project, monkeypatch: pytest.MonkeyPatch, arguments: list[str], looks: int
+) -> None:
+    """The holder finishes just after the command's first or second look at the file."""
+    path = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
+
+    def look(original: Callable[..., Any], file: Any, **options: Any) -> Any:
+        nonlocal looks
+        status = original(file, **options)
+        if str(file) == str(path):
+            looks -= 1
+            if looks == 0:
+                holder.close()
+        return status
+
+    with ExitStack() as holder:
+        assert holder.enter_context(try_to_lock(path))
+        monkeypatch.setattr(os, "stat", partial(look, os.stat))
+        monkeypatch.setattr(os, "lstat", partial(look, os.lstat))
+        call_command("migrate", *arguments)
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")

@@ -1,6 +1,7 @@
 """The lock on a file that serves as the migration lock."""
 
 import os
+import stat
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
@@ -42,10 +43,14 @@ class SQLiteMigrationLock(MigrationLock):
 
     def describe_holder(self) -> str | None:
         database_file = self._find_file()
-        path = _get_lock_path(database_file)
-        if not database_file or not path.exists():
+        if not database_file:
             return None
-        with _open_lock_file(path, os.O_RDONLY) as file:
+        path = _get_lock_path(database_file)
+        try:
+            file = _open_lock_file(path, os.O_RDONLY)
+        except FileNotFoundError:
+            return None
+        with file:
             is_free = locks.lock(file, locks.LOCK_SH | locks.LOCK_NB)
         if is_free:
             return None
@@ -117,7 +122,8 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
     Raises ``CommandError`` for a symbolic link, a pipe or a folder. Whoever may write
     beside the database could otherwise make the command create any file.
     """
-    if path.is_symlink() or (path.exists() and not path.is_file()):
+    status = _read_status(path)
+    if status is not None and not stat.S_ISREG(status.st_mode):
         raise make_error(
             f"The lock file {path} isn't a regular file.",
             "Find out who created it, remove it, and run the command again.",
@@ -129,7 +135,19 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
 
 def _read_file_id(path: Path) -> int | None:
     """Return the inode number of a file, or ``None`` if it doesn't exist."""
-    return path.stat().st_ino if path.exists() else None
+    status = _read_status(path)
+    return None if status is None else status.st_ino
+
+
+def _read_status(path: Path) -> os.stat_result | None:
+    """Return the status of a file or a link, or ``None`` if it doesn't exist.
+
+    This looks only once, because the holder of a lock can remove its file at any time.
+    """
+    try:
+        return path.lstat()
+    except FileNotFoundError:
+        return None
 
 
 def _is_removed(file: TextIO) -> bool:
