@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, TypeAlias
 
 from django.db.backends import ddl_references
@@ -80,7 +81,8 @@ class EditorOptions:
     is_guarded: Callable[[str], bool] = lambda table: False
     # A function for each statement whose work was done by earlier steps, by the key of
     # the statement. The function returns the SQL that runs instead, or None if the
-    # statement has to run after all.
+    # statement has to run after all. If a statement is repeated, as a type is for a new
+    # comment, only the first one is replaced.
     replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
         default_factory=dict
     )
@@ -151,10 +153,14 @@ class Editor(EditorHooks):
 
     def _get_replacement(self, sql: EditorSQL) -> Iterable[str] | None:
         """Return the SQL that runs instead of a statement, if there is any."""
-        replace = self.syzygy_options.replacements.get(str(sql))
+        replace = self._unused_replacements.pop(str(sql), None)
         if replace is None:
             return None
         return replace()
+
+    @cached_property
+    def _unused_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
+        return dict(self.syzygy_options.replacements)
 
     def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:
         start = len(self.collected_sql)

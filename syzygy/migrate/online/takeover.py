@@ -50,8 +50,10 @@ class Takeover:
 
     def replace(self, statements: Sequence[Statement]) -> Iterator[Statement]:
         """Yield the statements that the migration runs in place of Django's."""
+        # As in the schema editor, a repeated statement is replaced only once.
+        unused = dict(self.substitutes)
         for statement in statements:
-            substitute = self.substitutes.get(statement.key)
+            substitute = unused.pop(statement.key, None)
             if substitute is None:
                 yield statement
                 continue

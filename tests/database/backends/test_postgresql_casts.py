@@ -96,6 +96,20 @@ def test_value_that_django_would_truncate_stops_the_migration(
     books.assert_same_as_django()
 
 
+@pytest.mark.parametrize("old", [TextField(), char(9)], ids=["text", "varchar"])
+def test_shadow_column_is_swapped_once_if_a_comment_repeats_its_type(
+    books: Books, old: Field
+) -> None:
+    books.deploy("'', 'fits'", a=old)
+    books.count_as_large()
+    books.add(
+        m.AlterField("Book", "a", char(5)),
+        m.AlterField("Book", "a", char(5, db_comment="Short.")),
+    )
+    assert "shadow column" in migrate()
+    books.assert_same_as_django()
+
+
 def test_text_is_still_parsed_as_an_array(books: Books) -> None:
     books.deploy("'', '{a,b}'", a=TextField())
     books.add(m.AlterField("Book", "a", array(char(5))))

@@ -570,6 +570,10 @@ def test_dropped_prebuilt_object_stops_the_migration_and_is_rebuilt_online(
 def test_migration_may_drop_its_own_prebuilt_object(shop: Project) -> None:
     removal = m.RemoveIndex("Order", "by_number")
     shop.add("shop", "0002_change", [*CHANGES["index"], removal, *CHANGES["index"]])
+    # Only the first of the two statements can take over the index.
+    plan = StringIO()
+    call_command("migrate", "--plan", stdout=plan)
+    assert plan.getvalue().count("is locked while it is scanned") == 1
     migrate_quietly()
     assert schema() == schema_of_django()
 
