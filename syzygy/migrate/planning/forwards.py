@@ -7,7 +7,12 @@ from django.db.migrations import AddField, Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.fields import find_field
-from syzygy.analysis.operation_info import FieldOrModel, analyze, analyze_migration
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    analyze,
+    analyze_migration,
+    trace_field,
+)
 from syzygy.analysis.states import advance, copy_models
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History
@@ -230,11 +235,8 @@ class Applier:
                 continue
             model = (migration.app_label, operation.model_name_lower)
             # A later operation may have renamed or removed the field.
-            added = FieldOrModel(model, operation.name)
-            for later in infos[position:]:
-                if later.renamed:
-                    added = added.follow(later.renamed)
-            if find_field(state, *added.model, added.name):
+            added = trace_field(FieldOrModel(model, operation.name), infos[position:])
+            if added and find_field(state, *added.model, added.name):
                 yield from temporary.backfill_unique_field(
                     self.database,
                     model=state.apps.get_model(*added.model),

@@ -34,6 +34,7 @@ from django.db.models import (
 )
 
 from syzygy.operations import Backfill, ConvertFields
+from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     both_pipelines,
@@ -474,3 +475,61 @@ def test_unchanged_database_default_is_converted_with_its_column(books: Books) -
     migrate_with_django()
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
     books.assert_same_as_django()
+
+
+@pytest.mark.skipif(VENDOR == "sqlite", reason="Django can't apply this on SQLite.")
+def test_new_unique_field_gets_its_values_while_another_field_becomes_the_key(
+    books: Books,
+) -> None:
+    books.deploy("'x', 'x'", "'y', 'y'", code=char(unique=True))
+    # This is the order in which makemigrations writes them.
+    books.add(
+        m.RemoveField("book", "id"),
+        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.AlterField("book", "code", char(primary_key=True)),
+    )
+    migrate()
+    assert_distinct_values_in_djangos_schema("a")
+
+
+def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
+    books: Books,
+) -> None:
+    books.deploy("'x'", "'y'")
+    books.add(
+        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.RenameField("book", "id", "number"),
+        m.AlterField("book", "number", BigAutoField(primary_key=True)),
+    )
+    migrate()
+    values = {value for (value,) in query("SELECT a FROM shop_book")}
+    assert len(values - {None}) == 2
+
+
+@both_pipelines
+def test_successor_of_a_new_unique_field_keeps_its_nulls(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'x'", "'y'")
+    books.add(
+        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.RenameField("book", "a", "b"),
+        m.RemoveField("book", "b"),
+        m.AddField("book", "b", UUIDField(null=True)),
+    )
+    migrate(*first_step)
+    migrate()
+    assert column("b") == [None, None]
+
+
+def test_new_unique_field_is_converted_to_a_text_by_the_database(books: Books) -> None:
+    """Only some databases write a UUID with hyphens. Django needs a single row."""
+    books.deploy("'x'")
+    books.add(
+        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.AlterField("book", "a", char(40, unique=True)),
+    )
+    migrate()
+    migrate_with_django()
+    lengths = "SELECT LENGTH(a) FROM shop_book"
+    assert query(lengths) == query(lengths, "other")

@@ -1,22 +1,24 @@
 """``AddField``. The old release omits the new column, which needs a default."""
 
+from itertools import dropwhile
+
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
-from django.db.migrations import (
-    AddField,
-    AlterField,
-    RemoveField,
-    RenameField,
-    RenameModel,
-    RunPython,
-)
+from django.db.migrations import AddField, AlterField, RunPython
 from django.db.migrations.operations.base import Operation
-from django.db.migrations.state import StateApps
+from django.db.migrations.state import ProjectState, StateApps
 from django.db.models import NOT_PROVIDED
 
 from syzygy.analysis.column_types import get_kind
 from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import find_field, get_column
-from syzygy.analysis.operation_info import analyze, flatten, flatten_infos
+from syzygy.analysis.operation_info import (
+    FieldOrModel,
+    analyze,
+    flatten,
+    flatten_infos,
+    trace_field,
+)
+from syzygy.analysis.states import ModelKey, copy_models
 from syzygy.database.rows import backfills
 from syzygy.database.rows.defaults import NULL
 from syzygy.migrate.transitional.defaults import (
@@ -142,26 +144,20 @@ class AddFieldStrategy(Strategy):
             operation
             for migration in context.running
             if migration.app_label == self.app_label
-            for operation in migration.operations
+            for operation in flatten(migration.operations)
         ]
-        # The field and its model may be renamed first, so each new name counts too.
-        model_names = {self.operation.model_name_lower}
-        field_names = {self.operation.name_lower}
-        for operation in operations:
-            if isinstance(operation, RenameModel):
-                model_names.add(operation.new_name_lower)
-            elif isinstance(operation, RenameField):
-                field_names.add(operation.new_name_lower)
-
+        remaining = dropwhile(lambda each: each is not self.operation, operations)
+        infos = analyze(remaining, self.app_label)
+        added = FieldOrModel(self.model, self.operation.name)
         fitting_kinds = {get_kind(self.operation.field), "text"}
-        return any(
-            isinstance(operation, AlterField)
-            and operation.model_name_lower in model_names
-            and operation.name_lower in field_names
-            and operation.field.primary_key
-            and get_kind(operation.field) not in fitting_kinds
-            for operation in operations
-        )
+        for position, info in enumerate(infos):
+            later = info.operation
+            if not (isinstance(later, AlterField) and later.field.primary_key):
+                continue
+            is_added = trace_field(added, infos[:position]) == (info.model, later.name)
+            if is_added and get_kind(later.field) not in fitting_kinds:
+                return True
+        return False
 
     def _find_conversion(self, context: StrategyContext) -> ConvertFields | None:
         """Return the conversion that computes the new field, if there is one."""
@@ -201,7 +197,7 @@ class AddFieldStrategy(Strategy):
         # tell which NULLs a release has written.
         if (
             self._precedes_custom_code(context)
-            or self._precedes_new_key(context)
+            or self._is_too_late_afterwards(context)
             or not is_required
         ):
             # Otherwise MySQL would run all batches in one transaction.
@@ -213,21 +209,26 @@ class AddFieldStrategy(Strategy):
         following = analyze(context.following, self.app_label)
         return any(info.may_write_rows for info in flatten_infos(following))
 
-    def _precedes_new_key(self, context: StrategyContext) -> bool:
-        """Return whether a later operation of the migration replaces a primary key.
+    def _is_too_late_afterwards(self, context: StrategyContext) -> bool:
+        """Return whether a backfill after the migration would come too late.
 
-        After that, a backfill may have no key by which it could find the rows.
+        It would if the migration converts the field's values, makes the field the key,
+        or leaves no key by which a backfill could find the rows.
         """
-        for operation in flatten(context.following):
-            if not isinstance(operation, AlterField | RemoveField):
-                continue
-            model = (self.app_label, operation.model_name_lower)
-            old = find_field(context.declared, *model, operation.name)
-            was_key = old is not None and old.primary_key
-            is_key = isinstance(operation, AlterField) and operation.field.primary_key
-            if was_key != is_key:
-                return True
-        return False
+        added = FieldOrModel(self.model, self.operation.name)
+        final = trace_field(added, analyze(context.following, self.app_label))
+        if final is None:
+            return False
+        state = copy_models(context.declared)
+        for operation in [self.operation, *context.following]:
+            operation.state_forwards(self.app_label, state)
+        field = find_field(state, *final.model, final.name)
+        if field is None:
+            return False
+        if field.primary_key or get_kind(field) != get_kind(self.operation.field):
+            return True
+        had_key = _declares_key(context.declared, self.model)
+        return had_key and not _declares_key(state, final.model)
 
     def _backfill(self, apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
         """Give each existing row its own default value."""
@@ -235,3 +236,7 @@ class AddFieldStrategy(Strategy):
         name = self.operation.name
         field = self.operation.field
         backfills.backfill_defaults(editor.connection, model, name, field)
+
+
+def _declares_key(state: ProjectState, model: ModelKey) -> bool:
+    return any(field.primary_key for field in state.models[model].fields.values())
