@@ -404,8 +404,8 @@ def trace_field(
         if info.renamed:
             field = field.follow(info.renamed)
         elif isinstance(operation, ops.RemoveField):
-            removed = info.model, operation.name
-            if removed == field:
+            model = info.app_label, operation.model_name_lower
+            if FieldOrModel(model, operation.name) == field:
                 return None
     return field
 

@@ -81,8 +81,8 @@ class EditorOptions:
     is_guarded: Callable[[str], bool] = lambda table: False
     # A function for each statement whose work was done by earlier steps, by the key of
     # the statement. The function returns the SQL that runs instead, or None if the
-    # statement has to run after all. If a statement is repeated, as a type is for a new
-    # comment, only the first one is replaced.
+    # statement has to run after all. Only its first occurrence is replaced: Django
+    # repeats ALTER COLUMN ... TYPE if a later operation changes the column's comment.
     replacements: Mapping[str, Callable[[], Iterable[str] | None]] = field(
         default_factory=dict
     )
@@ -160,6 +160,7 @@ class Editor(EditorHooks):
 
     @cached_property
     def _unused_replacements(self) -> dict[str, Callable[[], Iterable[str] | None]]:
+        # A retry gets a new editor, and so begins with all of them again.
         return dict(self.syzygy_options.replacements)
 
     def _collect(self, sql: EditorSQL, params: Params | Mapping[str, object]) -> None:

@@ -18,6 +18,7 @@ from django.core.management import CommandError
 from django.db import IntegrityError, connection
 from django.db import migrations as m
 from django.db.models import (
+    CASCADE,
     BigAutoField,
     BigIntegerField,
     BinaryField,
@@ -26,6 +27,7 @@ from django.db.models import (
     F,
     Field,
     FloatField,
+    ForeignKey,
     IntegerField,
     TextField,
     UUIDField,
@@ -522,14 +524,16 @@ def test_successor_of_a_new_unique_field_keeps_its_nulls(
     assert column("b") == [None, None]
 
 
-def test_new_unique_field_is_converted_to_a_text_by_the_database(books: Books) -> None:
-    """Only some databases write a UUID with hyphens. Django needs a single row."""
-    books.deploy("'x'")
+def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -> None:
+    """Two backfills inside the migration would leave pending triggers on PostgreSQL."""
+    books.deploy("'x'", "'y'")
+    books.add(m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)))
+    migrate()
     books.add(
         m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
         m.AlterField("book", "a", char(40, unique=True)),
+        m.AlterField("book", "b", char(40, unique=True)),
     )
     migrate()
-    migrate_with_django()
-    lengths = "SELECT LENGTH(a) FROM shop_book"
-    assert query(lengths) == query(lengths, "other")
+    assert len({*column("a"), *column("b")} - {None}) == 4

@@ -154,7 +154,8 @@ class AddFieldStrategy(Strategy):
             later = info.operation
             if not (isinstance(later, AlterField) and later.field.primary_key):
                 continue
-            is_added = trace_field(added, infos[:position]) == (info.model, later.name)
+            key = FieldOrModel((self.app_label, later.model_name_lower), later.name)
+            is_added = trace_field(added, infos[:position]) == key
             if is_added and get_kind(later.field) not in fitting_kinds:
                 return True
         return False
@@ -197,7 +198,7 @@ class AddFieldStrategy(Strategy):
         # tell which NULLs a release has written.
         if (
             self._precedes_custom_code(context)
-            or self._is_too_late_afterwards(context)
+            or self._leaves_no_other_key(context)
             or not is_required
         ):
             # Otherwise MySQL would run all batches in one transaction.
@@ -209,11 +210,10 @@ class AddFieldStrategy(Strategy):
         following = analyze(context.following, self.app_label)
         return any(info.may_write_rows for info in flatten_infos(following))
 
-    def _is_too_late_afterwards(self, context: StrategyContext) -> bool:
-        """Return whether a backfill after the migration would come too late.
+    def _leaves_no_other_key(self, context: StrategyContext) -> bool:
+        """Return whether the migration ends with the field as the key, or with no key.
 
-        It would if the migration converts the field's values, makes the field the key,
-        or leaves no key by which a backfill could find the rows.
+        After that, a backfill would have no key by which it could find the rows.
         """
         added = FieldOrModel(self.model, self.operation.name)
         final = trace_field(added, analyze(context.following, self.app_label))
@@ -225,7 +225,7 @@ class AddFieldStrategy(Strategy):
         field = find_field(state, *final.model, final.name)
         if field is None:
             return False
-        if field.primary_key or get_kind(field) != get_kind(self.operation.field):
+        if field.primary_key:
             return True
         had_key = _declares_key(context.declared, self.model)
         return had_key and not _declares_key(state, final.model)
