@@ -113,7 +113,7 @@ def test_status_says_who_can_revert_a_withdrawn_migration(shop: Books) -> None:
     roll_out()
     advice = read_status()["next"]
     assert "shop_book.stars" in advice
-    assert "a withdrawn release has applied shop.0002_step" in advice
+    assert "another release has applied shop.0002_step" in advice
     shop.project.path("shop", "0002_next").unlink()
     write(shop, 2, required)
     migrate("shop", "0001_step")

@@ -28,7 +28,9 @@ def test_status_names_the_same_command_as_the_first_stage(
         books.add(operation)
     migrate(*deployment)
     command = migrate("--pre-deploy", *target).splitlines()[-1].strip()
-    assert read_status()["next"] == f"When only the old release is running: {command}"
+    advice = read_status()["next"]
+    assert advice.startswith("When only the old release is running")
+    assert advice.endswith(f": {command}")
     migrate(*command.split()[1:])
     assert applied() == ["0001"]
     assert schema() == schema("other")

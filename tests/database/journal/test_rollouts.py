@@ -130,7 +130,7 @@ def test_undo_with_an_id_reverts_the_later_rollouts_too(two_rollouts: Books) -> 
 
 
 def test_unknown_id_is_refused(two_rollouts: Books) -> None:
-    for argument in ("0", "3"):
+    for argument in ("0", "3", "9" * 20):
         with pytest.raises(
             CommandError, match=f"no rollout {argument}. The last one is 2."
         ):

@@ -385,19 +385,6 @@ def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     assert "Next: Wait for the process that is migrating." in output
 
 
-def test_status_names_the_next_command(books: Books) -> None:
-    books.deploy(n=IntegerField())
-    books.add(REMOVE)
-    migrate(PRE)
-    assert read_status()["next"] == "When only the new release is running: migrate"
-    migrate()
-    migrate(PRE, "--undo")
-    assert (
-        read_status()["next"]
-        == "When only the old release is running: migrate --undo 1"
-    )
-
-
 def test_format_needs_status(books: Books) -> None:
     with pytest.raises(CommandError, match="only with --plan and --status"):
         migrate("--format", "json")

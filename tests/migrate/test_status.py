@@ -1,0 +1,247 @@
+"""In each state, the command that ``--status`` advises does what it says.
+
+The new release adds ``stars``, makes ``code`` longer, and removes ``note``. The status
+is read, and its advice is followed, with the code of either release.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable
+from contextlib import suppress
+from typing import NamedTuple
+
+import pytest
+from django.core.management import CommandError
+from django.db.migrations import RemoveField
+
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    query,
+    read_status,
+    roll_out,
+)
+from tests.support.fields import char
+from tests.support.schema import schema
+from tests.support.sources import write
+
+PRE = "--pre-deploy"
+UNDO = ["--undo"]
+TARGET = ["shop", "0001"]
+# Each of these fails until its table exists.
+FAILS_FORWARDS = 'm.RunSQL("SELECT id FROM forwards", "")'
+FAILS_BACKWARDS = 'm.RunSQL("SELECT 1", "SELECT id FROM backwards")'
+NEW_RELEASE = {
+    2: ('m.AddField("book", "stars", models.IntegerField(default=1))', ""),
+    3: ('m.AlterField("book", "code", models.CharField(max_length=9, null=True))', ""),
+    4: (f"{FAILS_FORWARDS}, {FAILS_BACKWARDS}", "stage = Stage.PRE_DEPLOY"),
+    5: ('m.RemoveField("book", "note")', ""),
+    6: (f"{FAILS_FORWARDS}, {FAILS_BACKWARDS}", "stage = Stage.POST_DEPLOY"),
+}
+
+
+def check_out(books: Books, release: str) -> None:
+    for number, (operations, attributes) in NEW_RELEASE.items():
+        if release == "new":
+            write(books, number, operations, attributes)
+        else:
+            books.project.path("shop", f"{number:04}_step").unlink(missing_ok=True)
+
+
+def fail(table: str, *arguments: str) -> None:
+    execute(f"DROP TABLE {table}")
+    with pytest.raises(CommandError, match=table):
+        migrate(*arguments)
+    execute(f"CREATE TABLE {table} (id integer)")
+
+
+def fail_pre_deploy(books: Books, target: list[str]) -> None:
+    fail("forwards", PRE)
+
+
+def pre_deploy(books: Books, target: list[str]) -> None:
+    migrate(PRE)
+
+
+def fail_post_deploy(books: Books, target: list[str]) -> None:
+    migrate(PRE)
+    fail("forwards")
+
+
+def fail_only_stage(books: Books, target: list[str]) -> None:
+    fail("forwards")
+
+
+def complete(books: Books, target: list[str]) -> None:
+    roll_out()
+
+
+def fail_first_undo(books: Books, target: list[str]) -> None:
+    roll_out()
+    fail("backwards", PRE, *target)
+
+
+def begin_undo(books: Books, target: list[str]) -> None:
+    roll_out()
+    migrate(PRE, *target)
+
+
+def begin_abort(books: Books, target: list[str]) -> None:
+    migrate(PRE)
+    migrate(PRE, *target)
+
+
+def fail_second_undo(books: Books, target: list[str]) -> None:
+    begin_undo(books, target)
+    fail("backwards", *target)
+
+
+def undo(books: Books, target: list[str]) -> None:
+    begin_undo(books, target)
+    migrate(*target)
+
+
+def undo_with_leftovers(books: Books, target: list[str]) -> None:
+    roll_out()
+    execute("UPDATE shop_book SET code = NULL")
+    migrate(PRE, *target)
+    migrate(*target)
+    assert read_status()["temporary"]
+    execute("UPDATE shop_book SET code = 'c'")
+
+
+def withdraw(books: Books, target: list[str]) -> None:
+    migrate(PRE)
+    check_out(books, "old")
+    migrate(*target)
+
+
+class State(NamedTuple):
+    reach: Callable[[Books, list[str]], None]
+    # The release that is going to be live.
+    goal: str
+    # The arguments of the rollback, if there is one.
+    target: list[str] = []
+
+    def __str__(self) -> str:
+        return "-".join([self.reach.__name__, *self.target])
+
+
+DEPLOYMENTS = [fail_pre_deploy, pre_deploy, fail_post_deploy, fail_only_stage, complete]
+ROLLBACKS = [
+    fail_first_undo,
+    begin_undo,
+    begin_abort,
+    fail_second_undo,
+    undo,
+    undo_with_leftovers,
+]
+STATES = [
+    *(State(reach, "new") for reach in DEPLOYMENTS),
+    *(State(reach, "old", target) for reach in ROLLBACKS for target in (UNDO, TARGET)),
+    State(withdraw, "old", UNDO),
+]
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', 'c', 'n'", code=char(5), note=char(default=""))
+    for table in ("forwards", "backwards"):
+        books.execute_in_both(f"CREATE TABLE {table} (id integer)")
+    check_out(books, "new")
+    return books
+
+
+def read_values() -> Counter[object]:
+    """Return the values of the only book. SQLite may reorder the columns."""
+    [row] = query("SELECT * FROM shop_book")
+    return Counter(row)
+
+
+class Advice(NamedTuple):
+    arguments: list[str]
+    # The release whose code the command needs.
+    release: str
+
+
+def read_advice(books: Books, reader: str) -> Advice | None:
+    """Return what ``--status`` advises with the code of a release, if anything."""
+    check_out(books, reader)
+    text = read_status()["next"]
+    if text == "Nothing.":
+        return None
+    conditions, _, arguments = text.partition(": migrate")
+    if "with the same code" in conditions:
+        return Advice(arguments.split(), reader)
+    assert re.search("new release's code|new release is running, with its code", text)
+    return Advice(arguments.split(), "new")
+
+
+def follow_advice(books: Books, state: State, reader: str) -> None:
+    """Run the advised commands. The live release writes before the last of them."""
+    name = "stars" if state.goal == "new" else "note"
+    advice = read_advice(books, reader)
+    if advice and PRE in advice.arguments:
+        check_out(books, advice.release)
+        migrate(*advice.arguments)
+        advice = read_advice(books, reader)
+    execute(f"UPDATE shop_book SET {name} = '1'")
+    if advice:
+        check_out(books, advice.release)
+        migrate(*advice.arguments)
+    assert str(*column(name)) == "1"
+    assert read_advice(books, reader) is None
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("reader", ["new", "old"])
+@pytest.mark.parametrize("state", STATES, ids=str)
+def test_advice_leads_to_the_schema_of_the_live_release(
+    shop: Books, state: State, reader: str
+) -> None:
+    state.reach(shop, state.target)
+    follow_advice(shop, state, reader)
+    check_out(shop, state.goal)
+    if state.goal == "new":
+        shop.assert_same_as_django()
+    else:
+        assert applied() == ["0001"]
+        assert schema() == schema("other")
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("state", STATES, ids=str)
+def test_advice_loses_nothing_with_the_code_of_the_old_release(
+    shop: Books, state: State
+) -> None:
+    state.reach(shop, state.target)
+    advice = read_advice(shop, "new")
+    before = applied(), read_values()
+    check_out(shop, "old")
+    if advice:
+        with suppress(CommandError):
+            migrate(*advice.arguments)
+    assert (applied(), read_values()) == before
+
+
+def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> None:
+    withdraw(shop, UNDO)
+    assert "which has shop.0004_step: migrate --undo 1" in read_status()["next"]
+
+
+def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> None:
+    check_out(shop, "old")
+    shop.project.add("shop", "0002_newer", [RemoveField("book", "title")])
+    migrate(PRE)
+    shop.project.path("shop", "0002_newer").unlink()
+    shop.project.add("press", "0001_initial", [])
+    assert '"migrate shop 0001_step"' in migrate("press")
+    check_out(shop, "new")
+    output = migrate("press")
+    assert "Still relaxed" in output
+    assert "migrate shop" not in output
