@@ -202,7 +202,10 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     ("forwards", "reverse"),
     [
         ("m.RunPython(copy", "reverse_code=refill"),
-        ('m.RunSQL(""', 'reverse_sql="UPDATE shop_book SET pages = total"'),
+        (
+            'm.RunSQL("UPDATE shop_book SET total = pages"',
+            'reverse_sql="UPDATE shop_book SET pages = total"',
+        ),
     ],
 )
 def test_reverse_is_skipped_as_advised(
@@ -220,6 +223,32 @@ def test_reverse_is_skipped_as_advised(
     write(shop, 2, f"{ADD}, {forwards}, {advised})", head=head)
     assert not find_warnings(migrate(*target))
     assert (applied(), column("pages")) == (["0001"], [9])
+
+
+@pytest.mark.parametrize(
+    ("operation", "offers_skipping"),
+    [
+        (COPY_BY_SQL, True),
+        ("m.RunPython(m.RunPython.noop, refill)", False),
+        ('m.RunSQL("", "UPDATE shop_book SET pages = total")', False),
+    ],
+)
+def test_help_keeps_the_values_that_a_reverse_copies_back(
+    shop: Books, operation: str, offers_skipping: bool
+) -> None:
+    write(shop, 2, ADD)
+    write(shop, 3, operation, "stage = Stage.POST_DEPLOY", head=FUNCTIONS)
+    write(shop, 4, DROP, ACCEPTED)
+    migrate("--pre-deploy")
+    execute("UPDATE shop_book SET total = 7")
+    migrate()
+    warning = read_warnings(migrate("--pre-deploy", "--undo", "--plan"))
+    action, _, notes = warning.partition("help:")[2].partition("note:")
+    assert "let the reverse run" in action
+    assert bool(re.search("are lost.*noop", notes)) == offers_skipping
+    migrate("--pre-deploy", "--undo")
+    migrate("--undo")
+    assert column("pages") == [7]
 
 
 def test_old_release_gets_a_late_copy_if_the_undo_is_finished(shop: Books) -> None:
