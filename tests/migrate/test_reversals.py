@@ -11,6 +11,7 @@ from django.db import migrations as m
 from django.db.models import IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate, read_status
+from tests.support.diagnostics import find_warnings
 from tests.support.schema import schema
 
 ADD = m.AddField("book", "total", IntegerField(null=True))
@@ -93,3 +94,26 @@ def test_release_without_the_files_does_not_finish_the_first_stage(
     with suppress(CommandError):
         migrate("--pre-deploy", "--undo")
     assert read_status()["next"].endswith("migrate --pre-deploy --undo 1")
+
+
+@pytest.mark.parametrize("way_out", ["reverse", "--fake"])
+def test_irreversible_release_is_announced_before_the_old_release_starts(
+    books: Books, way_out: str
+) -> None:
+    books.deploy("'a'")
+    books.add(m.AddField("book", "total", IntegerField(default=1)))
+    books.add(m.RunSQL("UPDATE shop_book SET title = 'b'"))
+    migrate("--pre-deploy")
+    assert "First give shop.0003_step a reverse" in migrate()
+    [warning] = find_warnings(migrate("--pre-deploy", "--undo"))
+    assert "shop.0003_step" in warning
+    execute("INSERT INTO shop_book (title) VALUES ('old')")
+    with pytest.raises(CommandError, match="can't be rolled back"):
+        migrate("--undo")
+    if way_out == "reverse":
+        books.correct(m.RunSQL("UPDATE shop_book SET title = 'b'", m.RunSQL.noop))
+        assert not find_warnings(migrate("--pre-deploy", "--undo"))
+        migrate("--undo")
+    else:
+        migrate("--undo", "--fake")
+    assert (applied(), column("title")) == (["0001"], ["b", "old"])
