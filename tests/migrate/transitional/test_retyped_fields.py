@@ -537,3 +537,17 @@ def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -
     )
     migrate()
     assert len({*column("a"), *column("b")} - {None}) == 4
+
+
+@both_pipelines
+def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
+    books: Books, first_step: list[str]
+) -> None:
+    books.deploy("'a'", "'b'")
+    books.add(m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)))
+    migrate()
+    token = char(40, null=True, unique=True, default=uuid4)
+    books.add(m.AddField("book", "a", token), m.AddField("book", "b", token))
+    migrate(*first_step)
+    migrate()
+    assert len({*column("a"), *column("b")} - {None}) == 4
