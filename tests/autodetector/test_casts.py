@@ -5,8 +5,10 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError
+from django.db import migrations as m
 from django.db import models
 
+from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -48,6 +50,65 @@ def test_cast_without_a_meaning_is_neither_advised_nor_written(
     with pytest.raises(CommandError, match="No cast between the two") as refusal:
         change_type(new, db_column)
     assert "db_column" not in str(refusal.value)
+
+
+def choose(*values: object) -> list[tuple[object, str]]:
+    return [(value, str(value)) for value in values]
+
+
+@pytest.mark.parametrize("db_column", [None, "b"])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (models.BooleanField(), char(choices=choose("draft", "live"))),
+        (models.BooleanField(), models.IntegerField(choices=choose(1, 2))),
+        (models.IntegerField(), char(choices=choose("", "draft"))),
+        (models.IntegerField(choices=choose(1, 2)), char(choices=choose("3"))),
+        (char(choices=choose("1", "2")), models.IntegerField(choices=choose(3))),
+    ],
+)
+def test_cast_that_misses_the_choices_is_neither_advised_nor_written(
+    books: Books, old: models.Field, new: models.Field, db_column: str | None
+) -> None:
+    books.deploy(a=old)
+    with pytest.raises(CommandError, match="can't write the conversion") as refusal:
+        change_type(new, db_column)
+    assert "db_column" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value"),
+    [
+        (models.BooleanField(), models.IntegerField(choices=choose(0, 1, 2)), 1),
+        (
+            models.IntegerField(choices=choose(1, 2)),
+            char(choices=choose("1", "3")),
+            "1",
+        ),
+    ],
+)
+def test_cast_that_gives_a_choice_is_written(
+    books: Books, old: models.Field, new: models.Field, value: object
+) -> None:
+    books.deploy("'', '1'", a=old)
+    change_type(new)
+    roll_out()
+    assert column("b") == [value]
+
+
+def test_flag_becomes_a_choice_by_the_advised_conversion(books: Books) -> None:
+    books.deploy("'', '1'", "'', '0'", a=models.BooleanField(default=False))
+    state = models.Case(
+        models.When(a=True, then=models.Value("live")), default=models.Value("draft")
+    )
+    flag = models.Case(models.When(state="live", then=True), default=False)
+    books.add(
+        m.AddField("Book", "state", char(default="draft")),
+        ConvertFields("Book", {"state": state}, {"a": flag}),
+        m.RemoveField("Book", "a"),
+    )
+    roll_out()
+    assert column("state") == ["live", "draft"]
 
 
 @pytest.mark.parametrize(
