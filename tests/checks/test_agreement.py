@@ -158,6 +158,22 @@ def test_refused_rollout_is_not_green(shop: Books, name: str) -> None:
     assert name not in ONE_FILE or not is_green("--all")
 
 
+def test_inconsistent_history_is_not_green(shop: Books) -> None:
+    """A squash has lost its ``replaces`` before the database has recorded it."""
+    write(shop, 2, FILL)
+    migrate()
+    project = shop.project
+    project.path("shop", "0001_step").rename(project.path("shop", "0001_squashed"))
+    source = project.path("shop", "0002_step").read_text()
+    project.write("shop", "0002_step", source.replace("0001_step", "0001_squashed"))
+    project.forget("shop", "0002_step")
+    assert "0001_squashed" in refusal()
+    result = project.run("check_migrations", SYZYGY_TEST_APPS="syzygy tests.shop")
+    assert result.returncode == 1
+    assert result.stderr.startswith("CommandError: ")
+    assert "0001_squashed" in result.stderr
+
+
 def test_two_leaves_are_not_green(shop: Books) -> None:
     write(shop, 2, ADD)
     source = shop.project.path("shop", "0002_step").read_text()
