@@ -395,21 +395,6 @@ def flatten(operations: Iterable[Operation]) -> Iterator[Operation]:
         yield info.operation
 
 
-def trace_field(
-    field: FieldOrModel, infos: Iterable[OperationInfo]
-) -> FieldOrModel | None:
-    """Return a field's names after some operations, or ``None`` if one removes it."""
-    for info in infos:
-        operation = info.operation
-        if info.renamed:
-            field = field.follow(info.renamed)
-        elif isinstance(operation, ops.RemoveField):
-            model = info.app_label, operation.model_name_lower
-            if FieldOrModel(model, operation.name) == field:
-                return None
-    return field
-
-
 def is_schema_only(migration: Migration) -> bool:
     """Return whether a migration is atomic, and runs no custom Python code or SQL.
 

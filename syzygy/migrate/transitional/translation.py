@@ -11,14 +11,15 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from django.db import models
-from django.db.migrations import AddField, Migration, RenameField, RenameModel
+from django.db.migrations import Migration
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.column_types import WIDENED_TYPES, has_capacity_of
 from syzygy.analysis.field_copies import with_options, with_type
 from syzygy.analysis.fields import get_column, get_table, has_constraint, has_table
-from syzygy.analysis.operation_info import flatten
+from syzygy.analysis.lineage import Lineage
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.analysis.restrictions import (
     Restriction,
     UniqueSets,
@@ -233,28 +234,19 @@ def _get_earlier_key(
 
     Return ``None`` if the element is a field that the migration adds.
     """
-    app_label, model_name, name = element
-    operations = list(flatten(migration.operations))
-    for operation in reversed(operations):
-        if isinstance(operation, RenameModel):
-            if operation.new_name_lower == model_name:
-                model_name = operation.old_name_lower
-        elif isinstance(operation, AddField):
-            if operation.model_name_lower == model_name and operation.name == name:
-                return None
-        elif isinstance(operation, RenameField):
-            is_same_model = operation.model_name_lower == model_name
-            if is_same_model and kind is not EntryKind.DROPPED_CONSTRAINT:
-                name = _revert_rename(name, operation)
-    return ElementKey(app_label, model_name, name)
+    lineage = Lineage(analyze_migration(migration))
 
+    def get_first_name(name: str) -> FieldOrModel:
+        return lineage.find(FieldOrModel(element.model, name)).names[0]
 
-def _revert_rename(name: ElementName, rename: RenameField) -> ElementName:
-    """Return the name of a field, or an item of ``unique_together``, as it was."""
-    old_names = {rename.new_name: rename.old_name}
+    name = element.name
     if isinstance(name, str):
-        return old_names.get(name, name)
-    return tuple(old_names.get(field_name, field_name) for field_name in name)
+        if lineage.find(FieldOrModel(element.model, name)).addition:
+            return None
+        name = get_first_name(name).name
+    elif kind is EntryKind.DROPPED_UNIQUE_TOGETHER:
+        name = tuple(get_first_name(field_name).name for field_name in name)
+    return ElementKey(*get_first_name("").model, name)
 
 
 def build_elements(
