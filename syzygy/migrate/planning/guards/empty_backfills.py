@@ -15,6 +15,7 @@ from syzygy.analysis.fields import (
     is_automatic_timestamp,
 )
 from syzygy.analysis.graph import MigrationKey, get_ancestry, get_migration
+from syzygy.analysis.lineage import Lineage
 from syzygy.analysis.operation_info import (
     FieldOrModel,
     OperationInfo,
@@ -118,6 +119,7 @@ def _find_default(
     # The history of an app that is being installed spans many releases, and no rows.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
+    # An AddField of the state counts too, because it describes what SQL has added.
     infos = []
     for ancestor in graph.forwards_plan(key):
         if ancestor in recent:
@@ -138,13 +140,12 @@ def _find_default(
 
 def _find_added_field(target: FieldOrModel, infos: list[OperationInfo]) -> Field | None:
     """Return a field as one of these operations adds it, under whichever name."""
-    for info in reversed(infos):
-        # A foreign key can also be named by its column.
-        names = {target, target._replace(name=target.name.removesuffix("_id"))}
-        if info.renamed and info.renamed.new in names:
-            target = info.renamed.old
-        elif isinstance(info.operation, AddField) and info.added in names:
-            return info.operation.field
+    lineage = Lineage(infos)
+    # A foreign key can also be named by its column.
+    for name in (target.name, target.name.removesuffix("_id")):
+        addition = lineage.find(target._replace(name=name)).addition
+        if addition and isinstance(addition.operation, AddField):
+            return addition.operation.field
     return None
 
 
