@@ -59,12 +59,6 @@ class FieldOrModel(NamedTuple):
         label = ".".join(self.model)
         return f"{label}.{self.name}" if self.name else label
 
-    def follow(self, rename: "Rename") -> "FieldOrModel":
-        """Return the field or the model with the names that it has after a rename."""
-        if rename.old == FieldOrModel(self.model):
-            return self._replace(model=rename.new.model)
-        return rename.new if rename.old == self else self
-
 
 class Rename(NamedTuple):
     """A field or a model, before and after it is renamed."""

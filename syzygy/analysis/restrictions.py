@@ -9,7 +9,7 @@ refuses the rollout otherwise.
 from collections import defaultdict
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple, TypeAlias, cast
+from typing import TypeAlias, cast
 
 from django.db.migrations import operations as ops
 from django.db.migrations.state import ProjectState
@@ -18,7 +18,8 @@ from django.db.models.options import normalize_together
 
 from syzygy.analysis.column_types import can_store
 from syzygy.analysis.fields import find_field, get_options, has_constraint
-from syzygy.analysis.operation_info import OperationInfo
+from syzygy.analysis.lineage import Life, Lineage
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 
 # The entries of unique_together, each a tuple of field names.
@@ -56,13 +57,6 @@ def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
     return set(normalize_together(unique_together or ()))
 
 
-class _FieldOrConstraint(NamedTuple):
-    """Identifies a field or a constraint."""
-
-    model: ModelKey
-    name: str
-
-
 # The operations that have altered a field, and the restrictions that each has added.
 _FieldHistory: TypeAlias = dict[OperationInfo, set[Restriction]]
 # The operations that have altered a unique_together, and the entries that each added.
@@ -91,38 +85,41 @@ class RestrictionLog:
     def __init__(self) -> None:
         self.reversals: dict[OperationInfo, Reversal] = {}
         self.reinstated: dict[OperationInfo, OperationInfo] = {}
-        self._lifted: dict[_FieldOrConstraint, _FieldHistory] = defaultdict(dict)
-        self._fields: dict[_FieldOrConstraint, _FieldHistory] = defaultdict(dict)
-        self._unique_sets: dict[ModelKey, _UniqueHistory] = defaultdict(dict)
-        # The operation that has added each constraint.
-        self._constraints: dict[_FieldOrConstraint, OperationInfo] = {}
+        self._lifted: dict[Life, _FieldHistory] = defaultdict(dict)
+        self._fields: dict[Life, _FieldHistory] = defaultdict(dict)
+        self._unique_sets: dict[Life, _UniqueHistory] = defaultdict(dict)
+        # The operation that has added each constraint, by its model and its name.
+        self._constraints: dict[tuple[Life, str], OperationInfo] = {}
 
-    def record(self, info: OperationInfo, model: ModelKey, state: ProjectState) -> None:
-        """Record an operation on a model. ``state`` is the state before it."""
+    def record(
+        self,
+        info: OperationInfo,
+        model: ModelKey,
+        state: ProjectState,
+        lineage: Lineage,
+    ) -> None:
+        """Record an operation on a model.
+
+        ``state`` is the state before it, and ``lineage`` has just recorded it.
+        """
         operation = info.operation
+        model_life = lineage.find(FieldOrModel(model))
         if isinstance(operation, ops.AlterField):
-            self._alter_field(info, _FieldOrConstraint(model, operation.name), state)
-        elif isinstance(operation, ops.RenameField):
-            for histories in (self._fields, self._lifted):
-                history = histories.pop(
-                    _FieldOrConstraint(model, operation.old_name), {}
-                )
-                histories[_FieldOrConstraint(model, operation.new_name)] = history
+            life = lineage.find(FieldOrModel(model, operation.name))
+            self._alter_field(info, life, find_field(state, *model, operation.name))
         elif isinstance(operation, ops.RemoveField):
-            self._remove_field(info, _FieldOrConstraint(model, operation.name))
+            self._remove_field(info, lineage.find(FieldOrModel(model, operation.name)))
         elif isinstance(operation, ops.DeleteModel):
-            self._delete_model(info, model)
+            self._delete_model(info)
         elif isinstance(operation, ops.AlterUniqueTogether):
+            options = get_options(model, state.models)
+            old_sets = get_unique_sets(options.get("unique_together"))
             new_sets = get_unique_sets(operation.option_value)
-            self._alter_unique_together(info, model, new_sets, state)
+            self._alter_unique_together(info, model_life, old_sets, new_sets)
         elif isinstance(operation, ops.AddConstraint):
-            self._constraints[_FieldOrConstraint(model, operation.constraint.name)] = (
-                info
-            )
+            self._constraints[model_life, operation.constraint.name] = info
         elif isinstance(operation, ops.RemoveConstraint):
-            addition = self._constraints.pop(
-                _FieldOrConstraint(model, operation.name), None
-            )
+            addition = self._constraints.pop((model_life, operation.name), None)
             if addition:
                 self.reversals[addition] = Reversal(info, is_complete=True)
 
@@ -134,10 +131,10 @@ class RestrictionLog:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
     def _alter_field(
-        self, alteration: OperationInfo, key: _FieldOrConstraint, state: ProjectState
+        self, alteration: OperationInfo, life: Life, old_field: Field | None
     ) -> None:
         new_field = _get_field(alteration)
-        history = self._fields[key]
+        history = self._fields[life]
         for earlier, added in history.items():
             # The restrictions that the earlier field has, and the new field doesn't.
             absent = find_restrictions(old=new_field, new=_get_field(earlier))
@@ -150,33 +147,31 @@ class RestrictionLog:
                 # lifted it.
                 self.reversals.pop(earlier, None)
 
-        old_field = find_field(state, *key.model, key.name)
         if old_field is None:
             return
         history[alteration] = find_restrictions(old_field, new_field)
-        for earlier, lifted in self._lifted[key].items():
+        for earlier, lifted in self._lifted[life].items():
             if lifted & history[alteration]:
                 self.reinstated[alteration] = earlier
         # Unique fields are a matter of replacements.py, and a default rejects no value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
-        self._lifted[key][alteration] = lifted - ignored
+        self._lifted[life][alteration] = lifted - ignored
 
-    def _remove_field(self, removal: OperationInfo, key: _FieldOrConstraint) -> None:
-        history = self._fields.pop(key, {})
+    def _remove_field(self, removal: OperationInfo, life: Life) -> None:
+        history = self._fields.pop(life, {})
         for earlier, added in history.items():
             # The new release omits the column, and its default fits into any type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
                 self._record_reversal(earlier, removal, is_complete=False)
 
-    def _delete_model(self, deletion: OperationInfo, model: ModelKey) -> None:
+    def _delete_model(self, deletion: OperationInfo) -> None:
         # The new release doesn't write to the table, but it deletes rows that the table
         # refers to.
-        for key in list(self._fields):
-            if key.model != model:
+        for life, history in self._fields.items():
+            if life.removal is not deletion:
                 continue
-            history = self._fields.pop(key)
             for earlier, added in history.items():
                 if Restriction.FOREIGN_KEY in added:
                     self._record_reversal(earlier, deletion, is_complete=False)
@@ -184,12 +179,10 @@ class RestrictionLog:
     def _alter_unique_together(
         self,
         alteration: OperationInfo,
-        model: ModelKey,
+        model: Life,
+        old_sets: UniqueSets,
         new_sets: UniqueSets,
-        state: ProjectState,
     ) -> None:
-        options = get_options(model, state.models)
-        old_sets = get_unique_sets(options.get("unique_together"))
         removed = old_sets - new_sets
         history = self._unique_sets[model]
         for earlier, added in history.items():

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property, partial
 
 from django.db.migrations import AddField
+from django.db.migrations.state import ProjectState
 from django.db.models import AutoField, Field, JSONField
 from django.utils import timezone
 
@@ -20,6 +21,7 @@ from syzygy.analysis.fields import (
     get_table,
     is_automatic_timestamp,
 )
+from syzygy.analysis.lineage import Life
 from syzygy.analysis.operation_info import FieldOrModel
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation, get_subjects
@@ -234,8 +236,12 @@ def _find_filled_fields(planner: Planner) -> Iterator[FilledField]:
         is_pre_deploy = planner.stage is Stage.PRE_DEPLOY
         plan = planner.schedule.migration_plan if is_pre_deploy else []
         state = planner.history.get_state(plan)
-        last_uses = _find_last_uses([*early, *late], state.models)
-        for (model, name), subject in last_uses.items():
+        release = subjects[0].judged.new_release
+        for life, subject in _find_last_uses([*early, *late], state.models).items():
+            model, name = _get_name_in(state, life)
+            # The old release doesn't use a new model, and writes to a replaced field.
+            if model in release.models or release.is_removed(FieldOrModel(model, name)):
+                continue
             field = find_field(state, *model, name)
             if field and subject in early and subject.is_data_migration:
                 table = get_table(model, state.models)
@@ -275,33 +281,32 @@ def _is_pre_deploy(
 
 def _find_last_uses(
     subjects: list[LintedOperation], models: Models
-) -> dict[FieldOrModel, LintedOperation]:
-    """Return the last operation that adds, mentions or drops each new field."""
-    uses: dict[Drop, LintedOperation] = {}
+) -> dict[Life, LintedOperation]:
+    """Return the last operation that adds or mentions each new field that stays."""
+    fields: dict[Life, Field] = {}
+    uses: dict[Life, LintedOperation] = {}
     for subject in subjects:
         info, operation = subject.info, subject.operation
         if isinstance(operation, AddField) and info.added:
             field = operation.field
             # Each row gets another time, so no query finds the rows with that default.
             is_time = is_automatic_timestamp(field) or field.default is timezone.now
-            if not is_time:
-                uses[Drop(*info.added, field)] = subject
-        elif info.renamed:
-            uses = {new.follow(info.renamed): use for new, use in uses.items()}
-        elif info.dropped:
-            for new in uses:
-                if info.dropped in {(new.model, new.name), (new.model, "")}:
-                    uses[new] = subject
+            life = subject.find_life(info.added)
+            if not is_time and not life.removal:
+                fields[life] = field
+                uses[life] = subject
         elif uses and subject.is_data_migration and info.is_about_rows:
             mentions = _read_mentions(subject)
-            uses |= {new: subject for new in uses if mentions.has_drop(new, models)}
-    # The old release doesn't use a new model, and writes to a field that is replaced.
-    release = subjects[0].judged.new_release
-    return {
-        FieldOrModel(model, name): subject
-        for (model, name, _), subject in uses.items()
-        if model not in release.models and (*model, name) not in release.removed
-    }
+            for life, field in fields.items():
+                if mentions.has_drop(Drop(*subject.get_name(life), field), models):
+                    uses[life] = subject
+    return uses
+
+
+def _get_name_in(state: ProjectState, life: Life) -> FieldOrModel:
+    """Return the name of a field in a state, to which a rename may be still to come."""
+    known = [name for name in life.names if find_field(state, *name.model, name.name)]
+    return (known or life.names)[-1]
 
 
 def _read_mentions(subject: LintedOperation) -> Mentions:

@@ -8,6 +8,7 @@ from django.db.migrations.operations.base import Operation
 
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.lineage import Life
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.sql.actions import DDLAction
 from syzygy.analysis.states import ModelKey
@@ -73,11 +74,25 @@ class LintedOperation:
         """The ``table_changes`` that have an old and a new field."""
         return [each for each in self.table_changes if isinstance(each, AlteredColumn)]
 
+    def find_life(self, name: FieldOrModel) -> Life:
+        """Return the field or the model that the operation knows by a name."""
+        return self.judged.new_release.lineage.find(name, at=self._recorded_info)
+
+    def get_name(self, life: Life) -> FieldOrModel:
+        """Return the name by which the operation knows a field or a model."""
+        return self.judged.new_release.lineage.get_name(life, at=self._recorded_info)
+
+    @property
+    def _recorded_info(self) -> OperationInfo:
+        # The lineage doesn't have the database operations of a custom operation.
+        outer = self.judged.operations[self.position].info
+        return self.info if outer.is_separate else outer
+
     def is_old_field(self, name: str) -> bool:
         """Return whether the old release has a field of the operation's model."""
         if self.model is None or not self.table:
             return False
-        return (*self.model, name) not in self.judged.new_release.fields
+        return self.find_life(FieldOrModel(self.model, name)).addition is None
 
     @property
     def ddl_actions(self) -> list[DDLAction]:
@@ -107,8 +122,9 @@ class LintedOperation:
         """Whether the operation runs Python or SQL, and names no model to alter."""
         return self.runs_python_or_sql and self.model is None
 
-    def may_backfill(self, field: FieldOrModel) -> bool:
+    def may_backfill(self, life: Life) -> bool:
         """Return whether the operation may give a field a value in all rows."""
+        field = self.get_name(life)
         if isinstance(self.operation, Backfill):
             return is_backfill_of(self.info, field)
         if self.info.conversion:

@@ -7,7 +7,6 @@ from django.db.migrations import (
     AddField,
     AlterField,
     AlterUniqueTogether,
-    RenameField,
 )
 from django.db.migrations.state import ProjectState
 from django.db.models import Case, Field, Q, UniqueConstraint, Value
@@ -19,6 +18,7 @@ from syzygy.analysis.fields import (
     has_computed_default,
     has_one_default_for_all_rows,
 )
+from syzygy.analysis.lineage import Life
 from syzygy.analysis.operation_info import FieldOrModel
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import ModelKey
@@ -60,32 +60,38 @@ def _get_unique_declarations(subject: LintedOperation) -> list[Declaration]:
 
 def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, object]:
     """Return the new fields that have one value in all old rows, with these values."""
-    values: dict[str, object] = {}
+    model_life = subject.find_life(FieldOrModel(model))
+    values: dict[Life, object] = {}
     for other in subject.earlier:
         operation = other.operation
-        if isinstance(operation, AddField) and other.model == model:
-            if other.has_effect and _gets_one_value(operation.field):
-                values[operation.name] = _get_value(operation.field)
-        elif isinstance(operation, AlterField) and other.model == model:
+        own_model = other.get_name(model_life).model
+        if isinstance(operation, AddField | AlterField) and other.model == own_model:
+            life = other.find_life(FieldOrModel(own_model, operation.name))
             if not _gets_one_value(operation.field):
-                values.pop(operation.name, None)
-            elif operation.name in values and _fills_nulls(operation, values):
-                values[operation.name] = _get_value(operation.field)
-        elif isinstance(operation, RenameField) and other.model == model:
-            if operation.old_name in values:
-                values[operation.new_name] = values.pop(operation.old_name)
+                values.pop(life, None)
+            elif isinstance(operation, AddField):
+                if other.has_effect:
+                    values[life] = _get_value(operation.field)
+            elif life in values and _fills_nulls(operation, values[life]):
+                values[life] = _get_value(operation.field)
         elif not _precedes_old_inserts(other, subject):
             values = {
-                name: value
-                for name, value in values.items()
-                if not other.may_backfill(FieldOrModel(model, name))
+                life: value
+                for life, value in values.items()
+                if not other.may_backfill(life)
             }
-    return values
+    shared = {}
+    for life, value in values.items():
+        name = subject.get_name(life).name
+        # Another field may have taken the name of one that is removed.
+        if subject.find_life(FieldOrModel(model, name)) is life:
+            shared[name] = value
+    return shared
 
 
-def _fills_nulls(operation: AlterField, values: dict[str, object]) -> bool:
+def _fills_nulls(operation: AlterField, value: object) -> bool:
     """Return whether Django replaces a field's NULLs with its default."""
-    if values[operation.name] is not None or operation.field.null:
+    if value is not None or operation.field.null:
         return False
     return has_one_default_for_all_rows(operation.field)
 

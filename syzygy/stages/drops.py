@@ -13,7 +13,7 @@ from syzygy.analysis.fields import (
     get_table,
     has_through_model,
 )
-from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, Rename
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
@@ -31,11 +31,6 @@ class Drop(NamedTuple):
         """Return a label such as "shop.order" or "shop.order.coupon"."""
         return str(FieldOrModel(self.model, self.name))
 
-    def follow(self, rename: Rename) -> "Drop":
-        """Return the field or the model with the names that it has after a rename."""
-        model, name = FieldOrModel(self.model, self.name).follow(rename)
-        return self._replace(model=model, name=name)
-
 
 def find_drops(info: OperationInfo, state: ProjectState, new: NewRelease) -> list[Drop]:
     """Return what an operation drops that the old release writes to.
@@ -44,8 +39,8 @@ def find_drops(info: OperationInfo, state: ProjectState, new: NewRelease) -> lis
     """
     drops = []
     for drop in _find_all(info, state):
-        field_key = (*drop.model, drop.name)
-        is_new = drop.model in new.models or field_key in new.fields
+        names = FieldOrModel(drop.model), FieldOrModel(drop.model, drop.name)
+        is_new = any(new.is_new(name) for name in names)
         if not is_new and drop not in drops:
             drops.append(drop)
     return drops

@@ -16,6 +16,7 @@ from syzygy.analysis.fields import (
     has_column,
     has_table,
 )
+from syzygy.analysis.lineage import Life, Lineage
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, Rename
 from syzygy.analysis.restrictions import RestrictionLog
 from syzygy.analysis.states import ModelKey
@@ -29,20 +30,23 @@ FieldKey: TypeAlias = tuple[str, str, str]
 class NewRelease:
     """How the operations recorded so far make the new release differ from the old."""
 
+    # Follows the operations, and those nested ones that tell how the releases differ.
+    lineage: Lineage = dataclasses.field(default_factory=Lineage)
     # The models and fields that only the new release has.
+    added: list[Life] = dataclasses.field(default_factory=list)
+    # Each name that one of these has had.
     models: set[ModelKey] = dataclasses.field(default_factory=set)
     fields: set[FieldKey] = dataclasses.field(default_factory=set)
     # The new fields that a post-deploy data migration of their app may backfill. Only
     # the current migration and those that it depends on count.
-    backfilled: set[FieldKey] = dataclasses.field(default_factory=set)
-    # The fields of the old release that are removed, or whose columns are renamed.
-    removed: set[FieldKey] = dataclasses.field(default_factory=set)
+    backfilled: set[Life] = dataclasses.field(default_factory=set)
+    # The model and the name of each field of the old release that is removed, or whose
+    # column is renamed.
+    removed: set[tuple[Life, str]] = dataclasses.field(default_factory=set)
     # The name of each of the removed fields, by its model and its column.
-    removed_columns: dict[tuple[ModelKey, str], str] = dataclasses.field(
+    removed_columns: dict[tuple[Life, str], str] = dataclasses.field(
         default_factory=dict
     )
-    # The fields of the old release that are renamed, by their new names.
-    renamed: set[FieldKey] = dataclasses.field(default_factory=set)
     # The tables and join tables that are dropped.
     tables: set[str] = dataclasses.field(default_factory=set)
     # The restrictions that one operation adds, and a later operation lifts.
@@ -50,25 +54,40 @@ class NewRelease:
     # What is certain about the rows that the old release writes.
     old_release: OldRelease = dataclasses.field(default_factory=OldRelease)
 
+    def is_new(self, name: FieldOrModel) -> bool:
+        """Return whether a recorded operation has added this field or model."""
+        return self.lineage.find(name).addition is not None
+
+    def is_removed(self, name: FieldOrModel) -> bool:
+        """Return whether an old field of this name is removed, or loses its column."""
+        return (self._find_model(name), name.name) in self.removed
+
     def add(self, info: OperationInfo, state: ProjectState) -> None:
         """Record an operation. ``state`` is the state before it."""
+        self.lineage.record(info)
         if info.added:
-            self._add(info.added)
+            self.added.append(self.lineage.find(info.added))
+            self._add_name(info.added)
         elif info.dropped:
             self._drop(info.dropped, state)
         elif info.renamed:
             self._rename(info.renamed, state)
         model = info.model
         if model is not None:
-            self.restrictions.record(info, model, state)
+            self.restrictions.record(info, model, state, self.lineage)
         for nested in _get_nested_operations(info):
             self.add(nested, state)
 
     def add_backfill(self, app_label: str) -> None:
         """Record that an app has a post-deploy data migration at this point."""
-        self.backfilled.update(key for key in self.fields if key[0] == app_label)
+        for life in self.added:
+            if life.addition and life.addition.app_label == app_label:
+                self.backfilled.add(life)
 
-    def _add(self, added: FieldOrModel) -> None:
+    def _find_model(self, name: FieldOrModel) -> Life:
+        return self.lineage.find(FieldOrModel(name.model))
+
+    def _add_name(self, added: FieldOrModel) -> None:
         if added.name:
             self.fields.add((*added.model, added.name))
         else:
@@ -77,36 +96,32 @@ class NewRelease:
     def _drop(self, dropped: FieldOrModel, state: ProjectState) -> None:
         model, name = dropped
         if name:
-            self._remove_field(name, model, state)
+            self._remove_field(dropped, state)
         elif has_table(get_options(model, state.models)):
             self.tables.add(get_table(model, state.models))
 
     def _rename(self, rename: Rename, state: ProjectState) -> None:
+        for life in self.added:
+            self._add_name(self.lineage.get_name(life))
         model, name = rename.old
-        if not name:
-            if model in self.models:
-                self._add(rename.new)
+        if not name or self.is_new(rename.new):
             return
-        old_key = (*model, name)
-        if old_key in self.fields:
-            self._add(rename.new)
-            return
-        self.renamed.add((*model, rename.new.name))
-        field = find_field(state, *old_key)
+        field = find_field(state, *model, name)
         keeps_column = field is not None and field.db_column
         if not keeps_column:
-            self.removed.add(old_key)
+            self.removed.add((self._find_model(rename.old), name))
 
-    def _remove_field(self, name: str, model: ModelKey, state: ProjectState) -> None:
-        key = (*model, name)
-        if key in self.fields:
+    def _remove_field(self, removed: FieldOrModel, state: ProjectState) -> None:
+        if self.is_new(removed):
             return
-        self.removed.add(key)
-        field = find_field(state, *key)
+        model, name = removed
+        model_life = self._find_model(removed)
+        self.removed.add((model_life, name))
+        field = find_field(state, *model, name)
         if field is None:
             return
         if has_column(field):
-            self.removed_columns[model, get_column(name, field)] = name
+            self.removed_columns[model_life, get_column(name, field)] = name
         join_table = get_join_table(name, field, model, state.models)
         if join_table:
             self.tables.add(join_table)
@@ -123,4 +138,11 @@ def _get_nested_operations(info: OperationInfo) -> Iterable[OperationInfo]:
         for nested in info.state_operations
         if isinstance(nested.operation, ops.DeleteModel)
     ]
-    return [*info.database_operations, *deletions]
+    # Later operations use the names that the state has.
+    repeated = {nested.renamed for nested in info.database_operations}
+    renames = [
+        nested
+        for nested in info.state_operations
+        if nested.renamed and nested.renamed not in repeated
+    ]
+    return [*info.database_operations, *deletions, *renames]

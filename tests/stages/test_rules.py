@@ -34,6 +34,7 @@ from django.db.models import (
 )
 
 from syzygy import Stage
+from syzygy.analysis.operation_info import OperationInfo
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules import either, judge, post, rule
 from tests.support.fields import char
@@ -388,11 +389,17 @@ def test_key_can_not_become_wider_and_lose_its_generator_at_once() -> None:
     assert judge(operation, "shop", before).code == "primary-key"
 
 
+def after(operation: Operation) -> NewRelease:
+    new = NewRelease()
+    new.add(OperationInfo(operation, "shop"), ProjectState())
+    return new
+
+
 def with_new_field(name: str) -> NewRelease:
-    return NewRelease(fields={("shop", "product", name)})
+    return after(m.AddField("Product", name, char()))
 
 
-NEW_MODEL = NewRelease({("shop", "product")})
+NEW_MODEL = after(m.CreateModel("Product", []))
 NEW_FIELD = with_new_field("size")
 UNIQUE_NUMBER = IntegerField(null=True, unique=True)
 
@@ -423,12 +430,12 @@ UNIQUE_NUMBER = IntegerField(null=True, unique=True)
         (
             "never",
             m.AddField("Product", "pages", char()),
-            NewRelease(removed={("shop", "book", "pages")}),
+            after(m.RemoveField("Book", "pages")),
         ),
         (
             "pre",
             m.AddField("Brand", "pages", char()),
-            NewRelease(removed={("shop", "book", "pages")}),
+            after(m.RemoveField("Book", "pages")),
         ),
     ],
 )

@@ -10,7 +10,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.fields import find_field, get_options, has_table
-from syzygy.analysis.operation_info import OperationInfo
+from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.constants import Stage
 from syzygy.stages.new_release import NewRelease
@@ -64,7 +64,7 @@ class Context(NamedTuple):
 
         The fields of a ``CreateModel`` don't count. Under :func:`judge`, no field does.
         """
-        return (*self.model, name) in self.new.fields
+        return self.new.is_new(FieldOrModel(self.model, name))
 
 
 # The first argument is an instance of the operation class that the rule is registered
@@ -138,7 +138,8 @@ def _judge_by_rule(
         return NO_EFFECT
 
     verdicts = _apply_rule(operation, context)
-    is_new_model = model in new_release.models and has_table(context.options)
+    is_new = new_release.is_new(FieldOrModel(model))
+    is_new_model = is_new and has_table(context.options)
     if is_new_model and not isinstance(operation, ops.DeleteModel):
         reason = "Only the new release uses the table."
         verdicts = [disregard_old_release(verdict, reason) for verdict in verdicts]
