@@ -4,7 +4,7 @@ A name doesn't identify a field: the field or its model may be renamed, and anot
 field may then take the name. Compare or look up a :class:`Life` instead.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import product
 from typing import TypeVar
@@ -53,6 +53,11 @@ class Lineage:
         self._models: dict[ModelKey, dict[int, Life]] = {}
         for info in infos:
             self.record(info)
+
+    @classmethod
+    def of_state(cls, infos: Iterable[OperationInfo]) -> "Lineage":
+        """Return the lineage as the models have it, with nested state operations."""
+        return cls(_with_state_operations(infos))
 
     def record(self, info: OperationInfo) -> None:
         """Follow the next operation."""
@@ -108,6 +113,12 @@ class Lineage:
             life.field_names[self._position] = name.name
         else:
             life.model_names[self._position] = name.model
+
+
+def _with_state_operations(infos: Iterable[OperationInfo]) -> Iterator[OperationInfo]:
+    for info in infos:
+        yield info
+        yield from _with_state_operations(info.state_operations)
 
 
 def _get_latest(values: Mapping[int, _Value], position: int) -> _Value:

@@ -19,7 +19,7 @@ from syzygy.analysis.column_types import WIDENED_TYPES, has_capacity_of
 from syzygy.analysis.field_copies import with_options, with_type
 from syzygy.analysis.fields import get_column, get_table, has_constraint, has_table
 from syzygy.analysis.lineage import Lineage
-from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
+from syzygy.analysis.operation_info import FieldOrModel, analyze
 from syzygy.analysis.restrictions import (
     Restriction,
     UniqueSets,
@@ -234,7 +234,7 @@ def _get_earlier_key(
 
     Return ``None`` if the element is a field that the migration adds.
     """
-    lineage = Lineage(analyze_migration(migration))
+    lineage = Lineage.of_state(analyze(migration.operations, migration.app_label))
 
     def get_first_name(name: str) -> FieldOrModel:
         return lineage.find(FieldOrModel(element.model, name)).names[0]
