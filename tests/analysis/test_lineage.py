@@ -261,15 +261,16 @@ def test_temporary_default_is_dropped_by_an_undo(
 
 
 @each_renaming
-def test_unique_field_is_backfilled_after_its_migration(
+def test_unique_field_is_backfilled_before_the_next_migration(
     books: Books, renaming: Renaming
 ) -> None:
     deploy(books)
     field = define("default=uuid.uuid4, unique=True", "UUIDField")
     operations = [f'm.AddField("book", "size", {field})', *renaming.operations]
     write(books, 2, ", ".join(operations), head="import uuid")
+    write(books, 3, 'm.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL")')
     migrate()
-    assert len(set(column("size")) - {None}) == 2
+    assert column("n") == [1, 2]
 
 
 def test_old_field_that_takes_the_name_of_a_new_field_is_still_old(

@@ -220,21 +220,36 @@ def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
     assert find_needed_stage(check, [addition], [check]) is POST
 
 
+SET_DEFAULT = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
+
+
 @pytest.mark.parametrize(
     "later",
     [
-        m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0"),
-        m.RenameField("Book", "size", "pages"),
-        m.RenameModel("Book", "Volume"),
-        AddTrigger(),
+        [SET_DEFAULT],
+        [
+            m.RenameField("Book", "size", "pages"),
+            m.AlterField("Book", "pages", IntegerField(null=True, db_default=0)),
+        ],
+        [
+            m.RenameModel("Book", "Volume"),
+            m.AlterField("Volume", "size", IntegerField(null=True, db_default=0)),
+        ],
+        [
+            m.AlterField("Book", "size", IntegerField(null=True, db_column="size")),
+            m.RenameField("Book", "size", "pages"),
+            SET_DEFAULT,
+        ],
+        [m.RenameField("Book", "size", "pages"), m.RenameField("Book", "n", "size")],
+        [AddTrigger()],
     ],
-    ids=["default", "rename-field", "rename-model", "trigger"],
+    ids=["default", "rename-field", "rename-model", "pinned", "name-taken", "trigger"],
 )
 def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
-    later: Operation,
+    later: list[Operation],
 ) -> None:
     check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [ADD_SIZE], [check], [later]) is POST
+    assert find_needed_stage(check, [ADD_SIZE], [check], later) is POST
 
 
 @pytest.mark.parametrize(
