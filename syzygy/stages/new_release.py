@@ -101,10 +101,13 @@ class NewRelease:
             self.tables.add(get_table(model, state.models))
 
     def _rename(self, rename: Rename, state: ProjectState) -> None:
-        for life in self.added:
-            self._add_name(self.lineage.get_name(life))
         model, name = rename.old
-        if not name or self.is_new(rename.new):
+        if not name:
+            for life in self.added:
+                self._add_name(self.lineage.get_name(life))
+            return
+        if self.is_new(rename.new):
+            self._add_name(rename.new)
             return
         field = find_field(state, *model, name)
         keeps_column = field is not None and field.db_column
