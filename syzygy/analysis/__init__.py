@@ -4,8 +4,8 @@ Begin with ``operation_info.py``, which says what one operation does.
 ``table_changes.py`` says what it does to a table, and ``dynamic_code.py`` whether its
 code can be read. ``fields.py``, ``column_types.py``, ``constraints.py`` and
 ``restrictions.py`` look up and compare what a model declares, and ``field_copies.py``
-varies a field. ``lineage.py`` follows a field through renames, and ``graph.py`` looks
-up migrations.
+varies a field. ``columns.py`` names the columns and tables of a state. ``lineage.py``
+follows a field through renames, and ``graph.py`` looks up migrations.
 
 ``sql/`` reads the text of SQL, and ``states/`` decides which models an operation sees.
 """

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
+from syzygy.analysis.columns import ColumnOrTable, Names
 from syzygy.analysis.fields import (
     get_column,
     get_join_table,
@@ -16,7 +17,6 @@ from syzygy.analysis.fields import (
 )
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import ModelKey
-from syzygy.migrate.planning.columns import ColumnOrTable, Names
 
 
 class Reference(NamedTuple):

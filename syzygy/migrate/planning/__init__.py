@@ -16,6 +16,4 @@ The steps around the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py`` and
     ``default_drops.py``. ``ownership.py`` decides which temporary changes end, and
     ``replaced_constraints.py`` which constraints are never dropped temporarily.
-
-``columns.py`` names the columns and tables of a state for all of these.
 """

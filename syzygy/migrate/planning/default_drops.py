@@ -13,13 +13,13 @@ from functools import partial
 from django.db.migrations.operations.base import Operation
 from django.db.models import Field
 
+from syzygy.analysis.columns import ColumnOrTable, format_names
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.states import ModelKey, get_model
 from syzygy.database.backends import timeouts
 from syzygy.database.backends.editor import EditorOptions
 from syzygy.database.rows.fields import get_field
 from syzygy.migrate.online.prebuilt import PrebuiltObjects
-from syzygy.migrate.planning.columns import ColumnOrTable, format_names
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.steps.resume.progress import find_unfinished

@@ -19,19 +19,19 @@ from django.db.migrations import CreateModel
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.graph import MigrationKey
-from syzygy.analysis.operation_info import analyze
-from syzygy.analysis.sql.text import unquote
-from syzygy.database.backends import get_backend
-from syzygy.database.journal.loader import Loader
-from syzygy.database.journal.tables import Journal
-from syzygy.migrate.planning.columns import (
+from syzygy.analysis.columns import (
     ColumnOrTable,
     Names,
     find_declared_columns,
     format_names,
     get_name,
 )
+from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.operation_info import analyze
+from syzygy.analysis.sql.text import unquote
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.tables import Journal
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.stages.split import get_key

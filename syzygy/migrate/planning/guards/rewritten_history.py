@@ -10,13 +10,7 @@ from django.apps import apps
 from django.db.migrations import AddField
 from django.db.migrations.state import ProjectState
 
-from syzygy.analysis.fields import find_field
-from syzygy.analysis.graph import MigrationKey, find_squashes
-from syzygy.database.backends import get_backend
-from syzygy.database.journal.loader import History, Loader
-from syzygy.database.journal.records import Entry, EntryKind, Rollout, Status
-from syzygy.database.journal.tables import ROLLOUTS_TABLE
-from syzygy.migrate.planning.columns import (
+from syzygy.analysis.columns import (
     ColumnOrTable,
     Names,
     find_declared_columns,
@@ -24,6 +18,12 @@ from syzygy.migrate.planning.columns import (
     format_names,
     get_name,
 )
+from syzygy.analysis.fields import find_field
+from syzygy.analysis.graph import MigrationKey, find_squashes
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History, Loader
+from syzygy.database.journal.records import Entry, EntryKind, Rollout, Status
+from syzygy.database.journal.tables import ROLLOUTS_TABLE
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import format_migration, name_shell

@@ -12,10 +12,10 @@ from django.db.migrations import CreateModel, Migration, SeparateDatabaseAndStat
 from django.db.migrations.state import ProjectState
 from django.db.migrations.utils import resolve_relation
 
+from syzygy.analysis.columns import ColumnOrTable, find_tables_and_columns
 from syzygy.analysis.fields import find_field, get_table
 from syzygy.analysis.states import ModelKey
 from syzygy.database.journal.loader import History
-from syzygy.migrate.planning.columns import ColumnOrTable, find_tables_and_columns
 from syzygy.migrate.transitional import strategies
 from syzygy.migrate.transitional.elements import ElementKey
 from syzygy.migrate.transitional.schema import TransitionalSchema
