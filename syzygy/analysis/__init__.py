@@ -5,7 +5,8 @@ Begin with ``operation_info.py``, which says what one operation does.
 code can be read. ``fields.py``, ``column_types.py``, ``constraints.py`` and
 ``restrictions.py`` look up and compare what a model declares, and ``field_copies.py``
 varies a field. ``columns.py`` names the columns and tables of a state. ``lineage.py``
-follows a field through renames, and ``graph.py`` looks up migrations.
+follows a field through renames, and ``graph.py`` looks up migrations. ``usage.py``
+tells what the models use from what the tables have.
 
 ``sql/`` reads the text of SQL, and ``states/`` decides which models an operation sees.
 """

@@ -21,3 +21,9 @@ def find_declared(migration: Migration) -> Verdict | None:
     except ValueError as error:
         return refuse_unknown_stage(error)
     return Verdict(DECLARED, stage, "The migration declares this stage.")
+
+
+def is_declared_post_deploy(migration: Migration) -> bool:
+    """Return whether the project has declared a migration to run after the rollout."""
+    declared = find_declared(migration)
+    return declared is not None and declared.stage is Stage.POST_DEPLOY

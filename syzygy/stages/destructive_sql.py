@@ -29,7 +29,7 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
         for position, item in enumerate(judged.operations):
             if not item.verdict.safe:  # The operation is refused anyway.
                 continue
-            if item.verdict.code == KEEP_COLUMN.code:  # It only drops NOT NULL.
+            if item.verdict.code == KEEP_COLUMN.code:  # It drops no data.
                 continue
             evidence = _find_evidence(item.info)
             if evidence and schedule.is_running(judged, position):

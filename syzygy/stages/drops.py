@@ -8,13 +8,11 @@ from django.db.models import Field
 
 from syzygy.analysis.fields import (
     find_field,
-    get_column,
-    get_join_table,
-    get_table,
     has_through_model,
 )
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
+from syzygy.analysis.usage import find_dropped_by_sql
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
@@ -52,7 +50,8 @@ def _find_all(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
         for nested in [*info.database_operations, *removals]:
             yield from _find_all(nested, state)
     elif info.sql_drops:
-        yield from find_dropped_by_sql(info, state)
+        for use in find_dropped_by_sql(info, state):
+            yield Drop(*use.user, use.field)
     elif info.dropped:
         verdict = judge(info.operation, info.app_label, state)
         # A proxy, for example, has no table.
@@ -78,20 +77,3 @@ def _find_by_name(dropped: FieldOrModel, state: ProjectState) -> Iterator[Drop]:
     field = find_field(state, *model, name)
     if field is not None and not has_through_model(field):
         yield Drop(model, name, field)
-
-
-def find_dropped_by_sql(info: OperationInfo, state: ProjectState) -> Iterator[Drop]:
-    """Yield the models and fields of a state whose tables or columns SQL drops."""
-    dropped = {
-        (action.table.lower(), action.column.lower()) for action in info.sql_drops
-    }
-    tables = {table for table, column in dropped if not column}
-    for model, model_state in state.models.items():
-        table = get_table(model, state.models).lower()
-        if table in tables:
-            yield Drop(model)
-        for name, field in model_state.fields.items():
-            column = get_column(name, field).lower()
-            join_table = get_join_table(name, field, model, state.models).lower()
-            if (table, column) in dropped or join_table in tables:
-                yield Drop(model, name, field)

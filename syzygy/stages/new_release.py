@@ -20,6 +20,7 @@ from syzygy.analysis.lineage import Life, Lineage
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo, Rename
 from syzygy.analysis.restrictions import RestrictionLog
 from syzygy.analysis.states import ModelKey
+from syzygy.analysis.usage import Usage
 from syzygy.stages.old_release import OldRelease
 
 # The app label, the model's name in lower case, and the field's name.
@@ -51,6 +52,8 @@ class NewRelease:
     tables: set[str] = dataclasses.field(default_factory=set)
     # The restrictions that one operation adds, and a later operation lifts.
     restrictions: RestrictionLog = dataclasses.field(default_factory=RestrictionLog)
+    # What leaves the models, and what leaves the tables. The classifier records it.
+    usage: Usage = dataclasses.field(default_factory=Usage)
     # What is certain about the rows that the old release writes.
     old_release: OldRelease = dataclasses.field(default_factory=OldRelease)
 

@@ -41,10 +41,14 @@ class PostDeployPlanner(Planner):
             for migration in self.schedule.running
             if not is_only_recorded(self.selection, migration)
         ]
-        by_sql = waiting.find_removals_by_sql(
-            executed, final_state, is_backward=self.schedule.is_backward
+        is_backward = self.schedule.is_backward
+        dropped = waiting.omit_staying(
+            removals.dropped, executed, schema.models, is_backward=is_backward
         )
-        return removals._replace(dropped=removals.dropped | by_sql)
+        dropped |= waiting.find_removals_by_sql(
+            executed, final_state, is_backward=is_backward
+        )
+        return removals._replace(dropped=dropped)
 
     def _precede_migrations(self, schema: TransitionalSchema) -> Steps:
         if self.schedule.is_backward or not self.schedule.migration_plan:

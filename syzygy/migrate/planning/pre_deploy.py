@@ -150,7 +150,8 @@ class PreDeployPlanner(Planner):
         """Yield the steps after which both releases can write to all columns."""
         postponed = self._get_postponed()
         kept = replaced_constraints.find_kept(self.history, self.schedule)
-        yield from temporary.relax(self.database, schema, postponed, kept)
+        constrained = self.history.find_constrained_columns(postponed)
+        yield from temporary.relax(self.database, schema, postponed, kept, constrained)
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.

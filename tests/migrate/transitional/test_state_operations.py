@@ -102,7 +102,7 @@ def test_forgotten_column_may_be_omitted_despite_its_constraint(
         books.add(m.RunSQL(DROP_SIZE))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
-    assert column("size") == ([3, 0, 0] if is_dropped else [3, None, None])
+    assert column("size") == [3, None, None]
     migrate()
 
 

@@ -1,0 +1,137 @@
+"""The foreign keys that leave only the state, so the new release can't delete."""
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+
+from syzygy import conf
+from syzygy.analysis.columns import ColumnOrTable
+from syzygy.analysis.fields import (
+    get_database_on_delete,
+    get_table,
+    get_target,
+    has_constraint,
+)
+from syzygy.analysis.graph import get_ancestry, get_migration
+from syzygy.analysis.operation_info import OperationInfo, analyze
+from syzygy.analysis.states import ModelKey
+from syzygy.analysis.usage import Use, find_uses, is_among, lacks_foreign_key
+from syzygy.checks.findings import Finding
+from syzygy.checks.operation import LintedOperation
+from syzygy.checks.source import add_locations
+from syzygy.constants import Stage
+from syzygy.stages.recipes import IMPORT_STAGE
+from syzygy.stages.references import Models
+
+REMOVED_FOREIGN_KEY = "removed-foreign-key"
+_DROP_CONSTRAINT = (
+    "Add an earlier migration with an AlterField that gives the field "
+    "db_constraint=False."
+)
+_DROP_EARLIER = (
+    "Move the operation that drops the constraint to an earlier migration with stage = "
+    f"Stage.PRE_DEPLOY.\n{IMPORT_STAGE}"
+)
+
+
+def report_forgotten_keys(
+    subjects: Sequence[LintedOperation], loader: MigrationLoader
+) -> Iterator[Finding]:
+    """Warn of each such key whose constraint holds while the new release runs."""
+    if not subjects:
+        return
+    rollout = _Rollout(subjects, loader)
+    for use, cause in rollout.usage.forgotten:
+        subject = rollout.subjects.get(cause)
+        if subject is None or not rollout.prevents_deletions(use, subject):
+            continue
+        migration = subject.migration
+        if conf.is_third_party(migration.app_label):
+            fix = ""
+        elif lacks_foreign_key(use, rollout.subjects):
+            fix = _DROP_EARLIER
+        else:
+            fix = _DROP_CONSTRAINT
+        reason = (
+            f"The constraint of {use.user} stays in the database. Until a migration "
+            "drops it, the new release can't delete the rows that the key refers to."
+        )
+        finding = Finding(reason, fix, code=REMOVED_FOREIGN_KEY)
+        yield from add_locations([finding], migration, subject.position)
+
+
+class _Rollout:
+    """The operations of a rollout, and what the two releases have."""
+
+    def __init__(
+        self, subjects: Sequence[LintedOperation], loader: MigrationLoader
+    ) -> None:
+        self.loader = loader
+        self.usage = subjects[0].judged.new_release.usage
+        # By the operation as its file has it.
+        self.subjects = {
+            subject.judged.operations[subject.position].info: subject
+            for subject in subjects
+        }
+
+    def prevents_deletions(self, use: Use, subject: LintedOperation) -> bool:
+        """Return whether a field that ``subject`` forgets is such a key."""
+        field = use.field
+        if field is None or not has_constraint(field) or get_database_on_delete(field):
+            return False
+        # A model that moves to another app may take its table along under a new name.
+        if subject.verdict.renamed_tables or self._goes_with_column(use, subject):
+            return False
+        if self._is_taken_over(use):
+            return False
+        if not self._has_target(field, use.user.model, subject.judged.models):
+            return False
+        return not lacks_foreign_key(use, self._get_earlier_operations(subject))
+
+    def _goes_with_column(self, use: Use, subject: LintedOperation) -> bool:
+        """Return whether the constraint is gone before the rollout, due to a drop.
+
+        If the field is still in the state then, a temporary change drops it.
+        """
+        drop = self.usage.find_drop(use.name)
+        if drop is None:
+            return False
+        dropping = self.subjects.get(drop)
+        is_early = dropping is not None and dropping.stage is Stage.PRE_DEPLOY
+        return is_early or subject.stage is Stage.POST_DEPLOY
+
+    def _is_taken_over(self, use: Use) -> bool:
+        """Return whether the new release knows the key, as another field or model."""
+        return any(
+            new.name == use.name and (new.field is None or new.field.is_relation)
+            for new in self._new_uses
+        )
+
+    def _has_target(self, field: Field, model: ModelKey, models: Models) -> bool:
+        """Return whether the new release uses a table that a relation refers to."""
+        targets = [get_target(field, model, ProjectState(dict(models))).model]
+        if field.many_to_many:
+            targets.append(model)
+        tables = [ColumnOrTable(get_table(target, models)) for target in targets]
+        return any(is_among(new.name, tables) for new in self._new_uses)
+
+    @cached_property
+    def _new_uses(self) -> list[Use]:
+        return list(find_uses(self.loader.project_state()))
+
+    def _get_earlier_operations(
+        self, subject: LintedOperation
+    ) -> Iterator[OperationInfo]:
+        """Yield what has run when the new release starts, as far as it can matter."""
+        graph = self.loader.graph
+        pending = {each.judged.key for each in self.subjects.values()}
+        for key in get_ancestry(graph, [subject.judged.key]):
+            if key not in pending:
+                migration = get_migration(graph, key)
+                yield from analyze(migration.operations, migration.app_label)
+        for info, other in self.subjects.items():
+            if other.stage is Stage.PRE_DEPLOY:
+                yield info
