@@ -1,7 +1,7 @@
 """Tells which statements invalidate a prebuilt index, constraint or shadow column.
 
 ``migrate`` drops an object that one of its own statements invalidates. The argument
-``editor`` is the class of the schema editor, which has Django's SQL templates.
+``editor`` is a schema editor, which has Django's SQL templates.
 """
 
 import re
@@ -24,7 +24,7 @@ def find_quoted_names(sql: str) -> set[str]:
 
 
 def find_changed_columns(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement
+    editor: BaseDatabaseSchemaEditor, statement: Statement
 ) -> set[str]:
     """Return the columns that a statement adds, drops, alters or backfills."""
     if statement.template == editor.sql_alter_column:
@@ -40,7 +40,7 @@ def find_changed_columns(
 
 
 def redefines_table(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, table: str
+    editor: BaseDatabaseSchemaEditor, statement: Statement, table: str
 ) -> bool:
     """Return whether a statement may change what a table's names refer to.
 
@@ -69,7 +69,7 @@ def drops_constraint(statement: Statement) -> bool:
 
 
 def invalidates_object(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: Entry
+    editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
     """Return whether an entry's prebuilt object must be dropped for a statement."""
     kind, table, _ = entry.key
@@ -87,7 +87,7 @@ def invalidates_object(
 
 
 def _conflicts_with_column(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, entry: Entry
+    editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
     """Return whether a statement needs a prebuilt column's name, or renames its table.
 

@@ -27,7 +27,7 @@ class NullBackfills:
     def __init__(self, database: Database, owner: MigrationKey | None) -> None:
         self.connection = database.connection
         self.backend = database.backend
-        self.editor = database.editor_class
+        self.editor = database.editor
         self.owner = owner
         self._backfilled_rows: Counter[QuotedColumn] = Counter()
 

@@ -165,7 +165,7 @@ class PrebuiltObjects:
         yield from drop_prebuilt(self.database, oldest_first)
 
     def _is_invalidated(self, entry: Entry, statements: Sequence[Statement]) -> bool:
-        editor = self.database.editor_class
+        editor = self.database.editor
         return any(
             conflicts.invalidates_object(editor, statement, entry)
             for statement in statements

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
-from functools import partial
+from functools import cached_property, partial
 
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.state import ProjectState
@@ -76,10 +76,13 @@ class Database:
         self.backend = get_backend(self.connection)
         self.renderer = Renderer()
 
-    @property
-    def editor_class(self) -> type[BaseDatabaseSchemaEditor]:
-        """The backend's own schema editor class, which has Django's SQL templates."""
-        return type(self.connection).SchemaEditorClass
+    @cached_property
+    def editor(self) -> BaseDatabaseSchemaEditor:
+        """The backend's own schema editor, from which to read Django's SQL templates.
+
+        Its class won't do: on MySQL and MariaDB, some templates are properties.
+        """
+        return type(self.connection).SchemaEditorClass(self.connection)
 
     @property
     def is_in_use(self) -> bool:

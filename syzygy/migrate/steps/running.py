@@ -104,7 +104,7 @@ class Runner:
     def _begin_transaction(self) -> AbstractContextManager[object]:
         migration = self.alteration.migration
         lock_timeouts = timeouts.get_lock_timeouts(self.database.connection)
-        editor_class = self.database.editor_class
+        editor_class = type(self.database.editor)
         if lock_timeouts and project_code.is_plain_ddl(migration, editor_class):
             return lock_timeouts.atomic()
         # With an older snapshot, a conversion would neither copy nor verify the rows

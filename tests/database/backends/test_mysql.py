@@ -21,10 +21,12 @@ from django.db.models import (
     CASCADE,
     BigIntegerField,
     BinaryField,
+    CheckConstraint,
     DateTimeField,
     ForeignKey,
     Index,
     IntegerField,
+    Q,
     TextField,
     UUIDField,
 )
@@ -284,6 +286,29 @@ def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
     migrate(PRE)
     migrate("--undo")
     assert "ON UPDATE" in str(schema())
+
+
+def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
+    books.deploy("'a', 1", "'b', NULL", n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(m.AlterField("Book", "n", IntegerField(default=7, db_column="m")))
+    migrate()
+    books.assert_same_as_django()
+
+
+def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
+    books: Books,
+) -> None:
+    check = CheckConstraint(condition=Q(n__lt=7), name="small")
+    options = {"constraints": [check]}
+    books.deploy("'a', 1", "'b', NULL", options=options, n=IntegerField(null=True))
+    books.count_as_large()
+    books.add(
+        m.RemoveConstraint("Book", "small"),
+        m.AlterField("Book", "n", IntegerField(default=7)),
+    )
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> None:

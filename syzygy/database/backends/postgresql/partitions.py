@@ -90,7 +90,7 @@ def validate_one_by_one(build_plan: BuildPlan, partitions: Sequence[str]) -> Bui
     )
 
 
-def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -> bool:
+def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool:
     """Return whether a statement adds a check or NOT NULL, which partitions inherit.
 
     An index or a foreign key has to be built on each partition instead.
@@ -99,7 +99,7 @@ def is_inherited(editor: type[BaseDatabaseSchemaEditor], statement: Statement) -
 
 
 def get_build_plan(
-    editor: type[BaseDatabaseSchemaEditor], statement: Statement, partition: str
+    editor: BaseDatabaseSchemaEditor, statement: Statement, partition: str
 ) -> BuildPlan:
     """Return what to build on a partition, so that Django's statement can attach it.
 
