@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 import time
 import uuid
 from collections import deque
@@ -14,7 +15,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import OperationalError, connection
+from django.db import DatabaseError, OperationalError, connection
 from django.db import migrations as m
 from django.db.backends.signals import connection_created
 from django.db.models import (
@@ -23,9 +24,12 @@ from django.db.models import (
     BinaryField,
     CheckConstraint,
     DateTimeField,
+    Field,
     ForeignKey,
     Index,
     IntegerField,
+    JSONField,
+    PositiveIntegerField,
     Q,
     TextField,
     UUIDField,
@@ -42,6 +46,7 @@ from syzygy.database.backends.statements import Statement
 from tests.support.books import (
     Books,
     applied,
+    both_pipelines,
     column,
     copies_online,
     execute,
@@ -50,6 +55,8 @@ from tests.support.books import (
     migrate,
     only_mysql,
     query,
+    rename_by_conversion,
+    roll_out,
 )
 from tests.support.fields import char
 from tests.support.interference import cancel
@@ -286,6 +293,99 @@ def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
     migrate(PRE)
     migrate("--undo")
     assert "ON UPDATE" in str(schema())
+
+
+CHECKED_FIELDS = {
+    "positive": PositiveIntegerField(),
+    "positive-with-default": PositiveIntegerField(default=1),
+    "positive-and-unique": PositiveIntegerField(unique=True),
+    "positive-with-comment": PositiveIntegerField(db_comment="It's no CHECK (1)"),
+    "json": JSONField(),
+    "json-with-default": JSONField(default=dict),
+}
+
+
+def count_checks() -> int:
+    """Return the number of checks that mention the column n."""
+    return len(
+        query(
+            "SELECT 1 FROM information_schema.check_constraints "
+            "WHERE constraint_schema = database() AND check_clause LIKE '%`n`%'"
+        )
+    )
+
+
+@pytest.mark.parametrize("name", CHECKED_FIELDS)
+def test_converted_column_keeps_its_check(books: Books, name: str) -> None:
+    books.deploy("'a', '1'", n=CHECKED_FIELDS[name].clone())
+    first_schema, checks = schema(), count_checks()
+    books.add(*rename_by_conversion("n", "m", CHECKED_FIELDS[name].clone()))
+    migrate(PRE)
+    assert count_checks() == checks
+    migrate("--undo")
+    assert schema() == first_schema
+
+    roll_out()
+    migrate(PRE, "--undo")
+    assert count_checks() == checks
+    migrate("--undo")
+    # MySQL numbers the check of a restored column anew.
+    assert [re.sub(r"_chk_\d+", "_chk_1", line) for line in schema()] == first_schema
+    assert column("n") == column("n", "other")
+
+
+@both_pipelines
+@pytest.mark.parametrize("name", ["positive", "positive-with-default", "json"])
+def test_new_column_of_a_conversion_ends_with_its_check(
+    books: Books, name: str, first_step: list[str]
+) -> None:
+    books.deploy(m=CHECKED_FIELDS[name].clone())
+    books.add(*rename_by_conversion("m", "n", CHECKED_FIELDS[name].clone()))
+    migrate(*first_step)
+    checks = count_checks()
+    migrate()
+    assert count_checks() == checks
+    books.assert_same_as_django()
+
+
+@pytest.mark.parametrize(
+    ("field", "definition"),
+    [
+        (IntegerField(unique=True), "int NOT NULL"),
+        (TextField(default="1"), "longtext NOT NULL"),
+    ],
+    ids=["null", "default"],
+)
+def test_relaxed_column_keeps_a_check_from_sql(
+    books: Books, field: Field, definition: str
+) -> None:
+    books.deploy("'a', 1", n=field)
+    execute(f"ALTER TABLE shop_book MODIFY n {definition} CHECK (n NOT LIKE '%7')")
+    first_schema = schema()
+    books.add(m.RemoveField("Book", "n"))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('new')")
+    with pytest.raises(DatabaseError, match=r"(?i)constraint"):
+        execute("INSERT INTO shop_book (title, n) VALUES ('old', 7)")
+    execute("DELETE FROM shop_book WHERE title = 'new'")
+    migrate("--undo")
+    assert schema() == first_schema
+
+
+@pytest.mark.parametrize("can_probe", [True, False])
+def test_column_keeps_its_check_without_a_long_lock(
+    books: Books, settings: Any, can_probe: bool
+) -> None:
+    books.deploy("'a', 1", n=PositiveIntegerField(unique=True))
+    checks = count_checks()
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(m.RemoveField("Book", "n"))
+    if not can_probe:
+        with as_user(books, "SELECT"):
+            assert not any(step["long_lock"] for step in read_plan(PRE))
+    migrate_as_planned(PRE)
+    assert count_checks() == checks
 
 
 def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:

@@ -8,6 +8,7 @@ from functools import partial
 from typing import Any
 
 from django.db.models import NOT_PROVIDED, Field, ForeignKey, Model, Value
+from django.utils.encoding import force_str
 
 from syzygy.analysis.column_types import get_kind
 from syzygy.analysis.sql.text import find_table, unquote
@@ -38,6 +39,9 @@ _LITERAL_DEFAULT_OF_TEXT = re.compile(
 )
 _DEFAULT_AS_EXPRESSION = r"\g<type> DEFAULT (\g<default>)\g<null>"
 _ON_UPDATE = re.compile(r"on update \w+(\(\d?\))?", re.IGNORECASE)
+# The check at the end of a column's line in SHOW CREATE TABLE. The text of a default or
+# of a comment is skipped.
+_COLUMN_CHECK = r"""^  [`"]?{}[`"]? (?:[^'\n]|'(?:\\.|[^'\\])*')*? (CHECK \(.*\)),?$"""
 
 
 @dataclass(frozen=True)
@@ -246,14 +250,16 @@ class MySQLEditor(Editor):
         old_field, new_field = fields
         if is_null_default(new_field) and not old_field.null:
             # Django allows NULL only in its next statement, but this default needs it.
-            return self._get_modify_clause(model, new_field, new_field)
+            sql, params = self._get_modify_clause(model, new_field, new_field)
+            return self._with_check(model, fields, sql), params
         # After DROP DEFAULT, a column that allows NULL has no default at all, not even
         # NULL. A column that is still NOT NULL gets that default from its next clause.
         sets_null = drop and old_field.null and new_field.null
         sets_default = sets_null or has_temporary_default(new_field)
         # MySQL has no SET DEFAULT for text, BLOB and JSON columns.
         if self.is_large_object(new_field) and sets_default:
-            return self._get_modify_clause(model, old_field, new_field)
+            sql, params = self._get_modify_clause(model, old_field, new_field)
+            return self._with_check(model, fields, sql), params
         if sets_null:
             column = self._quote_column(new_field)
             return f"ALTER COLUMN {column} SET DEFAULT NULL", []
@@ -294,7 +300,8 @@ class MySQLEditor(Editor):
         # To allow NULL may be a temporary change that a reverted operation makes.
         allows_null = options.is_backward and new_field.null and not old_field.null
         if options.is_temporary or (allows_null and _have_same_attributes(*fields)):
-            return self._with_attributes(model, old_field, sql)
+            sql = self._with_attributes(model, old_field, sql)
+            return self._with_check(model, fields, sql)
         return sql
 
     def _with_attributes(self, model: type[Model], field: Field, sql: str) -> str:
@@ -314,3 +321,45 @@ class MySQLEditor(Editor):
                 quoted_comment = self.quote_value(comment)
                 sql += f" COMMENT {_escape_percent_signs(quoted_comment)}"
         return sql
+
+    def _with_check(
+        self, model: type[Model], fields: tuple[Field, Field], sql: str
+    ) -> str:
+        """Return a MODIFY clause with the column's own check, if that still applies.
+
+        On MariaDB, the check is part of the column's definition, so MODIFY removes it.
+        """
+        old_field, new_field = fields
+        if not server.is_mariadb(self.connection):
+            return sql
+        is_renamed = old_field.column != new_field.column
+        if is_renamed or self._converts_values(old_field, new_field):
+            return sql
+        declared_check = new_field.db_check(self.connection)
+        if old_field.db_check(self.connection) != declared_check:
+            return sql
+
+        table, column = model._meta.db_table, str(old_field.column)
+        check = self._find_check(table, column)
+        forecast = self.syzygy_options.forecast
+        if (check or declared_check) and forecast.changes(table):
+            forecast.add_caveat(f"the check of {column} is looked up later")
+        if not check:
+            return sql
+        return f"{sql} {_escape_percent_signs(check)}"
+
+    def _find_check(self, table: str, column: str) -> str | None:
+        """Return the CHECK clause in the definition of a column on MariaDB.
+
+        ``information_schema`` has it under the name that the column first had.
+        """
+        backend = Backend(self.connection)
+        # In a preview, the table may not exist yet.
+        if not backend.query_rows(_FIND_ATTRIBUTES, table, column):
+            return None
+        [row] = backend.query_rows(f"SHOW CREATE TABLE {self.quote_name(table)}")
+        # The default of a binary column may be any bytes.
+        definition = force_str(row[1], errors="replace")
+        pattern = _COLUMN_CHECK.format(re.escape(column))
+        match = re.search(pattern, definition, re.MULTILINE)
+        return match[1] if match else None
