@@ -51,6 +51,13 @@ RENAMED_INDEXES = (
     r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
     r"\nhas \3\4\nhas \5\6"
 )
+OWN_INDEX = r"has shop_book_readers: KEY `\w+` \(`book_id`\)"
+# The lines are sorted, so that index may also come between two renamed ones.
+OWN_INDEX_BETWEEN = (
+    r"lacks (?P<first>.* KEY `\w+)_fk_\w+(?P<first_key>` .*)"
+    r"\nlacks (?P<second>.* KEY `\w+)_fk_\w+(?P<second_key>` .*)"
+    rf"\nhas (?P=first)(?P=first_key)\n{OWN_INDEX}\nhas (?P=second)(?P=second_key)"
+)
 
 EXPECTED = [
     Expected(
@@ -212,6 +219,15 @@ EXPECTED = [
         ),
     ),
     Expected(
+        reason="A restored check of a field has Django's name, not the server's.",
+        page="rare-cases.rst",
+        sentence="So does the check of a ``PositiveIntegerField``.",
+        kinds={Kind.UNDO_SCHEMA},
+        cases=r"remove/\w+/positive>\w+",
+        databases="PostgreSQL",
+        details=r"lacks (.* shop_book_f)(_check .*)\nhas \1_[0-9a-f]{8}\2",
+    ),
+    Expected(
         reason="The index of a restored foreign key has another name.",
         page="rare-cases.rst",
         sentence=(
@@ -232,9 +248,7 @@ EXPECTED = [
         kinds={Kind.UNDO_SCHEMA},
         cases="model/.*",
         databases="MySQL|MariaDB",
-        details=(
-            rf"(?:{RENAMED_INDEXES})\nhas shop_book_readers: KEY `\w+` \(`book_id`\)"
-        ),
+        details=rf"(?:{RENAMED_INDEXES})\n{OWN_INDEX}|{OWN_INDEX_BETWEEN}",
     ),
 ]
 
