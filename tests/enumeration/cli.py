@@ -33,7 +33,7 @@ from tests.enumeration.project import Project, create_app
 from tests.enumeration.results import Finding, Kind, Result
 from tests.enumeration.summary import summarize
 from tests.enumeration.writers import Writers, answer_questions
-from tests.support.clock import frozen_defaults
+from tests.support.clock import ascending_uuids, frozen_defaults
 from tests.support.processes import say
 from tests.support.sampling import read_sample
 from tests.support.servers import database_server
@@ -138,6 +138,7 @@ def set_up_project(stack: ExitStack) -> Project:
     database.create()
     stack.callback(database.drop)
     stack.enter_context(frozen_defaults())
+    stack.enter_context(ascending_uuids())
     answer_questions()
     use_small_batches()
     save_time()

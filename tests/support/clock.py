@@ -1,6 +1,12 @@
-"""Stops Python's clock, so that a time from the server's clock stands out."""
+"""Stops Python's clock, so that a time from the server's clock stands out.
+
+``uuid4()``, the other default that differs between runs, is made predictable here too.
+"""
 
 import datetime as dt
+import itertools
+import os
+import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -48,4 +54,17 @@ def frozen_defaults() -> Iterator[None]:
 
     replacement = staticmethod(get_frozen_default)
     with mock.patch.object(editor, "_effective_default", replacement):
+        yield
+
+
+@contextmanager
+def ascending_uuids() -> Iterator[None]:
+    """Make ``uuid4()`` count, so that its values have a fixed place among other keys.
+
+    A seed wouldn't do that, because Syzygy and Django don't call it equally often.
+    """
+    numbers = itertools.count(0xB << 124)
+    source = mock.Mock(wraps=os, urandom=lambda size: next(numbers).to_bytes(size))
+    # The function itself stays, because migrations name it, and Syzygy recognizes it.
+    with mock.patch.object(uuid, "os", source):
         yield
