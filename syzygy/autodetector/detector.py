@@ -40,9 +40,10 @@ from syzygy.stages.classifier import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.ordering import may_overtake
+from syzygy.stages.ordering import can_swap, may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,
+    UNIQUE_OF_NEW_FIELD,
     SafeIn,
     Trait,
     Verdict,
@@ -159,6 +160,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         if files is None or _retypes_before_drop(judged_operations, self.from_state):
             self._refuse_order(judged_operations, app_label)
             files = [judged_operations]
+        files[-1:] = _separate_unique_constraints(files[-1])
         for file_operations in files:
             self._add_migration(file_operations, detected)
 
@@ -411,6 +413,21 @@ def _place_constraint(
     return judged._replace(
         verdict=verdict._replace(stage=stage, safe_in=SafeIn.ONE_STAGE)
     )
+
+
+def _separate_unique_constraints(
+    judged_operations: list[JudgedOperation],
+) -> list[list[JudgedOperation]]:
+    """Return files in which no post-deploy operation holds back a new field's key."""
+    constraints: list[JudgedOperation] = []
+    others: list[JudgedOperation] = []
+    for judged in judged_operations:
+        is_obeyed = judged.verdict.code == UNIQUE_OF_NEW_FIELD.code
+        if is_obeyed and can_swap([judged.info], [other.info for other in others]):
+            constraints.append(judged)
+        else:
+            others.append(judged)
+    return [each for each in (constraints, others) if each]
 
 
 def _place_index(

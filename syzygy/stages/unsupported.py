@@ -25,12 +25,13 @@ def judge_for_server(
     migrations: Sequence[Migration],
     state: ProjectState,
     connection: BaseDatabaseWrapper,
+    begun: Sequence[Migration] = (),
 ) -> list[JudgedMigration]:
     """Return the result of ``judge_migrations()`` for the server of a connection.
 
-    ``state`` is the state before the migrations.
+    ``state`` and ``begun`` are as for that function.
     """
-    rollout = judge_migrations(migrations, state)
+    rollout = judge_migrations(migrations, state, begun)
     omitted = set(_find_omitted(rollout, state, connection))
     return [_revise(judged, omitted) for judged in rollout]
 

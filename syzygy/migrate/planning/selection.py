@@ -11,6 +11,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History, Loader
+from syzygy.database.journal.records import Status
 from syzygy.migrate.planning.request import Goal, Request
 from syzygy.migrate.planning.undo import Undo, plan_undo, splits_squash
 from syzygy.stages.classifier import JudgedMigration
@@ -136,21 +137,23 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     """Return the schedule of ``migrate --pre-deploy``. It may have ``problems``."""
     loader = history.loader
     migrations = selection.migrations
+    is_backward = selection.schedule.is_backward
+    begun = [] if is_backward else _find_begun(loader)
 
     def get_state() -> ProjectState:
         return history.get_state((migration, True) for migration in migrations)
 
     def judge() -> list[JudgedMigration]:
-        return judge_for_server(migrations, get_state(), history.connection)
+        return judge_for_server(migrations, get_state(), history.connection, begun)
 
     cache_key = (
         "verdicts",
         memo.identify(migrations),
+        memo.identify(begun),
         memo.identify(loader.get_unapplied()),
         memo.identify(loader.get_nodes()),
     )
     judged = memo.recall(cache_key, judge)
-    is_backward = selection.schedule.is_backward
     if not is_backward:
         postponed = loader.journal.get_postponed_by_deployed()
         judged = [_keep_postponed(item, postponed) for item in judged]
@@ -161,6 +164,19 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
         return schedule
     squashes = find_early_squashes(schedule, loader.disk_migrations, get_state)
     return schedule._replace(problems=[*schedule.problems, *squashes])
+
+
+def _find_begun(loader: Loader) -> list[Migration]:
+    """Return the migrations that a failed ``migrate --pre-deploy`` has applied."""
+    last = loader.journal.get_last()
+    if last is None or last.status is not Status.EXPANDING:
+        return []
+    applied = loader.applied_migrations.keys() & loader.graph.nodes.keys()
+    return [
+        loader.get_node(key)
+        for key, recorded in last.migrations.items()
+        if key in applied and not recorded.is_faked
+    ]
 
 
 def _keep_postponed(

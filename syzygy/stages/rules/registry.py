@@ -16,7 +16,6 @@ from syzygy.constants import Stage
 from syzygy.stages.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
     DECLARED,
-    IMPLIED_UNIQUE,
     NO_EFFECT,
     SafeIn,
     Trait,
@@ -148,7 +147,7 @@ def _judge_by_rule(
     if combined is None:
         combined = _judge_both_stages(operation, verdicts)
     elif (
-        IMPLIED_UNIQUE in verdicts
+        any(verdict.has(Trait.OBEYED) for verdict in verdicts)
         and combined.required_stage is Stage.PRE_DEPLOY
         and _can_lift_temporarily(operation)
     ):

@@ -1,0 +1,163 @@
+"""A unique constraint that ignores the old release's rows exists before the rollout."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import CommandError
+from django.db import IntegrityError, connection
+from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import (
+    BooleanField,
+    Field,
+    IntegerField,
+    Q,
+    UniqueConstraint,
+    Value,
+)
+from django.db.models.functions import Coalesce, Lower
+
+from syzygy.operations import Backfill
+from syzygy.stages.unsupported import is_unsupported
+from tests.support.books import Books, applied, execute, migrate
+from tests.support.changes import develop
+from tests.support.diagnostics import find_warnings
+from tests.support.fields import char
+from tests.support.schema import schema
+from tests.support.sources import check, check_migrations
+
+pytestmark = pytest.mark.sampled
+
+PRE = "--pre-deploy"
+OPTIONAL = char(null=True)
+ADD_REF = m.AddField("book", "ref", OPTIONAL)
+DROP_NOTE = m.RemoveField("book", "note")
+OLD_ROW = "INSERT INTO shop_book (title) VALUES ('a')"
+NEW_ROW = "INSERT INTO shop_book (title, ref) VALUES ('a', '1')"
+
+
+def unique(*keys: Any, **options: Any) -> UniqueConstraint:
+    if all(isinstance(key, str) for key in keys):
+        return UniqueConstraint(fields=keys, name="one_ref", **options)
+    return UniqueConstraint(*keys, name="one_ref", **options)
+
+
+ADD_PAIR = m.AddConstraint("book", unique("title", "ref"))
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', NULL", note=IntegerField(null=True))
+    return books
+
+
+def assert_only_new_duplicates_are_rejected() -> None:
+    execute(OLD_ROW)
+    execute(OLD_ROW)
+    execute(NEW_ROW)
+    with pytest.raises(IntegrityError):
+        execute(NEW_ROW)
+
+
+@pytest.mark.parametrize(
+    ("field", "constraint"),
+    [
+        (OPTIONAL, unique("title", "ref")),
+        (char(null=True, default=None), unique("title", "ref")),
+        (OPTIONAL, unique(Lower("ref").desc(), "title")),
+        (OPTIONAL, unique("title", condition=Q(ref__isnull=False))),
+        (OPTIONAL, unique("title", condition=Q(ref="1"))),
+        (BooleanField(default=False), unique("title", condition=Q(ref=True))),
+        (OPTIONAL, None),
+    ],
+)
+def test_generated_constraint_holds_during_the_rollout(
+    shop: Books, field: Field, constraint: UniqueConstraint | None
+) -> None:
+    before = schema()
+    options: dict[str, Any] = {"unique_together": {("title", "ref")}}
+    if constraint:
+        options = {"constraints": [constraint]}
+    changes = {"Book.ref": field, "Book.note": None, "Book": options}
+    state = MigrationLoader(None).project_state()
+    develop(shop.project, state, changes, disable_syzygy=False)
+    assert "no issues" in check()
+    assert not find_warnings(migrate(PRE))
+    if not is_unsupported(constraint, connection):
+        assert_only_new_duplicates_are_rejected()
+        execute("DELETE FROM shop_book WHERE id > 1")
+    migrate()
+    shop.assert_same_as_django()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert schema() == before
+
+
+@pytest.mark.parametrize(
+    ("field", "constraint"),
+    [
+        (char(null=True, default="x"), unique("title", "ref")),
+        (char(null=True, db_default="x"), unique("title", "ref")),
+        (OPTIONAL, unique("title", "ref", nulls_distinct=False)),
+        (OPTIONAL, unique(Coalesce("ref", Value("")), "title")),
+        (OPTIONAL, unique("title", condition=Q(ref__isnull=True))),
+        (OPTIONAL, unique("title", condition=Q(ref=None))),
+        (OPTIONAL, unique("title", condition=~Q(ref="1"))),
+        (BooleanField(default=True), unique("title", condition=Q(ref=True))),
+    ],
+)
+def test_constraint_that_the_old_release_can_violate_is_postponed(
+    shop: Books, field: Field, constraint: UniqueConstraint
+) -> None:
+    shop.add(m.AddField("book", "ref", field))
+    shop.add(m.AddConstraint("book", constraint))
+    shop.project.ignore("shared-key")
+    migrate(PRE)
+    execute(OLD_ROW)
+    execute(OLD_ROW)
+
+
+def test_later_default_postpones_the_constraint(shop: Books) -> None:
+    shop.add(ADD_REF)
+    shop.add(ADD_PAIR)
+    shop.add(m.AlterField("book", "ref", char(null=True, db_default="x")))
+    migrate(PRE)
+    assert "0003" not in applied()
+
+
+def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
+    shop.add(ADD_REF)
+    shop.add_pre_deploy(m.RunSQL("SELECT id FROM missing", ""))
+    shop.add(ADD_PAIR)
+    with pytest.raises(CommandError, match="missing"):
+        migrate(PRE)
+    execute("CREATE TABLE missing (id integer)")
+    migrate(PRE)
+    assert_only_new_duplicates_are_rejected()
+
+
+@pytest.mark.parametrize("cause", ["drop", "backfill"])
+def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> None:
+    """Earlier versions of ``makemigrations`` have put it into the file of a drop."""
+    fill = Backfill("book", "ref", Lower("title"), where=Q(id__lt=0))
+    shop.add(ADD_REF)
+    if cause == "drop":
+        shop.add(DROP_NOTE, ADD_PAIR)
+    else:
+        shop.add(fill, atomic=False)
+        shop.add(ADD_PAIR)
+    assert "no issues" in check()
+    for output in (check_migrations(), migrate(PRE, "--plan")):
+        [warning] = find_warnings(output, "constraint-gap")
+        assert "a migration of its own, directly after" in warning
+    for number in range(3, shop.count + 1):
+        shop.project.path("shop", f"{number:04}_step").unlink()
+        shop.project.forget("shop", f"{number:04}_step")
+    shop.count = 2
+    shop.add(ADD_PAIR)
+    shop.add(DROP_NOTE if cause == "drop" else fill, atomic=cause == "drop")
+    assert not find_warnings(migrate(PRE), "constraint-gap")
+    assert_only_new_duplicates_are_rejected()
+    migrate()
