@@ -10,7 +10,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import Effect
 from syzygy.checks.copies import COPY_THEN_DROP
 from syzygy.checks.findings import Acceptance, Finding, group_by_migration, shorten_path
-from syzygy.checks.rollout import examine
+from syzygy.checks.rollout import RolloutFindings, examine
 from syzygy.checks.source import get_path
 from syzygy.constants import Stage
 from syzygy.stages.classifier import JudgedMigration
@@ -65,22 +65,17 @@ def find_acceptances(
         return []
     accepted = _declare(schedule, pre_deploy)
     found = examine(loader, accepted, connection)
-    findings = [*found.of_operations, *found.gaps, *found.of_guards]
-    errors = [finding for finding in findings if finding.is_error]
+    errors = _get_errors(found)
     if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
         return []
 
     errors_by_migration = group_by_migration(errors)
-    own_keys = {judged.key for judged in found.checked}
     acceptances = []
     for judged in schedule.judged:
         migration = judged.migration
         ignored = errors_by_migration.get(str(migration), [])
         is_declared = judged.key in pre_deploy
-        # A stage in the file would have no effect next to an override.
-        is_editable = judged.key in own_keys and not conf.get_override(*judged.key)
-        if conf.is_installed(migration.app_label):
-            is_editable = False
+        is_editable = _is_editable(judged, found)
         needs_override = is_declared and not is_editable
         codes = {finding.code for finding in ignored}
         if needs_override:
@@ -99,6 +94,20 @@ def find_acceptances(
             )
             acceptances.append(acceptance)
     return acceptances
+
+
+def _get_errors(found: RolloutFindings) -> list[Finding]:
+    findings = [*found.of_operations, *found.gaps, *found.of_guards]
+    return [finding for finding in findings if finding.is_error]
+
+
+def _is_editable(judged: JudgedMigration, found: RolloutFindings) -> bool:
+    """Return whether the project can declare a stage in the file of a migration."""
+    if conf.is_installed(judged.migration.app_label):
+        return False
+    is_own = any(each.key == judged.key for each in found.checked)
+    # A stage in the file would have no effect next to an override.
+    return is_own and not conf.get_override(*judged.key)
 
 
 def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
