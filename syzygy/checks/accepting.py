@@ -28,6 +28,7 @@ _DROPPED_IN_USE = "Until it is replaced, the old release fails on what is droppe
 _WRITES_REJECTED = "The database may reject writes of the old release."
 _COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
 _IMPORT_COMMENT = "# from syzygy import Stage"
+_DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
 # The errors that have an offer. A test pastes each offer, and deploys it while both
 # releases write. Any other error could cost more than the offer says, such as a command
@@ -176,7 +177,105 @@ def _find_risks(
     return risks or {failure: []}
 
 
-def offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
+def find_stage_offers(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> list[Diagnostic]:
+    """Return a note for each restriction whose stage alone solves several problems.
+
+    Files don't show that the old release already obeys a restriction, but its author
+    may know. Unlike the acceptances, these notes don't depend on the other errors.
+    """
+    found = examine(loader, schedule, connection)
+    offers = []
+    for judged in schedule.judged:
+        problems = [each for each in schedule.problems if each.cause == judged.key]
+        if len(problems) < 2 or not _is_editable(judged, found):
+            continue
+        if any(has_stop(problem.error.migration) for problem in problems):
+            continue
+        if _only_restricts(judged) and _is_solved_by_stage(judged, found):
+            offers.append(_offer_stage(judged, len(problems)))
+    return offers
+
+
+def _only_restricts(judged: JudgedMigration) -> bool:
+    """Return whether a migration is postponed for nothing but its restrictions."""
+    if judged.verdict.is_declared or not judged.verdict.safe:
+        return False
+    if any(info.is_about_rows for info in judged.flattened):
+        return False
+    return all(
+        change.has(Trait.RESTRICTS)
+        for item in judged.operations
+        for change in item.verdict.changes
+        if change.stage is Stage.POST_DEPLOY
+    )
+
+
+def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool:
+    """Return whether making a migration pre-deploy solves the problems that it causes.
+
+    That must cause no new error, and advance no drop or post-deploy data migration.
+    """
+    schedule = found.schedule
+    declared = _declare(schedule, {judged.key})
+    for other in schedule.judged:
+        if other.verdict.is_declared and other.verdict.stage is Stage.PRE_DEPLOY:
+            continue  # Its author has chosen that stage.
+        has_drops = any(item.drops for item in other.operations)
+        must_wait = has_drops or _only_changes_rows_after_rollout(other)
+        was_postponed = schedule.verdicts[other.key].stage is Stage.POST_DEPLOY
+        is_postponed = declared.verdicts[other.key].stage is Stage.POST_DEPLOY
+        if must_wait and was_postponed and not is_postponed:
+            return False
+    unrelated = {
+        (problem.migration, problem.cause)
+        for problem in schedule.problems
+        if problem.cause != judged.key
+    }
+    if any((each.migration, each.cause) not in unrelated for each in declared.problems):
+        return False
+    known = {(error.migration, error.code) for error in _get_errors(found)}
+    errors = _get_errors(examine(found.loader, declared, found.connection))
+    return all((error.migration, error.code) in known for error in errors)
+
+
+def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
+    migration = judged.migration
+    restrictions = [
+        f"- {item.operation.describe()}: {item.verdict.reason}"
+        for item in judged.operations
+        if item.verdict.stage is Stage.POST_DEPLOY
+    ]
+    lines = [
+        "It is postponed only because the old release may violate what it adds:",
+        *restrictions,
+        "The files don't show whether the old release writes such rows. If it does, "
+        "the stage makes these writes fail until that release stops.",
+    ]
+    path = shorten_path(get_path(migration.__module__))
+    return Diagnostic(
+        Level.NOTE,
+        f"One declared stage resolves the conflicts of {count} migrations with "
+        f"{migration}.",
+        location=str(migration),
+        reason="\n".join(lines),
+        advice="If you have checked that the old release never writes such rows, add "
+        f"to the class in {path}:\n{as_code(_DECLARATION)}",
+    )
+
+
+def describe_offers(
+    stage_offers: Sequence[Diagnostic], acceptances: Sequence[Acceptance]
+) -> Iterator[str]:
+    """Yield the text of each offer. Leave out acceptances that add nothing."""
+    yield from map(str, stage_offers)
+    offered = {offer.location for offer in stage_offers}
+    if any(each.codes or each.migration not in offered for each in acceptances):
+        yield str(_offer_acceptances(acceptances))
+
+
+def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
     """Return what a project gives up if it accepts errors, and then what to write."""
     edits = [
         _describe_edit(each) for each in acceptances if each.codes or each.needs_stage
@@ -203,7 +302,7 @@ def _describe_edit(acceptance: Acceptance) -> str:
     if acceptance.codes:
         lines.append(f"  # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
     if acceptance.needs_stage:
-        lines.append(f"  stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}")
+        lines.append(as_code(_DECLARATION))
     return "\n".join(lines)
 
 

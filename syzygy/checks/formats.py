@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from syzygy.checks.accepting import offer_acceptances
+from syzygy.checks.accepting import describe_offers
 from syzygy.checks.findings import Finding, MigrationSummary, Report, describe_by_cause
 from syzygy.checks.foreign_keys import diagnose_failing_deletions
 from syzygy.utils.codes import get_headline
@@ -18,8 +18,7 @@ from syzygy.utils.output import pluralize
 def as_text(report: Report) -> str:
     """Return the findings by cause, how to accept the errors, and the totals."""
     paragraphs = [*render(_get_notes(report)), *describe_by_cause(report.findings)]
-    if report.acceptances:
-        paragraphs.append(str(offer_acceptances(report.acceptances)))
+    paragraphs += describe_offers(report.stage_offers, report.acceptances)
     count = len(report.summaries) + len(report.third_party_migrations)
     migrations = pluralize(count, "migration")
     errors = pluralize(len(describe_by_cause(report.errors)), "error")

@@ -7,10 +7,17 @@ from typing import Any
 
 import pytest
 from django.core.management.base import SystemCheckError
+from django.db import IntegrityError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate
-from tests.support.diagnostics import find_warnings, read_offer
+from tests.support.books import Books, column, execute, migrate
+from tests.support.diagnostics import (
+    find_codes,
+    find_diagnostics,
+    find_places,
+    find_warnings,
+    read_offer,
+)
 from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -146,3 +153,65 @@ def test_offer_for_a_file_with_data_and_schema_names_the_rows(shop: Books) -> No
 def test_warning_about_an_early_backfill_names_the_rows(shop: Books) -> None:
     write(shop, 2, BACKFILL, "atomic = False; stage = Stage.PRE_DEPLOY")
     assert "Those rows stay NULL or stale." in migrate("--pre-deploy")
+
+
+UPDATE = "m.RunSQL(\"UPDATE shop_book SET title = 'b' WHERE title = 'a'\", '')"
+ONE_STAGE = "One declared stage"
+
+
+def write_all(shop: Books, *files: str | tuple[str, str]) -> None:
+    """Write migrations, each from its operations, and any attributes."""
+    for number, file in enumerate(files, start=2):
+        operations, attributes = (file, "") if isinstance(file, str) else file
+        write(shop, number, operations, attributes)
+
+
+def test_stage_that_resolves_several_errors_is_offered_once(shop: Books) -> None:
+    write_all(shop, REQUIRE, UPDATE, UPDATE, UPDATE)
+    [offer] = find_diagnostics(refusal(), "note")
+    assert offer in check_migrations()
+    assert "of 3 migrations with shop.0002_step" in offer
+    price, _, code = offer.partition("0002_step.py:\n")
+    assert "The old release may still write NULL." in price
+    assert "makes these writes fail" in price
+
+    write(shop, 2, REQUIRE, code.strip())
+    check()
+    assert "0 errors" in check_migrations()
+    migrate("--pre-deploy")
+    assert column("title") == ["b"]
+    shop.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
+    with pytest.raises(IntegrityError):
+        execute("UPDATE shop_book SET pages = NULL")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_stage_is_offered_beside_an_error_that_has_no_offer(shop: Books) -> None:
+    retype = 'm.AlterField("book", "title", models.IntegerField())'
+    write_all(shop, REQUIRE, UPDATE, UPDATE, retype)
+    for text in (refusal(), check_migrations()):
+        assert text.count(ONE_STAGE) == text.count("Stage.PRE_DEPLOY  #") == 1
+    write(shop, 2, REQUIRE, "stage = Stage.PRE_DEPLOY")
+    assert find_codes(refusal(), "error") == ["alter-type"]
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [REQUIRE, "RequiredStop()"],
+        [(BACKFILL, "atomic = False"), REQUIRE],
+        [f"{CLEAN_UP}, {REQUIRE}"],
+        [(REQUIRE, POST_DEPLOY)],
+        [f'{REQUIRE}, m.RemoveField("book", "title")'],
+    ],
+    ids=["stop", "after a backfill", "with rows", "declared", "with a drop"],
+)
+def test_stage_is_not_offered_if_it_costs_more_than_rejected_writes(
+    shop: Books, files: list[Any]
+) -> None:
+    views = [f'm.RunSQL("CREATE VIEW v{n} AS SELECT 1 AS n", "")' for n in (1, 2)]
+    write_all(shop, *files, *views)
+    for text in (refusal(), check_migrations()):
+        assert len(find_places(text, "error", "ambiguous-plan")) >= 2
+        assert ONE_STAGE not in text
