@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar
 
 from django.core.management.base import OutputWrapper
-from django.db import DatabaseError
+from django.db import DatabaseError, Error
 from django.db.migrations import AlterField, Migration
 
 from syzygy import signals
@@ -22,6 +22,7 @@ from syzygy.analysis.sql.locks import ROW_LOCKS
 from syzygy.database.backends import errors, timeouts
 from syzygy.database.rows.violations import count_violations
 from syzygy.migrate import progress
+from syzygy.migrate.planning.guards import invalid_indexes
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import PlannedStep
 from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
@@ -242,6 +243,8 @@ class Reporter:
         code = errors.get_code(error)
         if step.migration_run and code in errors.ALREADY_DONE:
             yield self._advise_on_existing_change(step.migration_run)
+        if step.migration_run and not migration.atomic:
+            yield from self._advise_on_invalid_indexes(step.migration_run)
         if code in errors.PENDING_TRIGGERS and not is_schema_only(migration):
             yield f"Move the data migration to a file of its own. {CHOOSE_RECIPE}"
         is_running = migration in self.planner.schedule.running
@@ -249,6 +252,19 @@ class Reporter:
             yield from self._name_violating_rows(migration)
             if not self.planner.schedule.is_backward:
                 yield from self._advise_on_backfills(migration)
+
+    def _advise_on_invalid_indexes(self, run: MigrationRun) -> Iterator[str]:
+        try:
+            indexes = invalid_indexes.find_invalid(
+                self.database.backend,
+                [run.migration],
+                self.planner.history.get_state(),
+                is_backward=run.is_backward,
+            )
+        except Error:  # The connection may be lost. The next command looks again.
+            return
+        if indexes:
+            yield invalid_indexes.advise_on_invalid(indexes)
 
     def _advise_on_backfills(self, migration: Migration) -> Iterator[str]:
         """Yield how to repeat the backfill of each field that a migration requires."""

@@ -51,6 +51,7 @@ GUARDS = {
         "refuse_conflicting_triggers",
         "refuse_edited_fields",
         "refuse_index_on_text",
+        "refuse_invalid_indexes",
         "refuse_missing_privileges",
         "refuse_missing_time_zones",
         "require_exact_key",
