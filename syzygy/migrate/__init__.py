@@ -19,4 +19,5 @@ record of the rollout, and ``reversals.py`` that of an unfinished rollback.
 ``status.py`` is ``migrate --status``. ``backfill.py`` selects the work of the
 ``backfill`` command, and ``workers.py`` hands that work to a task queue.
 ``passing.py`` lets the live release pass a newer release's ``migrate --pre-deploy``.
+``receivers.py`` names the receivers of ``post_migrate`` that a failed command loses.
 """
