@@ -246,7 +246,7 @@ SET_DEFAULT = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
     ids=["default", "rename-field", "rename-model", "pinned", "name-taken", "trigger"],
 )
 def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
-    later: list[Operation],
+    later: list[Operation | Stage],
 ) -> None:
     check = add_check_of_kind(NO_SIZE)
     assert find_needed_stage(check, [ADD_SIZE], [check], later) is POST
