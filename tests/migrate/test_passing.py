@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import signal
 import uuid
 from pathlib import Path
 from typing import Any
@@ -208,7 +207,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
         for line in script.splitlines():
             match line.partition("#")[0].split():
                 case ["./stop-job", _]:
-                    job.interrupt(signal.SIGTERM)
+                    job.stop()
                 case ["python", "manage.py", "migrate", *options]:
                     assert clusters.start(*options).end() == 0
                 case ["./roll-out"]:
@@ -226,7 +225,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]
     assert column("place").count(7) == 300
-    job.interrupt(signal.SIGTERM)
+    job.stop()
     assert clusters.start("--wait", "0").end() == 0
     assert column("place") == [7] * 450 + [1, 1]
     assert column("size") == [3] * 452
@@ -235,7 +234,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
 def test_live_release_resumes_its_job_after_a_failed_deployment(
     books: Books, clusters: Clusters, job: Migrate
 ) -> None:
-    job.interrupt(signal.SIGTERM)
+    job.stop()
     shutil.copytree(
         books.project.path("shop", "").parent, books.project.folder / "live"
     )

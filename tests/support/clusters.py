@@ -69,6 +69,11 @@ class Migrate:
     def kill(self) -> None:
         self._process.signal(signal.SIGKILL)
 
+    def stop(self) -> None:
+        """Send SIGTERM. During a statement of most drivers, that kills the process."""
+        self._process.signal(signal.SIGTERM)
+        assert self.end() in {1, -signal.SIGTERM}, self.output
+
     def interrupt(self, number: signal.Signals) -> str:
         """Send a signal, and return what it still says."""
         before = len(self.output)
