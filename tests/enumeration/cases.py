@@ -2,10 +2,11 @@
 
 import hashlib
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
+from tests.enumeration import habits
 from tests.enumeration.alphabet import (
     FIELD_CHANGES,
     FIELDS,
@@ -15,6 +16,7 @@ from tests.enumeration.alphabet import (
     Reference,
 )
 from tests.enumeration.design import Design, Part, add_argument, fill_in_field, render
+from tests.enumeration.scripts import Release
 
 
 class Family(StrEnum):
@@ -35,6 +37,8 @@ class Family(StrEnum):
     REFERENCE = auto()
     # One change of a model, or two in a row.
     MODEL = auto()
+    # What teams write by hand to deploy without downtime.
+    HANDWRITTEN = auto()
 
 
 class Writer(StrEnum):
@@ -52,6 +56,8 @@ class Case:
     writer: Writer
     change: str
     designs: list[Design]
+    # The files of each release, if they are written by hand. They follow one design.
+    releases: Sequence[Release] = ()
 
     @property
     def name(self) -> str:
@@ -61,20 +67,29 @@ class Case:
     @property
     def keeps_field(self) -> bool:
         """Whether the case changes a field that each of its designs has."""
+        if self.releases:
+            return False
         return all(design.get("field", Part()).field for design in self.designs)
 
 
 # The name of a change, and its designs.
 Changes = Iterator[tuple[str, list[Design]]]
 
+_SCRIPTS = {Family.HANDWRITTEN: habits.get_scripts}
+
 
 def get_cases() -> list[Case]:
     """Return all cases, in an order in which each stretch is a fair sample."""
     cases = [
         Case(family, writer, change, designs)
-        for family in Family
-        for change, designs in _get_changes(family)
+        for family, changes in _get_changes().items()
+        for change, designs in changes
         for writer in _get_writers(family)
+    ]
+    cases += [
+        Case(family, Writer.DJANGO, change, [script.design], script.releases)
+        for family, get_scripts in _SCRIPTS.items()
+        for change, script in get_scripts()
     ]
     return sorted(cases, key=lambda case: scramble(f"order of {case.name}"))
 
@@ -90,20 +105,17 @@ def _get_writers(family: Family) -> list[Writer]:
     return list(Writer)
 
 
-def _get_changes(family: Family) -> Changes:
-    match family:
-        case Family.PAIR | Family.STATE | Family.DATABASE:
-            return _change_field(list(FIELDS), lambda a, b: [a, b])
-        case Family.ADD:
-            return _change_field(_PRESENT_FIELDS, lambda a, b: ["absent", a, b])
-        case Family.REMOVE:
-            return _change_field(_PRESENT_FIELDS, lambda a, b: [a, b, "absent"])
-        case Family.BACK:
-            return _change_field(_PRESENT_FIELDS, lambda a, b: [a, b, a])
-        case Family.REFERENCE:
-            return _change_field_with_reference()
-        case Family.MODEL:
-            return itertools.chain(_change_model_once(), _change_model_twice())
+def _get_changes() -> dict[Family, Changes]:
+    return {
+        Family.PAIR: _change_field(list(FIELDS), lambda a, b: [a, b]),
+        Family.ADD: _change_field(_PRESENT_FIELDS, lambda a, b: ["absent", a, b]),
+        Family.REMOVE: _change_field(_PRESENT_FIELDS, lambda a, b: [a, b, "absent"]),
+        Family.BACK: _change_field(_PRESENT_FIELDS, lambda a, b: [a, b, a]),
+        Family.STATE: _change_field(list(FIELDS), lambda a, b: [a, b]),
+        Family.DATABASE: _change_field(list(FIELDS), lambda a, b: [a, b]),
+        Family.REFERENCE: _change_field_with_reference(),
+        Family.MODEL: itertools.chain(_change_model_once(), _change_model_twice()),
+    }
 
 
 _PRESENT_FIELDS = [name for name in FIELDS if name != "absent"]

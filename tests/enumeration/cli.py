@@ -29,9 +29,9 @@ from tests.enumeration.cases import Case, Family, get_cases, scramble
 from tests.enumeration.databases import Database
 from tests.enumeration.expected import find_faults
 from tests.enumeration.pipelines import Setting, Tables, play
-from tests.enumeration.project import Project, create_app
+from tests.enumeration.project import APPS, Project, create_apps
 from tests.enumeration.results import Finding, Kind, Result
-from tests.enumeration.summary import summarize
+from tests.enumeration.summary import list_refusals, summarize
 from tests.enumeration.writers import Writers, answer_questions
 from tests.support.clock import ascending_uuids, frozen_defaults
 from tests.support.processes import say
@@ -95,6 +95,11 @@ def make_parser() -> argparse.ArgumentParser:
         help="run only the cases that have a fault in the file of --save, once more",
     )
     parser.add_argument(
+        "--refusals",
+        action="store_true",
+        help="list the refused cases in which both releases work with Django",
+    )
+    parser.add_argument(
         "--verbose",
         action="store_true",
         help="show the files and each command's output",
@@ -122,13 +127,13 @@ def read_results(path: Path | None, setting: str) -> dict[str, Result]:
 
 
 def set_up_project(stack: ExitStack) -> Project:
-    """Set up Django with the app "shop" and a new database, until the stack closes."""
+    """Set up Django with the apps and a new database, until the stack closes."""
     folder = Path(stack.enter_context(TemporaryDirectory(prefix="enumeration-")))
-    create_app(folder, test_settings.VENDOR)
+    create_apps(folder, test_settings.VENDOR)
     settings.configure(
         DATABASES={"default": test_settings.DATABASES["default"]},
         DEFAULT_AUTO_FIELD="django.db.models.BigAutoField",
-        INSTALLED_APPS=["syzygy", "shop"],
+        INSTALLED_APPS=["syzygy", *APPS],
         SECRET_KEY=test_settings.SECRET_KEY,
         TIME_ZONE="UTC",
         USE_I18N=False,
@@ -231,5 +236,7 @@ def main() -> int:
                 with options.save.open("a") as file:
                     file.write(f"{result.dump()}\n")
     selected = [results[case.name] for case in cases if case.name in results]
+    if options.refusals:
+        say("\n".join(list_refusals(selected)))
     say("\n".join(summarize(cases, selected)))
     return 1 if any(map(find_faults, selected)) else 0

@@ -9,8 +9,14 @@ from django.db import transaction
 from django.db.migrations.executor import MigrationExecutor
 
 from tests.enumeration import rows
+from tests.enumeration.actions import Trial, Trials, try_actions
 from tests.enumeration.databases import Snapshot
-from tests.enumeration.project import Project, define_models, forget_migrations
+from tests.enumeration.project import (
+    Project,
+    define_models,
+    forget_migrations,
+    using_models,
+)
 from tests.enumeration.rows import Row
 from tests.enumeration.writers import Rollout
 from tests.simulator.commands import Report, Status
@@ -79,16 +85,30 @@ class Deployment:
 
     def begin(self, first_rows: Sequence[Row]) -> None:
         """Create the old release's tables and rows, and check out the new release."""
-        key = (self.rollout.old_source, *first_rows)
+        key = (*self.rollout.old_files.values(), *first_rows)
         if self.restore(self._beginnings.get(key)):
             return
-        self.project.check_out(self.rollout.new_source, self.rollout.files)
-        self._create_tables()
+        if self.rollout.earlier:
+            self._deploy_earlier(self.rollout.earlier, first_rows)
+            first_rows = [row for row in first_rows if row is Row.OLD]
+            self.project.check_out(self.rollout.new_source, self.rollout.files)
+        else:
+            self.project.check_out(self.rollout.new_source, self.rollout.files)
+            self._create_tables()
         for row in first_rows:
             error = self.insert(row)
             assert not error, error
         if self.database.vendor == "sqlite":
             self._beginnings[key] = self.save()
+
+    def _deploy_earlier(self, rollout: Rollout, first_rows: Sequence[Row]) -> None:
+        """Deploy the old release with Syzygy, so that the journal knows of it."""
+        earlier = Deployment(self.project, rollout)
+        earlier.begin([row for row in first_rows if row is not Row.OLD])
+        earlier.migrate("--pre-deploy")  # If it refuses, "migrate" does all the work.
+        run = earlier.migrate()
+        assert run.has_succeeded, run.error
+        self._snapshot = run.after
 
     def _create_tables(self) -> None:
         self.database.reset()
@@ -108,6 +128,17 @@ class Deployment:
         if not error:
             self._snapshot = None
         return error
+
+    def try_old_release(self) -> Trial:
+        """Return what the old release can do now. This changes no row."""
+        logger.info("The old release tries to:")
+        return _try_release(self.rollout.old_source)
+
+    def try_both_releases(self) -> Trials:
+        """Return what each release can do now. This changes no row."""
+        old = self.try_old_release()
+        logger.info("The new release tries to:")
+        return Trials(old, _try_release(self.rollout.new_source))
 
     def delete_new_rows(self) -> None:
         """Correct the rows that keep a constraint from being restored."""
@@ -139,6 +170,10 @@ class Deployment:
         self._snapshot = None
         return Run(report, before, self.snapshot)
 
+    def check_migrations(self) -> Report:
+        """Run Syzygy's ``check_migrations``."""
+        return self.project.run_syzygy("check_migrations")
+
     def plans_to_destroy_data(self, *arguments: str) -> bool:
         """Return whether the plan of a ``migrate`` says that it destroys data."""
         report = self.project.run_syzygy(
@@ -148,3 +183,9 @@ class Deployment:
             return False
         plan = json.loads(report.output[report.output.index("{") :])
         return any(step["destructive"] for step in plan["steps"])
+
+
+def _try_release(source: str) -> Trial:
+    models = define_models(source)
+    with using_models(models):
+        return try_actions(models)

@@ -4,6 +4,9 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
+from django.db.migrations.state import ProjectState
+from django.db.migrations.writer import MigrationWriter
+
 SOURCE = """\
 import uuid
 
@@ -77,6 +80,26 @@ def render(design: Design) -> str:
         models=join("model", "\n\n"),
     )
     return SOURCE + book.replace("BOOK", join("name", "") or "Book")
+
+
+def render_state(state: ProjectState) -> str:
+    """Return the source of a models.py that has the models of some migrations."""
+    imports = set()
+
+    def assign(name: str, value: object) -> str:
+        source, needed = MigrationWriter.serialize(value)
+        imports.update(needed)
+        return f"{name} = {source}"
+
+    lines = []
+    # A book is inserted before the rows that refer to it.
+    for model in sorted(state.models.values(), key=lambda each: "book" in each.fields):
+        options = {"app_label": model.app_label, **model.options}
+        lines.append(f"\n\nclass {model.name}(models.Model):")
+        lines += [f"    {assign(*each)}" for each in model.fields.items()]
+        lines.append("\n    class Meta:")
+        lines += [f"        {assign(*each)}" for each in options.items() if each[1]]
+    return "\n".join([*sorted(imports), *lines, ""])
 
 
 def add_argument(field: str, argument: str) -> str:

@@ -6,7 +6,7 @@ Django gains something that is neither in the alphabet nor here.
 
 # Each reason has the names that it applies to, separated by spaces.
 OPERATIONS = {
-    "makemigrations doesn't write it. The simulator has it.": "RunPython RunSQL",
+    "makemigrations doesn't write it. The simulator has it.": "RunPython",
     "No model can have index_together since Django 5.1.": "AlterIndexTogether",
 }
 

@@ -44,6 +44,9 @@ REJECTED_VALUE = (
 # Django takes a field with another name for a new one, unless it is the same field.
 LOSES_COLUMN = r"(\w+>(absent|int_f_id|int_g)|(int_f_id|int_g)>\w+)"
 GAINS_COLUMN = r"((absent|int_f_id|int_g)>\w+|\w+>(int_f_id|int_g))"
+FORGETS_COLUMN = (
+    r"\w+>(forget|loosen_then_forget|forget_with_field|\w+_forget_field)>\w+"
+)
 COLUMN = r"shop_book: (?!.*(CONSTRAINT|INDEX|KEY)).*"
 # MySQL has named the indexes of one or two foreign keys, which now have Django's names.
 RENAMED_INDEXES = (
@@ -144,7 +147,7 @@ EXPECTED = [
             "NULL, so that the new release can insert rows."
         ),
         kinds={Kind.SCHEMA},
-        cases=rf"state/django/{LOSES_COLUMN}",
+        cases=rf"state/django/{LOSES_COLUMN}|handwritten/django/{FORGETS_COLUMN}",
         # PostgreSQL 18 also lists NOT NULL as a constraint.
         details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
     ),

@@ -1,9 +1,10 @@
-"""What has to hold after each command. README.rst lists the five oracles."""
+"""What has to hold after each command. README.rst lists the oracles."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tests.enumeration.cases import Case
+from tests.enumeration.coexistence import Harm, find_announced
 from tests.enumeration.comparisons import (
     compare_rows,
     compare_schemas,
@@ -14,16 +15,10 @@ from tests.enumeration.comparisons import (
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.deployment import Run
 from tests.enumeration.reference import Reference
-from tests.enumeration.results import Kind
+from tests.enumeration.results import Kind, Objections
 from tests.enumeration.rows import FIRST_ROWS, NEW_ROWS, Row, is_in_rows
 from tests.simulator.commands import Status
-from tests.support.diagnostics import find_warnings
 
-# A kind of finding, and its details. Without details, there is nothing to object to.
-Objections = Iterator[tuple[Kind, list[str]]]
-
-# These warnings aren't about inserts, and so they excuse none that fails.
-UNRELATED_WARNINGS = ("warning[new-foreign-key]", "warning[long-lock]")
 NOT_RESTORED = "Not restored"
 # The columns that a case can drop although it keeps its field.
 OTHER_COLUMNS = {"id", "derived", "_order"}
@@ -182,11 +177,14 @@ class Oracles:
         yield Kind.UNDO_LOSES, undo.find_lost_old_values()
         yield Kind.UNDO_LOSES_NEW, undo.find_lost_new_values()
 
+    def judge_redo(self, run: Run) -> Objections:
+        """Oracle 2, for the ``migrate`` that follows an undo."""
+        if not run.has_succeeded and self.django.can_redo():
+            yield Kind.REDO_STOPS, run.error
+
     def judge_insert(self, pre_deploy: Run, row: Row, error: str) -> Objections:
         """Oracle 5, for an insert after ``--pre-deploy``."""
-        warnings = find_warnings(pre_deploy.report.output)
-        has_warned = any(not each.startswith(UNRELATED_WARNINGS) for each in warnings)
-        if has_warned or not error:
+        if not error or Harm.WRITE_FAILS in find_announced(pre_deploy.report.output):
             return
         if row is Row.OLD:
             yield Kind.OLD_RELEASE, [error]

@@ -6,12 +6,14 @@ from dataclasses import dataclass
 from enum import StrEnum, auto
 
 from syzygy.database.backends import base
+from tests.enumeration.actions import Trials
 from tests.enumeration.cases import Case, Writer, scramble
+from tests.enumeration.coexistence import judge_warnings
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.deployment import Checkpoint, Deployment, Run
-from tests.enumeration.oracles import Objections, Oracles, Undo, is_clean_refusal
+from tests.enumeration.oracles import Oracles, Undo, is_clean_refusal
 from tests.enumeration.reference import Reference
-from tests.enumeration.results import Finding, Kind, Result
+from tests.enumeration.results import Finding, Kind, Objections, Result
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, NEW_ROWS, Row
 from tests.enumeration.writers import NotWritten, Writers
 from tests.simulator.commands import Status
@@ -71,11 +73,19 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
     for name, text in rollout.files.items():
         logger.info("\n# %s\n%s", name, text[text.index("    operations") :].rstrip())
     django = Reference(project, rollout)
+    if case.releases and not django.can_apply():
+        result.events.append("Django can't apply the files on this database.")
+        return
     if rollout == original:
         oracles = Oracles(case, django, django)
     else:
         oracles = Oracles(case, django, Reference(project, original))
-    Pipelines(Deployment(project, rollout), oracles, setting, result).run()
+    pipelines = Pipelines(Deployment(project, rollout), oracles, setting, result)
+    pipelines.run()
+    if case.releases:
+        pipelines.run_check()
+    if rollout.earlier and setting.has_undos:
+        pipelines.run_redo()
 
 
 class Pipelines:
@@ -92,7 +102,9 @@ class Pipelines:
         self.setting = setting
         self.result = result
         self._django = oracles.django.migrate(ALL_ROWS)
+        self._baseline = oracles.django.get_baseline()
         self._has_large_tables = False
+        self._trials: Trials | None = None
         self._pre_deployed: tuple[Run, Checkpoint] | None = None
 
     def run(self) -> None:
@@ -106,6 +118,8 @@ class Pipelines:
         pre_deploy = self.run_staged()
         if is_clean_refusal(pre_deploy):
             self.result.events.append("--pre-deploy refuses.")
+            if self._baseline.serves_both:
+                self.result.refusal = pre_deploy.report.error
         elif pre_deploy.has_succeeded and pre_deploy.before == pre_deploy.after:
             self.result.events.append("--pre-deploy changes no table.")
             self.run_unchanged(pre_deploy)
@@ -130,13 +144,16 @@ class Pipelines:
         self._add("plain", self.oracles.judge_migrate(run, ALL_ROWS))
 
     def run_staged(self) -> Run:
-        """Run both stages with an insert between them. Return the first run."""
+        """Run both stages, with writes between them. Return the first run."""
         self._enter("staged")
         pre_deploy = self._pre_deploy()
         if not pre_deploy.has_succeeded:
             self._add("staged", self.oracles.judge_failed_pre_deploy(pre_deploy))
             return pre_deploy
         error = self.deployment.insert(Row.OLD)
+        trials = self._trials = self.deployment.try_both_releases()
+        self._add("staged", self._baseline.judge(trials, pre_deploy.report.output))
+        self._add("staged", judge_warnings(trials, pre_deploy.report.output))
         run = self.deployment.migrate()
         if run.has_succeeded and self.setting.has_undos:
             self.run_undo(pre_deploy.before if error else self._django.before)
@@ -186,6 +203,24 @@ class Pipelines:
         undo = self._undo(UNDO_AT_ONCE, pre_deploy.before, ())
         self._add("withdraw", self.oracles.judge_withdrawal(undo))
         self._add("withdraw", self.oracles.judge_insert(pre_deploy, Row.NEW, error))
+
+    def run_check(self) -> None:
+        """Compare the warnings of ``check_migrations`` with the staged pipeline."""
+        if self._trials:
+            self._enter("check")
+            self.deployment.begin(FIRST_ROWS)
+            report = self.deployment.check_migrations()
+            self._add("check", judge_warnings(self._trials, report.output))
+
+    def run_redo(self) -> None:
+        """Begin to undo both releases of a case, and then go forward again."""
+        self._enter("redo")
+        self._pre_deploy()
+        self.deployment.migrate()
+        self.deployment.migrate("--pre-deploy", "--undo", "1")
+        self.deployment.migrate("--pre-deploy")
+        run = self.deployment.migrate()
+        self._add("redo", self.oracles.judge_redo(run))
 
     def _enter(self, pipeline: str) -> None:
         """Set the size of the tables for a pipeline."""

@@ -9,11 +9,10 @@ import importlib
 import io
 import linecache
 import logging
-import shutil
 import sys
 import traceback
-from collections.abc import Mapping
-from contextlib import redirect_stderr, redirect_stdout
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stderr, redirect_stdout
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,10 @@ from tests.simulator.commands import Report, Status, classify
 
 logger = logging.getLogger(__name__)
 
-# The source of each migration, by the name of its file.
+# A model can move to the second app. It stays in the models.py of "shop" even then.
+APPS = ["shop", "shelf"]
+# The source of each migration, by the name of its file. In the second app, that name
+# begins with "shelf/".
 Files = Mapping[str, str]
 
 # What the alphabet refers to, and a migration has to import.
@@ -46,11 +48,12 @@ class BookManager(models.Manager):
 COLLATIONS = {"sqlite": "NOCASE", "postgresql": "C", "mysql": "utf8mb4_bin"}
 
 
-def create_app(folder: Path, vendor: str) -> None:
-    """Write the app "shop" without models, and let Python find it."""
-    (folder / "shop" / "migrations").mkdir(parents=True)
-    for name in ("__init__.py", "models.py", "migrations/__init__.py"):
-        (folder / "shop" / name).touch()
+def create_apps(folder: Path, vendor: str) -> None:
+    """Write the apps without models, and let Python find them."""
+    for app in APPS:
+        (folder / app / "migrations").mkdir(parents=True)
+        for name in ("__init__.py", "models.py", "migrations/__init__.py"):
+            (folder / app / name).touch()
     names = NAMES.format(collation=COLLATIONS[vendor])
     (folder / "shop" / "names.py").write_text(names)
     sys.path.insert(0, str(folder))
@@ -61,27 +64,40 @@ def create_app(folder: Path, vendor: str) -> None:
 @functools.lru_cache(maxsize=100)
 def define_models(source: str) -> list[type[Model]]:
     """Return the models of a models.py in their order, and then the join tables."""
-    registered = apps.all_models["shop"]
-    installed = dict(registered)
-    registered.clear()
-    try:
+    with using_models([]):
         exec(source, {"__name__": "shop.models"})
-        return sorted(
-            registered.values(), key=lambda each: bool(each._meta.auto_created)
-        )
+        return sorted(_get_installed(), key=lambda each: bool(each._meta.auto_created))
+
+
+@contextmanager
+def using_models(models: Sequence[type[Model]]) -> Iterator[None]:
+    """Install other models for a time. A deletion only cascades to installed ones."""
+    installed = _get_installed()
+    _install(models)
+    try:
+        yield
     finally:
-        registered.clear()
-        registered.update(installed)
-        apps.clear_cache()
+        _install(installed)
+
+
+def _get_installed() -> list[type[Model]]:
+    return [model for app in APPS for model in apps.all_models[app].values()]
+
+
+def _install(models: Sequence[type[Model]]) -> None:
+    for app in APPS:
+        apps.all_models[app].clear()
+    for model in models:
+        apps.all_models[model._meta.app_label][str(model._meta.model_name)] = model
+    apps.clear_cache()
 
 
 class Project:
-    """The app "shop", whose code can be replaced, and its database."""
+    """The apps, whose code can be replaced, and their database."""
 
     def __init__(self, folder: Path, database: Database) -> None:
         self.database = database
-        self._app = folder / "shop"
-        self._migrations = self._app / "migrations"
+        self._folder = folder
         self._source = ""
 
     def check_out(self, source: str, files: Files) -> None:
@@ -89,20 +105,21 @@ class Project:
         if (source, files) == (self._source, self.read_files()):
             return
         self._source = source
-        (self._app / "models.py").write_text(source)
-        models = {str(each._meta.model_name): each for each in define_models(source)}
-        apps.all_models["shop"].clear()
-        apps.all_models["shop"].update(models)
-        apps.clear_cache()
-        shutil.rmtree(self._migrations)
-        self._migrations.mkdir()
-        for name, text in {"__init__.py": "", **files}.items():
-            (self._migrations / name).write_text(text)
+        (self._folder / "shop" / "models.py").write_text(source)
+        _install(define_models(source))
+        for path in list(self._folder.glob("*/migrations/**/0*")):
+            path.unlink()
+        for key, text in files.items():
+            app, _, name = key.rpartition("/")
+            (self._folder / (app or "shop") / "migrations" / name).write_text(text)
 
     def read_files(self) -> Files:
         """Return the migrations in their order."""
-        paths = sorted(self._migrations.glob("0*.py"))
-        return {path.name: path.read_text() for path in paths}
+        return {
+            f"{app}/{path.name}".removeprefix("shop/"): path.read_text()
+            for app in APPS
+            for path in sorted((self._folder / app / "migrations").glob("0*.py"))
+        }
 
     def run_syzygy(self, name: str, *arguments: str) -> Report:
         """Run Syzygy's command, which explains its errors as at the command line."""
@@ -138,10 +155,11 @@ class Project:
 
 def forget_migrations() -> None:
     """Make Python import the migration files anew."""
-    package = sys.modules.get("shop.migrations")
-    for name in list(vars(package) if package else []):
-        if name[0].isdigit():
-            delattr(package, name)
-            sys.modules.pop(f"shop.migrations.{name}", None)
+    for app in APPS:
+        package = sys.modules.get(f"{app}.migrations")
+        for name in list(vars(package) if package else []):
+            if name[0].isdigit():
+                delattr(package, name)
+                sys.modules.pop(f"{app}.migrations.{name}", None)
     importlib.invalidate_caches()
     linecache.clearcache()

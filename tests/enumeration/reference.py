@@ -7,6 +7,8 @@ from unittest import mock
 
 from django.db import migrations
 
+from tests.enumeration.actions import Trial, Trials
+from tests.enumeration.coexistence import Baseline
 from tests.enumeration.deployment import Deployment, Run
 from tests.enumeration.project import Project
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row, get_ordinary_value
@@ -58,13 +60,32 @@ class Reference:
             "RemoveField" in text for text in rollout.files.values()
         )
         self.migrate = cache(self._migrate)
+        self._baseline: Baseline | None = None
         self.revert = cache(self._revert)
 
     def _migrate(self, rows: Sequence[Row]) -> Run:
         """Apply all migrations to tables with these rows."""
         self._deployment.begin(rows)
+        if rows != ALL_ROWS:
+            return self._apply()
+        # The tables are at hand now, and creating them again would take longer.
+        before = self._deployment.try_old_release()
+        run = self._apply()
+        after = Trials(Trial(), Trial())
+        if run.has_succeeded:
+            after = self._deployment.try_both_releases()
+        self._baseline = Baseline(before, after)
+        return run
+
+    def _apply(self) -> Run:
         with using_plain_operations():
             return self._deployment.migrate_with_django()
+
+    def get_baseline(self) -> Baseline:
+        """Return what the releases can do before and after all migrations."""
+        self.migrate(ALL_ROWS)
+        assert self._baseline
+        return self._baseline
 
     def _revert(self, new_rows: Sequence[Row]) -> Run | None:
         """Migrate, insert and revert. Return ``None`` if Django can't even migrate."""
@@ -75,6 +96,24 @@ class Reference:
             self._deployment.insert(row)
         target = self._deployment.rollout.last_deployed
         return self._deployment.migrate_with_django("shop", target)
+
+    def can_apply(self) -> bool:
+        """Return whether the files of all releases work, at least without rows."""
+        project, earlier = self._deployment.project, self._deployment.rollout.earlier
+        if earlier and not Reference(project, earlier).migrate(()).has_succeeded:
+            return False
+        return self.migrate(ALL_ROWS).has_succeeded or self.migrate(()).has_succeeded
+
+    def can_redo(self) -> bool:
+        """Return whether both releases can be applied, reverted and applied again."""
+        deployment = self._deployment
+        assert deployment.rollout.earlier
+        target = deployment.rollout.earlier.last_deployed
+        deployment.begin(FIRST_ROWS)
+        return all(
+            deployment.migrate_with_django(*arguments).has_succeeded
+            for arguments in ([], ["shop", target], [])
+        )
 
     def can_insert(self) -> bool:
         """Return whether the new release can insert after all migrations."""

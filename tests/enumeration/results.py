@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from typing import Self
@@ -23,8 +24,13 @@ class Kind(StrEnum):
     UNDO_LOSES_NEW = "an undo loses values of the new release, unannounced"
     UNDO_SCHEMA = "another schema after an undo"
     UNDO_STOPS = "an undo stops, and Django doesn't"
+    REDO_STOPS = "migrate stops after an undo, and Django doesn't"
     OLD_RELEASE = "the old release can't insert"
     NEW_RELEASE = "the new release can't insert"
+    OLD_ACTION = "the old release can't do what it could before"
+    NEW_ACTION = "the new release can't do what it can with Django"
+    INVALID_ROW = "a forbidden row gets in"
+    UNTRUE_WARNING = "a warning is untrue"
     BROKEN = "the enumeration itself has failed"
     # These are no faults, because Django's reverse stops at the same rows.
     UNDO_STOPS_AT_NEW_ROWS = "an undo stops until the new release's rows are deleted"
@@ -39,6 +45,10 @@ class Kind(StrEnum):
             Kind.UNDO_STOPS_LIKE_DJANGO,
             Kind.NOT_RESTORED,
         }
+
+
+# A kind of finding, and its details. Without details, there is nothing to object to.
+Objections = Iterator[tuple[Kind, list[str]]]
 
 
 @dataclass(frozen=True)
@@ -85,6 +95,8 @@ class Result:
     # What happened that is only counted, such as "Django fails".
     events: list[str] = field(default_factory=list)
     findings: list[Finding] = field(default_factory=list)
+    # The error of --pre-deploy, if it refuses files that serve both releases in Django.
+    refusal: str = ""
 
     def dump(self) -> str:
         """Return the result as one line of JSON."""

@@ -1,4 +1,4 @@
-"""The rows that the releases insert."""
+"""The rows that the releases insert and update."""
 
 import datetime as dt
 from collections.abc import Sequence
@@ -8,7 +8,7 @@ from typing import Any
 from uuid import UUID
 
 from django.db import DatabaseError, connection, transaction
-from django.db.models import AutoField, Model
+from django.db.models import AutoField, Model, QuerySet
 
 from tests.enumeration.databases import Cell
 
@@ -19,10 +19,13 @@ FIRST_NUMBERS = {
     "Book": 100,
     "Novel": 100,
     "Review": 200,
+    "Critique": 200,
     "Loan": 300,
     "Ebook": 400,
     "Link": 500,
 }
+# What the old release writes to the second book while it inserts its last row.
+UPDATED_VALUE = 3
 
 LARGEST_VALUES = {
     "BigAutoField": 2**63 - 1,
@@ -96,27 +99,69 @@ def insert_authors() -> None:
 
 
 def insert(models: Sequence[type[Model]], row: Row) -> str:
-    """Insert a row in each table of a release, or in none. Return the error, if any."""
+    """Insert a row in each table of a release, or in none. Return the error, if any.
+
+    With its last row, the old release also updates an existing one.
+    """
     try:
         with transaction.atomic():
             book = None
             for model in filter(_gets_rows, models):
-                instance = model(**_get_values(model, row, book))
+                instance = model(**get_values(model, row, book))
                 instance.save_base(force_insert=True)
                 book = book or instance
             if book:
                 _insert_links(book, row)
+            if book and row is Row.OLD:
+                _update_second_book(type(book), models)
     except DatabaseError as error:
-        return " ".join(f"{type(error).__name__}: {error}".split())
+        return describe_error(error)
     return ""
 
 
+def describe_error(error: Exception) -> str:
+    """Return an error as one line."""
+    return " ".join(f"{type(error).__name__}: {error}".split())
+
+
+def find_book(models: Sequence[type[Model]]) -> type[Model] | None:
+    """Return the model ``Book`` under any name, if a release has it."""
+    return next(filter(_gets_rows, models), None)
+
+
+def select(model: type[Model], row: Row) -> QuerySet[Any]:
+    """Return a query for one row of a model."""
+    return model._base_manager.filter(n=FIRST_NUMBERS[model.__name__] + row)
+
+
+def get_data_fields(model: type[Model]) -> list[Any]:
+    """Return the fields that a release can change without making it another row."""
+    options: Any = model._meta
+    return [
+        field
+        for field in options.concrete_fields
+        if field.name not in {"n", "size", "_order"}
+        and not (field.auto_created or field.generated or field in options.pk_fields)
+    ]
+
+
+def _update_second_book(book: type[Model], models: Sequence[type[Model]]) -> None:
+    fields: list[Any] = [each for model in models for each in model._meta.local_fields]
+    targets = [field.target_field for field in fields if field.is_relation]
+    values = {
+        field.attname: get_ordinary_value(field, UPDATED_VALUE)
+        for field in get_data_fields(book)
+        if field not in targets
+    }
+    select(book, Row.SECOND).update(**values)
+
+
 def _insert_links(book: Model, row: Row) -> None:
-    """Insert a row in each join table that has no model in models.py."""
+    """Insert a row in each join table that has no column n."""
     field: Any
     for field in book._meta.many_to_many:
         through = field.remote_field.through
-        if through._meta.auto_created:
+        if not _gets_rows(through):
             link = through(id=FIRST_NUMBERS["Link"] + row, author_id=int(row))
             setattr(link, field.m2m_column_name(), book.pk)
             link.save_base(force_insert=True)
@@ -126,7 +171,7 @@ def _gets_rows(model: type[Model]) -> bool:
     return model.__name__ in FIRST_NUMBERS and not model._meta.proxy
 
 
-def _get_values(model: type[Model], row: Row, book: Model | None) -> dict[str, object]:
+def get_values(model: type[Model], row: Row, book: Model | None) -> dict[str, object]:
     values: dict[str, object] = {}
     field: Any
     for field in model._meta.concrete_fields:

@@ -1,11 +1,13 @@
 """The end of the output of a run."""
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 
 from tests.enumeration.cases import Case, Family
 from tests.enumeration.expected import find_faults, find_reason
 from tests.enumeration.results import Finding, Kind, Result
+from tests.support.diagnostics import find_diagnostics
 
 EXAMPLES = 4
 
@@ -50,16 +52,40 @@ def _group(findings: list[tuple[str, Finding]]) -> Iterator[str]:
             yield f"          {name}, {by_name[name].place}"
 
 
+def list_refusals(results: Sequence[Result]) -> Iterator[str]:
+    """Yield the refused cases in which both releases work with Django, by reason."""
+    groups = defaultdict(list)
+    for result in results:
+        for reason in _read_reasons(result.refusal):
+            groups[reason].append(result.name)
+    yield "\nRefused, although both releases work with Django:"
+    for reason, names in sorted(groups.items()):
+        yield f"{len(names):5} x {reason}"
+        for name in sorted(names):
+            yield f"          {name}"
+
+
+def _read_reasons(refusal: str) -> set[str]:
+    """Return each error of a refusal as one line, without its place and its advice."""
+    reasons = set()
+    for error in find_diagnostics(refusal, "error") or filter(None, [refusal]):
+        problem, _, _ = error.partition("help: ")
+        without_places = re.sub(r"--> .*", "", problem)
+        without_names = re.sub(r"(\w+\.)?\d{4}_\w+", "_", without_places)
+        reasons.add(" ".join(without_names.split()))
+    return reasons
+
+
 def _get_reasons(result: Result) -> set[str]:
     reasons = [find_reason(result, finding) for finding in result.findings]
     return {reason for reason in reasons if reason}
 
 
 def _count_by_family(cases: Sequence[Case], results: Sequence[Result]) -> Iterator[str]:
-    yield f"{'Family':10} {'Selected':>8} {'Run':>8} {'Faulty':>8}"
+    yield f"{'Family':11} {'Selected':>8} {'Run':>8} {'Faulty':>8}"
     for family in Family:
         selected = sum(case.family is family for case in cases)
         run = [result for result in results if result.name.startswith(f"{family}/")]
         faulty = sum(bool(find_faults(result)) for result in run)
         if selected:
-            yield f"{family:10} {selected:8} {len(run):8} {faulty:8}"
+            yield f"{family:11} {selected:8} {len(run):8} {faulty:8}"

@@ -1,6 +1,7 @@
 """The migration files of a case, from Django's ``makemigrations`` or from Syzygy's."""
 
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 from unittest import mock
@@ -8,14 +9,16 @@ from unittest import mock
 from django.apps import apps
 from django.core.management.commands import makemigrations
 from django.db import DEFAULT_DB_ALIAS
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.questioner import NonInteractiveMigrationQuestioner
 from django.db.models import NOT_PROVIDED
 
 from tests.enumeration.alphabet import NOTHING, UNMANAGED
 from tests.enumeration.cases import Case, Family, Writer
-from tests.enumeration.design import Design, add_argument, render
-from tests.enumeration.project import Files, Project
+from tests.enumeration.design import Design, add_argument, render, render_state
+from tests.enumeration.project import Files, Project, forget_migrations
 from tests.enumeration.rows import get_ordinary_value
+from tests.enumeration.scripts import Release
 from tests.simulator.commands import Report, Status
 
 ONE_OFF_DEFAULT = 14
@@ -32,6 +35,8 @@ class Rollout:
     old_files: Files
     new_source: str
     files: Files
+    # The rollout of the old release, if the case has two.
+    earlier: "Rollout | None" = None
 
     @property
     def last_deployed(self) -> str:
@@ -83,6 +88,8 @@ class Writers:
             managed = {**first, "managed": NOTHING}
             _, old_files = self._write_once(Writer.DJANGO, managed, old_files)
         old_source, old_files = self._write_once(Writer.DJANGO, first, old_files)
+        if case.releases:
+            return self._write_by_hand(old_source, old_files, case.releases)
         files = old_files
         for design in later:
             new_source, files = self._write_once(writer, design, files)
@@ -91,6 +98,27 @@ class Writers:
             return _separate(rollout, "state")
         if case.family is Family.DATABASE:
             return replace(_separate(rollout, "database"), new_source=old_source)
+        return rollout
+
+    def _write_by_hand(
+        self, source: str, files: Files, releases: Sequence[Release]
+    ) -> Rollout:
+        """Return the last rollout. The models of a release are those of its files."""
+        rollout = None
+        leaves = {"shop": max(files).removesuffix(".py")}
+        for release in releases:
+            new_files = dict(files)
+            for file in release:
+                name = f"{len(new_files) + 1:04}_{file.name}"
+                key = f"{file.app}/{name}.py".removeprefix("shop/")
+                new_files[key] = file.render(list(leaves.items()))
+                leaves[file.app] = name
+            self.project.check_out(source, new_files)
+            forget_migrations()
+            new_source = render_state(MigrationLoader(None).project_state())
+            rollout = Rollout(source, files, new_source, new_files, earlier=rollout)
+            source, files = new_source, new_files
+        assert rollout
         return rollout
 
     def _write_once(
