@@ -7,6 +7,8 @@ import django
 from tests.enumeration.design import Part
 
 TO_AUTHOR = "'shop.Author', CASCADE, related_name='+'"
+# The answer if makemigrations asks for the value of the existing rows.
+ONE_OFF_DEFAULT = 14
 
 # The definitions of a field. Each one is changed into each other one.
 FIELDS = {

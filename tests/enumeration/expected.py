@@ -3,6 +3,7 @@
 import re
 from dataclasses import dataclass
 
+from tests.enumeration.alphabet import FIELDS, ONE_OFF_DEFAULT
 from tests.enumeration.results import Finding, Kind, Result
 
 
@@ -61,18 +62,46 @@ OWN_INDEX_BETWEEN = (
     r"\nlacks (?P<second>.* KEY `\w+)_fk_\w+(?P<second_key>` .*)"
     rf"\nhas (?P=first)(?P=first_key)\n{OWN_INDEX}\nhas (?P=second)(?P=second_key)"
 )
+# How a row shows each default of the alphabet.
+DEFAULTS = {
+    "11": "11",
+    "'11'": "11",
+    "12": "12",
+    "'12'": "12",
+    "get_default": "13",
+    "False": "0|false",
+    "dict": r"\{\}",
+    "timezone.now": THIS_CENTURY,
+    "uuid.uuid4": "random",
+}
+
+
+def _get_default(field: str) -> str:
+    """Return a pattern for the value of a field in a row that doesn't mention it."""
+    if default := re.search(r"default=([^,)]+)", field):
+        return DEFAULTS[default[1]]
+    if "null=True" in field:
+        return "NULL"
+    one_off = rf"{ONE_OFF_DEFAULT}(\.0+)?"
+    return f"{one_off}|" if "blank=True" in field else one_off
+
 
 EXPECTED = [
-    Expected(
-        reason="The old release doesn't know the field, and its row gets a default.",
-        page="rare-cases.rst",
-        sentence=(
-            "If one rollout adds a field and then alters it, a row that the old "
-            "release inserts in the meantime can get the default of the altered field."
-        ),
-        kinds={Kind.OLD_ROW},
-        cases="add/.*",
-        details=rf"{OLD_VALUE} is (?!missing).*, not (?!missing).*",
+    *(
+        Expected(
+            reason="The old release's row gets the default of a new field's last form.",
+            page="rare-cases.rst",
+            sentence=(
+                "If one rollout adds a field and then alters it, a row that the old "
+                "release inserts in the meantime can get the default of the altered "
+                "field."
+            ),
+            kinds={Kind.OLD_ROW},
+            cases=rf"add/\w+/\w+>{name}",
+            details=rf"{OLD_VALUE} is '?({_get_default(field)})'?, not (?!missing).*",
+        )
+        for name, field in FIELDS.items()
+        if field
     ),
     Expected(
         reason="The first type can't store the default that the old release's row has.",
@@ -122,7 +151,7 @@ EXPECTED = [
             "During the rollout, the database rejects a write whose value can't be "
             "converted, with the same error."
         ),
-        kinds={Kind.NEW_RELEASE},
+        kinds={Kind.NEW_RELEASE, Kind.NEW_ACTION},
         cases=r"pair/syzygy/(bool|date|datetime|uuid\w*)>(char|text)\w*",
         details=r".*(invalid input syntax|Incorrect date\w* value).*",
     ),

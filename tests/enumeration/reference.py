@@ -8,11 +8,12 @@ from unittest import mock
 from django.db import migrations
 
 from tests.enumeration.actions import Trial, Trials
+from tests.enumeration.alphabet import ONE_OFF_DEFAULT
 from tests.enumeration.coexistence import Baseline
 from tests.enumeration.deployment import Deployment, Run
 from tests.enumeration.project import Project
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row, get_ordinary_value
-from tests.enumeration.writers import ONE_OFF_DEFAULT, Rollout
+from tests.enumeration.writers import Rollout
 from tests.simulator import plain_operations
 
 

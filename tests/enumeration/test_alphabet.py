@@ -12,7 +12,7 @@ from django.db.migrations import operations
 from tests.enumeration import excluded
 from tests.enumeration.cases import Family, get_cases
 from tests.enumeration.design import render
-from tests.enumeration.expected import EXPECTED, Expected
+from tests.enumeration.expected import EXPECTED
 from tests.enumeration.results import Kind
 from tests.enumeration.test_enumeration import EXAMPLES_OF_OPERATIONS, read_regressions
 from tests.support import ROOT
@@ -85,8 +85,9 @@ def test_regressions_are_cases(names: list[str]) -> None:
     assert regressions <= set(names)
 
 
-@pytest.mark.parametrize("expected", EXPECTED, ids=lambda expected: expected.reason)
-def test_expected_difference_is_in_the_manual(expected: Expected) -> None:
+@pytest.mark.parametrize("reason", dict.fromkeys(each.reason for each in EXPECTED))
+def test_expected_difference_is_in_the_manual(reason: str) -> None:
+    expected = next(each for each in EXPECTED if each.reason == reason)
     page = (ROOT / "docs" / expected.page).read_text()
     assert expected.sentence in " ".join(page.split())
 

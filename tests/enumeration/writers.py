@@ -13,7 +13,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.questioner import NonInteractiveMigrationQuestioner
 from django.db.models import NOT_PROVIDED
 
-from tests.enumeration.alphabet import NOTHING, UNMANAGED
+from tests.enumeration.alphabet import NOTHING, ONE_OFF_DEFAULT, UNMANAGED
 from tests.enumeration.cases import Case, Family, Writer
 from tests.enumeration.design import Design, add_argument, render, render_state
 from tests.enumeration.project import Files, Project, forget_migrations
@@ -21,7 +21,6 @@ from tests.enumeration.rows import get_ordinary_value
 from tests.enumeration.scripts import Release
 from tests.simulator.commands import Report, Status
 
-ONE_OFF_DEFAULT = 14
 SEPARATION = """\
     operations = [migrations.SeparateDatabaseAndState({side}_operations=operations)]
 """
