@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from tests.enumeration import habits
+from tests.enumeration import habits, renames
 from tests.enumeration.alphabet import (
     FIELD_CHANGES,
     FIELDS,
@@ -39,6 +39,8 @@ class Family(StrEnum):
     MODEL = auto()
     # What teams write by hand to deploy without downtime.
     HANDWRITTEN = auto()
+    # The model or the field is renamed, and keeps its name in the database.
+    RENAMED = auto()
 
 
 class Writer(StrEnum):
@@ -75,7 +77,7 @@ class Case:
 # The name of a change, and its designs.
 Changes = Iterator[tuple[str, list[Design]]]
 
-_SCRIPTS = {Family.HANDWRITTEN: habits.get_scripts}
+_SCRIPTS = {Family.HANDWRITTEN: habits.get_scripts, Family.RENAMED: renames.get_scripts}
 
 
 def get_cases() -> list[Case]:

@@ -3,7 +3,7 @@
 import json
 import logging
 from collections.abc import Callable, Hashable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.db import transaction
 from django.db.migrations.executor import MigrationExecutor
@@ -172,7 +172,11 @@ class Deployment:
 
     def check_migrations(self) -> Report:
         """Run Syzygy's ``check_migrations``."""
-        return self.project.run_syzygy("check_migrations")
+        report = self.project.run_syzygy("check_migrations")
+        if report.error == "SystemExit: 1":  # It has found an error in a migration.
+            return replace(report, status=Status.DECLINED)
+        assert report.status is Status.SUCCEEDED, report.error
+        return report
 
     def plans_to_destroy_data(self, *arguments: str) -> bool:
         """Return whether the plan of a ``migrate`` says that it destroys data."""

@@ -2,12 +2,14 @@
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum, auto
+from functools import partial
 
 from syzygy.database.backends import base
+from tests.enumeration import renames, twins
 from tests.enumeration.actions import Trials
-from tests.enumeration.cases import Case, Writer, scramble
+from tests.enumeration.cases import Case, Family, Writer, scramble
 from tests.enumeration.coexistence import judge_warnings
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.deployment import Checkpoint, Deployment, Run
@@ -15,7 +17,7 @@ from tests.enumeration.oracles import Oracles, Undo, is_clean_refusal
 from tests.enumeration.reference import Reference
 from tests.enumeration.results import Finding, Kind, Objections, Result
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, NEW_ROWS, Row
-from tests.enumeration.writers import NotWritten, Writers
+from tests.enumeration.writers import NotWritten, Rollout, Writers
 from tests.simulator.commands import Status
 
 logger = logging.getLogger(__name__)
@@ -23,6 +25,9 @@ logger = logging.getLogger(__name__)
 LARGE_TABLE_BYTES = base.LARGE_TABLE_BYTES
 UNDO_AT_ONCE = [["--undo"]]
 UNDO_IN_STAGES = [["--pre-deploy", "--undo"], ["--undo"]]
+
+# Up to six cases have the same twin. The key is its name and the pipeline.
+_twin_outcomes: dict[tuple[str, str], list[twins.Outcome]] = {}
 
 
 class Tables(StrEnum):
@@ -52,6 +57,9 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
     """Write the files of a case, take them through all pipelines, and fill a result."""
     project = writers.project
     project.database.reset()
+    if case.family is Family.RENAMED:
+        _play_twins(case, writers, setting, result)
+        return
     try:
         original = writers.write(case, Writer.DJANGO)
     except NotWritten:
@@ -68,10 +76,7 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
     if case.writer is Writer.SYZYGY and rollout == original:
         result.events.append("Syzygy writes the same files as Django.")
         return
-    logger.info("\n# The old models.py\n%s", rollout.old_source.rstrip())
-    logger.info("\n# The new models.py\n%s", rollout.new_source.rstrip())
-    for name, text in rollout.files.items():
-        logger.info("\n# %s\n%s", name, text[text.index("    operations") :].rstrip())
+    _log_files(rollout)
     django = Reference(project, rollout)
     if case.releases and not django.can_apply():
         result.events.append("Django can't apply the files on this database.")
@@ -86,6 +91,48 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
         pipelines.run_check()
     if rollout.earlier and setting.has_undos:
         pipelines.run_redo()
+
+
+def _play_twins(case: Case, writers: Writers, setting: Setting, result: Result) -> None:
+    """Compare a case with the same one without its rename, instead of with Django."""
+    twin_name, script = renames.write_twin(case.change)
+    twin = writers.write(replace(case, releases=script.releases), case.writer)
+    rollout = writers.write(case, case.writer)
+    _log_files(rollout)
+    pipelines = {
+        "check": twins.take_check,
+        "plain": twins.take_plain,
+        "staged": partial(twins.take_staged, has_undo=setting.has_undos),
+    }
+    for pipeline, take in pipelines.items():
+        has_large_tables = _enter(pipeline, setting, twin_name)
+        key = twin_name, pipeline
+        if key not in _twin_outcomes:
+            logger.info("\n---- Without the rename")
+            _twin_outcomes[key] = list(take(Deployment(writers.project, twin)))
+        logger.info("\n---- With the rename")
+        actual = take(Deployment(writers.project, rollout))
+        result.findings += [
+            Finding(pipeline, kind, details, has_large_tables)
+            for kind, details in twins.judge_twins(_twin_outcomes[key], actual)
+        ]
+
+
+def _log_files(rollout: Rollout) -> None:
+    logger.info("\n# The old models.py\n%s", rollout.old_source.rstrip())
+    logger.info("\n# The new models.py\n%s", rollout.new_source.rstrip())
+    for name, text in rollout.files.items():
+        logger.info("\n# %s\n%s", name, text[text.index("    operations") :].rstrip())
+
+
+def _enter(pipeline: str, setting: Setting, case_name: str) -> bool:
+    """Set the size of the tables for a pipeline. Return whether they count as large."""
+    logger.info("\n======== The pipeline %s", pipeline)
+    has_large_tables = setting.tables is Tables.LARGE
+    if setting.tables is Tables.MIXED:
+        has_large_tables = scramble(f"{case_name} {pipeline}") % 2 == 1
+    base.LARGE_TABLE_BYTES = -1 if has_large_tables else LARGE_TABLE_BYTES
+    return has_large_tables
 
 
 class Pipelines:
@@ -223,12 +270,7 @@ class Pipelines:
         self._add("redo", self.oracles.judge_redo(run))
 
     def _enter(self, pipeline: str) -> None:
-        """Set the size of the tables for a pipeline."""
-        logger.info("\n======== The pipeline %s", pipeline)
-        self._has_large_tables = self.setting.tables is Tables.LARGE
-        if self.setting.tables is Tables.MIXED:
-            self._has_large_tables = scramble(f"{self.result.name} {pipeline}") % 2 == 1
-        base.LARGE_TABLE_BYTES = -1 if self._has_large_tables else LARGE_TABLE_BYTES
+        self._has_large_tables = _enter(pipeline, self.setting, self.result.name)
 
     def _pre_deploy(self) -> Run:
         """Begin anew, and run ``--pre-deploy``, or restore what it has left before."""

@@ -124,20 +124,22 @@ class Project:
     def run_syzygy(self, name: str, *arguments: str) -> Report:
         """Run Syzygy's command, which explains its errors as at the command line."""
         logger.info("\n$ %s %s", name, " ".join(arguments))
-        return self._run(name, arguments, short_errors=True)
+        if name == "check_migrations":
+            return self._run(name, arguments)
+        return self._run(name, arguments, interactive=False, short_errors=True)
 
     def run_django(self, name: str, *arguments: str) -> Report:
         """Run the command of plain Django."""
         logger.info("\n$ %s %s  # Plain Django", name, " ".join(arguments))
         module = importlib.import_module(f"django.core.management.commands.{name}")
-        return self._run(module.Command(), arguments)
+        return self._run(module.Command(), arguments, interactive=False)
 
     def _run(
         self, command: str | BaseCommand, arguments: tuple[str, ...], **options: Any
     ) -> Report:
         forget_migrations()
         output = io.StringIO()
-        options.update(interactive=False, stderr=output)
+        options.update(stderr=output)
         try:
             with redirect_stdout(output), redirect_stderr(output):
                 call_command(command, *arguments, stdout=output, **options)

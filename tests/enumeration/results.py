@@ -31,6 +31,8 @@ class Kind(StrEnum):
     NEW_ACTION = "the new release can't do what it can with Django"
     INVALID_ROW = "a forbidden row gets in"
     UNTRUE_WARNING = "a warning is untrue"
+    RENAME_CHANGES_VERDICT = "a harmless rename changes a verdict"
+    RENAME_CHANGES_TABLES = "a harmless rename changes the schema or the rows"
     BROKEN = "the enumeration itself has failed"
     # These are no faults, because Django's reverse stops at the same rows.
     UNDO_STOPS_AT_NEW_ROWS = "an undo stops until the new release's rows are deleted"
