@@ -54,6 +54,13 @@ class Trial:
     errors: dict[Action, str] = field(default_factory=dict)
     # The doubtful writes that have failed because of a constraint.
     rejected: set[Action] = field(default_factory=set)
+    # The writes that the release's own fields forbid, whatever the tables allow.
+    invalid: set[Action] = field(default_factory=set)
+
+    @property
+    def needed(self) -> set[Action]:
+        """The actions that work, and on which the release may rely."""
+        return self.working - self.invalid
 
 
 class Trials(NamedTuple):
@@ -65,7 +72,8 @@ class Trials(NamedTuple):
 
 def try_actions(models: Sequence[type[Model]]) -> Trial:
     """Try each action with the models of a release, which have to be installed."""
-    trial = Trial()
+    book = rows.find_book(models)
+    trial = Trial(invalid=set(_find_invalid(book) if book else []))
     for action, perform in _get_actions(models):
         if action.verb is Verb.INSERT_TWICE and Action(Verb.INSERT) in trial.errors:
             continue
@@ -105,6 +113,17 @@ def _get_actions(
         if each.is_relation or each.get_internal_type().endswith("IntegerField"):
             set_negative = partial(first.update, **{each.attname: NEGATIVE})
             yield Action(Verb.SET_NEGATIVE, each.column), set_negative
+
+
+def _find_invalid(book: type[Model]) -> Iterator[Action]:
+    for each in rows.get_data_fields(book):
+        if each.unique:
+            yield Action(Verb.INSERT_TWICE)
+        if not each.null:
+            yield Action(Verb.SET_NULL, each.column)
+        is_positive = each.get_internal_type().startswith("Positive")
+        if is_positive or (each.is_relation and each.db_constraint):
+            yield Action(Verb.SET_NEGATIVE, each.column)
 
 
 def _insert(model: type[Model], count: int) -> None:

@@ -55,7 +55,7 @@ class Baseline:
     @property
     def keeps_old_release(self) -> bool:
         """Whether Django's schema takes nothing away from the old release."""
-        return self.before.working <= self.after.old.working
+        return self.before.needed <= self.after.old.working
 
     @property
     def serves_both(self) -> bool:
@@ -68,11 +68,11 @@ class Baseline:
         announced = find_announced(output)
         for action, error in trials.old.errors.items():
             harm = _get_harm(action, Harm.OLD_DELETION_FAILS)
-            if action in self.before.working and harm not in announced:
+            if action in self.before.needed and harm not in announced:
                 yield Kind.OLD_ACTION, [f"It can't {action}: {error}"]
         for action, error in trials.new.errors.items():
             harm = _get_harm(action, Harm.NEW_DELETION_FAILS)
-            if action in self.after.new.working and harm not in announced:
+            if action in self.after.new.needed and harm not in announced:
                 yield Kind.NEW_ACTION, [f"It can't {action}: {error}"]
         if Harm.INVALID_ROWS not in announced:
             yield Kind.INVALID_ROW, sorted(self._find_invalid_writes(trials))

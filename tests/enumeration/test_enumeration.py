@@ -19,8 +19,14 @@ REGRESSIONS = ROOT / "tests" / "enumeration" / "regressions.txt"
 SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
 # Without --all-examples, only so many cases run.
 FEW = 3
-# The other families still have faults. CI plays only the examples of them below.
-SAMPLED_FAMILIES = "pair,add,remove,back,state,database,reference,model"
+# The sample leaves out the cases that still have faults. Of the two families, CI plays
+# only the examples below. In the pair, the old column rejects the new release's rows.
+OPEN_FAULTS = "handwritten/.*|renamed/.*|pair/syzygy/int_tablespace>decimal_wide"
+HANDWRITTEN_EXAMPLES = [
+    "handwritten/django/int>forget_later_drop>alone",
+    "handwritten/django/review>move>add_in_next",
+    "renamed/django/int_null>rename_model>int_default",
+]
 
 EXAMPLES_OF_OPERATIONS = {
     "AddConstraint": "model/django/together_to_unique",
@@ -92,7 +98,25 @@ def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
 @pytest.mark.parametrize("shard", [1, 2])
 def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
     count = SHARDS[VENDOR] if all_examples else 20_000 // FEW
-    enumerate_cases(f"--shard={shard}/{count}", f"--family={SAMPLED_FAMILIES}")
+    enumerate_cases(f"--shard={shard}/{count}", f"--only=(?!(?:{OPEN_FAULTS})$).*")
+
+
+@on_each_database
+def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
+    names = HANDWRITTEN_EXAMPLES if all_examples else HANDWRITTEN_EXAMPLES[:1]
+    output = enumerate_cases(only(names))
+    assert f"0 of {len(names)} cases have a fault" in output
+    assert "Django can't apply" not in output
+
+
+@only_on_sqlite
+def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
+    safe = "handwritten/django/int_null>forget_later_drop>add_before"
+    unsafe = "handwritten/django/int_null>drop_with_state>add_before"
+    output = enumerate_cases(only([safe, unsafe]), "--refusals", "--no-undos")
+    assert "In 2: --pre-deploy refuses." in output
+    assert safe in output
+    assert unsafe not in output
 
 
 @only_on_sqlite
