@@ -152,7 +152,7 @@ def _remove_field(field: str) -> Habits:
     add_successor = write_field_operation("AddField", "book", successor)
     recall = in_state(write_field_operation("AddField", "book", field))
     forget = in_state(REMOVE_FIELD)
-    habits = {
+    habits: Habits = {
         **_forget_and_drop(REMOVE_FIELD, drop),
         "take_over": _at_once(in_state(REMOVE_FIELD, add_successor)),
         "forget_then_take_over": _in_two_files(forget, in_state(add_successor)),

@@ -1,7 +1,7 @@
 """The pipelines that each case takes. README.rst lists them."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
 from functools import partial
@@ -99,7 +99,7 @@ def _play_twins(case: Case, writers: Writers, setting: Setting, result: Result) 
     twin = writers.write(replace(case, releases=script.releases), case.writer)
     rollout = writers.write(case, case.writer)
     _log_files(rollout)
-    pipelines = {
+    pipelines: dict[str, Callable[[Deployment], Iterator[twins.Outcome]]] = {
         "check": twins.take_check,
         "plain": twins.take_plain,
         "staged": partial(twins.take_staged, has_undo=setting.has_undos),
