@@ -40,7 +40,7 @@ THIS_CENTURY = r"'?20(?!01)\d\d-\d\d-\d\d[ \d:.+]*'?"
 REJECTED_VALUE = (
     r"(?s).*(constraint failed|invalid foreign key|invalid input syntax|violates "
     r"|contains null values|is violated by some row|Invalid use of NULL|Data truncated"
-    r"|Incorrect \w+ value|Invalid JSON|constraint fails).*"
+    r"|[Ii]ncorrect \w+ value|Invalid JSON|constraint fails).*"
 )
 # Django takes a field with another name for a new one, unless it is the same field.
 LOSES_COLUMN = r"(\w+>(absent|int_f_id|int_g)|(int_f_id|int_g)>\w+)"
