@@ -72,6 +72,8 @@ class Baseline:
                 yield Kind.OLD_ACTION, [f"It can't {action}: {error}"]
         for action, error in trials.new.errors.items():
             harm = _get_harm(action, Harm.NEW_DELETION_FAILS)
+            if action.verb in DELETIONS and action in self.before.errors:
+                continue  # The rollout that has forgotten the key has warned of this.
             if action in self.after.new.needed and harm not in announced:
                 yield Kind.NEW_ACTION, [f"It can't {action}: {error}"]
         if Harm.INVALID_ROWS not in announced:

@@ -9,6 +9,8 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
+from syzygy.analysis.columns import Names
+from syzygy.analysis.usage import find_taken_over
 from syzygy.constants import Stage
 from syzygy.database.backends import replicas
 from syzygy.migrate.planning import replaced_constraints, temporary
@@ -140,18 +142,22 @@ class PreDeployPlanner(Planner):
         yield from self.synchronizer.check_rows()
         if schedule.migration_plan:
             # The data migrations that run now may omit the columns that are about to be
-            # dropped.
-            yield from self._relax(schema)
+            # dropped. A column that they give to another field remains in use.
+            taken_over = find_taken_over(schedule.running, schema.models)
+            yield from self._relax(schema, taken_over)
 
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
-        yield from self._relax(schema)
+        yield from self._relax(schema, taken_over=set())
 
-    def _relax(self, schema: TransitionalSchema) -> Steps:
-        """Yield the steps after which both releases can write to all columns."""
+    def _relax(self, schema: TransitionalSchema, taken_over: Names) -> Steps:
+        """Yield the steps after which both releases can write to all other columns."""
         postponed = self._get_postponed()
-        kept = replaced_constraints.find_kept(self.history, self.schedule)
-        constrained = self.history.find_constrained_columns(postponed)
-        yield from temporary.relax(self.database, schema, postponed, kept, constrained)
+        exemptions = temporary.Exemptions(
+            kept=replaced_constraints.find_kept(self.history, self.schedule),
+            constrained=self.history.find_constrained_columns(postponed),
+            taken_over=taken_over,
+        )
+        yield from temporary.relax(self.database, schema, postponed, exemptions)
         keys = self.synchronizer.find_keys_to_backfill(schema)
         # The old release keeps inserting rows without these fields, so "--check" can't
         # wait for the last such row.

@@ -62,9 +62,7 @@ def find_discrepancy(
 
     field = get_field(model, element)
     if field.many_to_many:
-        if _count_join_table_keys(backend, field) > 1:
-            return "the join table has both foreign keys"
-        return None
+        return _compare_join_table(backend, field)
     column = backend.read_column(key.table, key.column)
     if column is None:
         return "the column doesn't exist"
@@ -134,12 +132,16 @@ def _has_foreign_key(backend: Backend, field: Field) -> bool:
     return False
 
 
-def _count_join_table_keys(backend: Backend, field: Field) -> int:
-    """Return the number of foreign keys in the join table of a many-to-many field."""
+def _compare_join_table(backend: Backend, field: Field) -> str | None:
+    """Return what contradicts that a many-to-many field has lost its foreign keys."""
     relation: Any = field.remote_field  # The stubs don't know the kind of relation.
-    table = _read_table(backend, relation.through)
-    constraints = table.constraints.values()
-    return sum(1 for constraint in constraints if constraint["foreign_key"])
+    options = relation.through._meta
+    if backend.read_column(options.db_table, options.pk.column) is None:
+        return "the join table doesn't exist"
+    constraints = _read_table(backend, relation.through).constraints.values()
+    if sum(1 for constraint in constraints if constraint["foreign_key"]) > 1:
+        return "the join table has both foreign keys"
+    return None
 
 
 def _is_narrower(backend: Backend, field: Field, definition: Definition) -> bool:
