@@ -96,6 +96,21 @@ def test_cast_that_gives_a_choice_is_written(
     assert column("b") == [value]
 
 
+@pytest.mark.parametrize("db_column", [None, "b"])
+@pytest.mark.parametrize("is_unique", [False, True])
+def test_type_is_changed_in_another_rollout_than_unique(
+    books: Books, is_unique: bool, db_column: str | None
+) -> None:
+    books.deploy("'', 1", a=models.IntegerField(unique=is_unique))
+    with pytest.raises(CommandError, match="the option unique in another"):
+        change_type(char(unique=not is_unique), db_column)
+    change_type(char(unique=is_unique))
+    roll_out()
+    change_type(char(unique=not is_unique))
+    roll_out()
+    assert column("b") == ["1"]
+
+
 def test_flag_becomes_a_choice_by_the_advised_conversion(books: Books) -> None:
     books.deploy("'', '1'", "'', '0'", a=models.BooleanField(default=False))
     state = models.Case(
