@@ -282,6 +282,60 @@ EXPECTED = [
         databases="MySQL|MariaDB",
         details=rf"(?:{RENAMED_INDEXES})\n{OWN_INDEX}|{OWN_INDEX_BETWEEN}",
     ),
+    Expected(
+        reason="A change is postponed behind a postponed rename.",
+        page="rare-cases.rst",
+        sentence="Later changes of the field are then postponed too.",
+        kinds={Kind.RENAME_CHANGES_VERDICT},
+        cases=r"renamed/django/\w+>(check|unique)>rename_model>int_null\w*",
+        details=r"migrate --pre-deploy, the applied files: none instead of int_null\w*",
+    ),
+    Expected(
+        reason="A rename is between a new unique constraint and its removal.",
+        page="rare-cases.rst",
+        sentence=(
+            "If one of them lifts a restriction that the postponed migration adds, the "
+            "rollout is refused."
+        ),
+        kinds={Kind.RENAME_CHANGES_VERDICT},
+        cases=r"renamed/django/int_default>int_unique>rename_\w+>int_\w+",
+        details=(
+            r".* the status: declined instead of succeeded\n"
+            r".* the errors: ambiguous-plan instead of none"
+            r"(\n.* the applied files: none instead of \w+)?"
+        ),
+    ),
+    Expected(
+        reason="The rows of a model aren't counted under its future name.",
+        page="rare-cases.rst",
+        sentence=(
+            "``migrate --pre-deploy`` doesn't count the existing rows of a model whose "
+            "rename is postponed."
+        ),
+        kinds={Kind.RENAME_CHANGES_VERDICT},
+        cases="renamed/django/int_null>(check|unique)>rename_model>int_unique",
+        details="migrate --pre-deploy, the warnings: none instead of one without .*",
+    ),
+    Expected(
+        reason="A rename is the previous file, so a plain migrate sees no new field.",
+        page="checks.rst",
+        sentence="A field is new if the same rollout or the previous file adds it.",
+        kinds={Kind.RENAME_CHANGES_VERDICT},
+        cases=r"renamed/django/absent>int_null_default>rename_\w+>backfill",
+        pipelines="plain",
+        details=r"(?s).* the errors: none instead of empty-backfill\n.*",
+    ),
+    Expected(
+        reason="A renamed column that allows NULL gets no temporary default.",
+        page="rare-cases.rst",
+        sentence=(
+            "If a rollout renames a field or its model, makes the field nullable and "
+            "removes it, the new release's rows get NULL instead of the former default."
+        ),
+        kinds={Kind.RENAME_CHANGES_TABLES},
+        cases=r"renamed/django/int_default>(.*>)?int_null\w*>(.*>)?absent",
+        details=rf"After migrate --pre-deploy:\nlacks {COLUMN}11.*\nhas {COLUMN}",
+    ),
 ]
 
 

@@ -19,9 +19,6 @@ REGRESSIONS = ROOT / "tests" / "enumeration" / "regressions.txt"
 SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}
 # Without --all-examples, only so many cases run.
 FEW = 3
-# The sample leaves out the cases that still have faults. Of the two families, CI plays
-# only the examples below. In the pair, the old column rejects the new release's rows.
-OPEN_FAULTS = "handwritten/.*|renamed/.*|pair/syzygy/int_tablespace>decimal_wide"
 HANDWRITTEN_EXAMPLES = [
     "handwritten/django/int>forget_later_drop>alone",
     "handwritten/django/review>move>add_in_next",
@@ -98,7 +95,7 @@ def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
 @pytest.mark.parametrize("shard", [1, 2])
 def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
     count = SHARDS[VENDOR] if all_examples else 20_000 // FEW
-    enumerate_cases(f"--shard={shard}/{count}", f"--only=(?!(?:{OPEN_FAULTS})$).*")
+    enumerate_cases(f"--shard={shard}/{count}")
 
 
 @on_each_database
