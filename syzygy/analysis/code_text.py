@@ -18,6 +18,16 @@ from django.db.models.expressions import Combinable
 # These aren't the fields "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
 _LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
+# The functions with which Python code can run SQL, or drop or rename something.
+_CHANGING_SCHEMA = {
+    "alter_db_table",
+    "alter_field",
+    "call_command",
+    "database_forwards",
+    "delete_model",
+    "execute",
+    "remove_field",
+}
 
 
 @dataclass
@@ -54,6 +64,21 @@ def read_names(function: object) -> set[str]:
     if isinstance(function, partial):
         function = function.func
     return {getattr(function, "__name__", ""), *text.names}
+
+
+def may_change_schema(function: object) -> bool:
+    """Return whether the code of a ``RunPython`` runs SQL, or uses a schema editor."""
+    return not _CHANGING_SCHEMA.isdisjoint(read_names(function))
+
+
+def read_words(operation: Operation) -> set[str]:
+    """Return the words in the arguments of an operation, in lower case.
+
+    That includes its SQL and its code, in both directions.
+    """
+    text = CodeText()
+    CodeReader(text).read([*vars(operation).values()])
+    return text.words
 
 
 class CodeReader:

@@ -127,6 +127,24 @@ def test_later_default_postpones_the_constraint(shop: Books) -> None:
     assert "0003" not in applied()
 
 
+def fill_refs(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.update(ref="1")
+
+
+@pytest.mark.parametrize(
+    "fill", [m.RunPython(fill_refs), m.RunSQL("UPDATE shop_book SET ref = '1'")]
+)
+def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
+    shop: Books, fill: Any
+) -> None:
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    shop.add(ADD_REF)
+    shop.add_pre_deploy(fill)
+    shop.add(ADD_PAIR)
+    migrate(PRE)
+    execute("UPDATE shop_book SET title = 'a'")
+
+
 def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
     shop.add(ADD_REF)
     shop.add_pre_deploy(m.RunSQL("SELECT id FROM missing", ""))

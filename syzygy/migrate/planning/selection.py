@@ -138,7 +138,7 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     loader = history.loader
     migrations = selection.migrations
     is_backward = selection.schedule.is_backward
-    begun = [] if is_backward else _find_begun(loader)
+    begun = [] if is_backward else find_begun(loader)
 
     def get_state() -> ProjectState:
         return history.get_state((migration, True) for migration in migrations)
@@ -166,7 +166,7 @@ def divide_by_stage(history: History, selection: Selection) -> Schedule:
     return schedule._replace(problems=[*schedule.problems, *squashes])
 
 
-def _find_begun(loader: Loader) -> list[Migration]:
+def find_begun(loader: Loader) -> list[Migration]:
     """Return the migrations that a failed ``migrate --pre-deploy`` has applied."""
     last = loader.journal.get_last()
     if last is None or last.status is not Status.EXPANDING:
