@@ -25,7 +25,8 @@ class Life:
     # model_names with its fields, and its own field name is "".
     model_names: dict[int, ModelKey]
     field_names: dict[int, str]
-    # The AddField or CreateModel. It is None for the fields of a CreateModel.
+    # The AddField or CreateModel. It is None for what has existed before the
+    # operations, and for the fields of a CreateModel.
     addition: OperationInfo | None = None
     # The RemoveField, or the DeleteModel of the model.
     removal: OperationInfo | None = None

@@ -418,7 +418,7 @@ def _place_constraint(
 def _separate_unique_constraints(
     judged_operations: list[JudgedOperation],
 ) -> list[list[JudgedOperation]]:
-    """Return files in which no post-deploy operation holds back a new field's key."""
+    """Return files in which nothing holds back a unique constraint on a new field."""
     constraints: list[JudgedOperation] = []
     others: list[JudgedOperation] = []
     for judged in judged_operations:

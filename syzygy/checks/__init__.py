@@ -20,8 +20,9 @@ About files
 About a whole rollout
     ``copies.py`` finds a copy of what is dropped, and ``third_party.py`` refuses it in
     files that the project can't edit. ``gaps.py`` and ``shared_keys.py`` are about
-    constraints, and ``foreign_keys.py`` about new keys. ``problems.py`` reports the
-    errors of the stage classifier, and ``risks.py`` what a project has accepted.
+    constraints, ``foreign_keys.py`` about new keys, and ``forgotten_keys.py`` about
+    those that leave only the state. ``problems.py`` reports the errors of the stage
+    classifier, and ``risks.py`` what a project has accepted.
 About rows
     ``conversions.py`` finds the values that a conversion loses, and ``missed_rows.py``
     the rows that a data migration has missed. ``rows_at_stake.py`` words the warnings

@@ -40,7 +40,7 @@ _DROP_EARLIER = (
 def report_forgotten_keys(
     subjects: Sequence[LintedOperation], loader: MigrationLoader
 ) -> Iterator[Finding]:
-    """Warn of each such key whose constraint holds while the new release runs."""
+    """Warn of each foreign key that leaves only the state, and keeps its constraint."""
     if not subjects:
         return
     rollout = _Rollout(subjects, loader)
@@ -78,7 +78,7 @@ class _Rollout:
         }
 
     def prevents_deletions(self, use: Use, subject: LintedOperation) -> bool:
-        """Return whether a field that ``subject`` forgets is such a key."""
+        """Return whether a field that ``subject`` forgets keeps its foreign key."""
         field = use.field
         if field is None or not has_constraint(field) or get_database_on_delete(field):
             return False

@@ -74,7 +74,7 @@ def _diagnose(lost: list[str]) -> Diagnostic:
     )
     return Diagnostic(
         Level.WARNING,
-        "A migration has connected a receiver to post_migrate that will never run.",
+        "A migration has connected a receiver to post_migrate that hasn't run.",
         reason="\n".join([explanation, *lost]),
         advice="When the command has succeeded, do the work of each receiver by hand, "
         "or add a migration that connects the receiver again.",

@@ -6,10 +6,7 @@ from typing import NamedTuple
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.fields import (
-    find_field,
-    has_through_model,
-)
+from syzygy.analysis.fields import find_field, has_through_model
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.analysis.usage import find_dropped_by_sql

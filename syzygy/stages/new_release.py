@@ -35,7 +35,7 @@ class NewRelease:
     lineage: Lineage = dataclasses.field(default_factory=Lineage)
     # The models and fields that only the new release has.
     added: list[Life] = dataclasses.field(default_factory=list)
-    # Each name that one of these has had.
+    # Each name that one of these has had. An old model or field may have had it too.
     models: set[ModelKey] = dataclasses.field(default_factory=set)
     fields: set[FieldKey] = dataclasses.field(default_factory=set)
     # The new fields that a post-deploy data migration of their app may backfill. Only

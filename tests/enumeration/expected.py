@@ -309,8 +309,8 @@ EXPECTED = [
         reason="The rows of a model aren't counted under its future name.",
         page="rare-cases.rst",
         sentence=(
-            "``migrate --pre-deploy`` doesn't count the existing rows of a model whose "
-            "rename is postponed."
+            "If the rename of a model is postponed, ``migrate --pre-deploy`` doesn't "
+            "warn of the rows that violate its later constraints."
         ),
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases="renamed/django/int_null>(check|unique)>rename_model>int_unique",
