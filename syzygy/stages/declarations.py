@@ -1,8 +1,11 @@
 """The stage that a project has declared for a migration."""
 
+from collections.abc import Iterable, Iterator
+
 from django.db.migrations import Migration
 
 from syzygy import conf
+from syzygy.analysis.operation_info import OperationInfo, analyze_migration
 from syzygy.constants import Stage
 from syzygy.stages.rules.verdicts import DECLARED, Verdict, refuse_unknown_stage
 
@@ -27,3 +30,15 @@ def is_declared_post_deploy(migration: Migration) -> bool:
     """Return whether the project has declared a migration to run after the rollout."""
     declared = find_declared(migration)
     return declared is not None and declared.stage is Stage.POST_DEPLOY
+
+
+def find_early_code(migrations: Iterable[Migration]) -> Iterator[OperationInfo]:
+    """Yield the data migrations that may run before the rollout."""
+    for migration in migrations:
+        declared = find_declared(migration)
+        if declared and declared.stage is Stage.POST_DEPLOY:
+            continue
+        for info in analyze_migration(migration):
+            # Without a declaration, a Backfill is post-deploy.
+            if info.is_about_rows and (declared or not info.is_instance("Backfill")):
+                yield info
