@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import Books, execute
+from tests.support.books import Books, execute, is_mariadb
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollout import BothReleases, migrate_quietly
@@ -238,6 +238,9 @@ def test_pre_deploy_leaves_nothing_to_do(
     project: Project, examples: Examples, change: str
 ) -> None:
     samples, make_old, make_new = CHANGES[change]
+    if change == "unique-with-null" and is_mariadb():
+        # Django loses the check of such a column, and a temporary change keeps it.
+        samples = [each for each in samples if not each.name.startswith("positive")]
     # On SQLite, the time grows with the square of the number of fields.
     samples = examples.choose(samples, count=6)
     old_fields = {sample.name: make_old(sample) for sample in samples}

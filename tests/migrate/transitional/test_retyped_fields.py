@@ -246,7 +246,7 @@ def test_plain_command_reverts_a_required_field(
 ) -> None:
     books.deploy("'x', 7", "'y', 8", a=IntegerField(**options))
     before = schema()
-    change_type(money(8, 2, null=True))
+    change_type(money(8, 2, null=True, unique="unique" in options))
     migrate()
     migrate(*command)
     assert column("a") == [7, 8]
