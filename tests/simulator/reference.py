@@ -6,6 +6,7 @@ databases.
 """
 
 import logging
+import re
 from contextlib import closing
 
 from tests.simulator.commands import Command, Report, Status, run_command
@@ -97,6 +98,7 @@ class Reference:
 
 def compare_schemas(actual: Schema, expected: Schema, step: str) -> None:
     """Raise ``Stop`` unless a schema is the one that plain Django has created."""
+    actual = actual - _find_kept_checks(actual - expected, expected)
     if actual != expected:
         difference = (
             f"it has {sorted(actual - expected)}, and lacks {sorted(expected - actual)}"
@@ -105,6 +107,21 @@ def compare_schemas(actual: Schema, expected: Schema, step: str) -> None:
             f"after {step}, the schema differs from that of plain Django: {difference}"
         )
         raise Stop(Outcome.SCHEMA, message)
+
+
+def _find_kept_checks(surplus: Schema, expected: Schema) -> Schema:
+    """Return the checks of positive fields that only Django has lost, on MariaDB.
+
+    Its MODIFY omits them. "Results that differ from Django's" in the manual says so.
+    """
+    kept = surplus.copy()
+    for part in surplus:
+        check = re.fullmatch(r" check `(\w+)` >= 0", part)
+        if not check or not any(
+            f" {check[1]} " in each and "unsigned" in each for each in expected
+        ):
+            del kept[part]
+    return kept
 
 
 def _describe_cell(design: Design, cell: Cell) -> str:
