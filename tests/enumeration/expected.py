@@ -46,7 +46,8 @@ REJECTED_VALUE = (
 LOSES_COLUMN = r"(\w+>(absent|int_f_id|int_g)|(int_f_id|int_g)>\w+)"
 GAINS_COLUMN = r"((absent|int_f_id|int_g)>\w+|\w+>(int_f_id|int_g))"
 FORGETS_COLUMN = (
-    r"\w+>(forget|loosen_then_forget|forget_with_field|\w+_forget_field)>\w+"
+    r"\w+>(forget|loosen_then_forget|drop_constraint_\w+|forget_with_field"
+    r"|\w+_forget_field)>\w+"
 )
 COLUMN = r"shop_book: (?!.*(CONSTRAINT|INDEX|KEY)).*"
 # MySQL has named the indexes of one or two foreign keys, which now have Django's names.
