@@ -18,7 +18,13 @@ from syzygy.analysis.fields import (
 from syzygy.analysis.graph import get_ancestry, get_migration
 from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.analysis.states import ModelKey
-from syzygy.analysis.usage import Use, find_uses, is_among, lacks_foreign_key
+from syzygy.analysis.usage import (
+    Use,
+    find_uses,
+    is_among,
+    is_key_left_to_sql,
+    lacks_foreign_key,
+)
 from syzygy.checks.findings import Finding
 from syzygy.checks.operation import LintedOperation
 from syzygy.checks.source import add_locations
@@ -94,14 +100,16 @@ class _Rollout:
     def _goes_with_column(self, use: Use, subject: LintedOperation) -> bool:
         """Return whether the constraint is gone before the rollout, due to a drop.
 
-        If the field is still in the state then, a temporary change drops it.
+        If the field is still in the state then, a temporary change drops the
+        constraint, unless that would make the SQL fail.
         """
         drop = self.usage.find_drop(use.name)
         if drop is None:
             return False
         dropping = self.subjects.get(drop)
         is_early = dropping is not None and dropping.stage is Stage.PRE_DEPLOY
-        return is_early or subject.stage is Stage.POST_DEPLOY
+        is_relaxed = subject.stage is Stage.POST_DEPLOY
+        return is_early or (is_relaxed and not is_key_left_to_sql(use, self.subjects))
 
     def _is_taken_over(self, use: Use) -> bool:
         """Return whether the new release knows the key, as another field or model."""

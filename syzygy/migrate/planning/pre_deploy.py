@@ -10,7 +10,7 @@ from django.db.migrations import Migration
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.columns import Names
-from syzygy.analysis.usage import find_taken_over
+from syzygy.analysis.usage import find_keys_left_to_sql, find_taken_over
 from syzygy.constants import Stage
 from syzygy.database.backends import replicas
 from syzygy.migrate.planning import replaced_constraints, temporary
@@ -142,8 +142,10 @@ class PreDeployPlanner(Planner):
         yield from self.synchronizer.check_rows()
         if schedule.migration_plan:
             # The data migrations that run now may omit the columns that are about to be
-            # dropped. A column that they give to another field remains in use.
+            # dropped. A column that they give to another field remains in use, and a
+            # foreign key that their SQL drops has to be there.
             taken_over = find_taken_over(schedule.running, schema.models)
+            taken_over |= find_keys_left_to_sql(schedule.running, schema.models)
             yield from self._relax(schema, taken_over)
 
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
