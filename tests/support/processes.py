@@ -19,6 +19,7 @@ from pathlib import Path
 import django
 
 from tests.settings import DATABASES, VENDOR
+from tests.support import ROOT
 
 # It does what "manage.py" does.
 MANAGE = f"{Path(django.__file__).parent}/__main__.py"
@@ -61,7 +62,7 @@ for line in sys.stdin:
         print(child, flush=True)
         continue
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    environment, folder, outputs, sys.argv = json.loads(line)
+    environment, root, folder, outputs, sys.argv = json.loads(line)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     for number, path in enumerate(outputs, start=1):
         os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND), number)
@@ -69,6 +70,9 @@ for line in sys.stdin:
     os.environ.update(environment)
     os.chdir(folder)
     sys.path[:0] = [folder, *environment.get("PYTHONPATH", "").split(os.pathsep)]
+    if environment.get("SYZYGY_TEST_TRANSCRIPT"):  # The settings may be a project's.
+        sys.path.append(root)
+        importlib.import_module("tests.support.transcripts").start()
     runpy.run_path(sys.argv[0], run_name="__main__")
     sys.exit()
 """
@@ -131,6 +135,7 @@ class ForkServer:
             path.touch()
         job = (
             environment,
+            str(ROOT),
             str(folder or Path.cwd()),
             [*map(str, outputs)],
             [script, *arguments],

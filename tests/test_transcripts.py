@@ -1,0 +1,49 @@
+"""A transcript notices each change of what a command says or does."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support import transcripts
+from tests.support.books import Books, migrate
+from tests.support.databases import empty_database
+from tests.support.sources import write
+
+OPERATIONS = """
+    m.RunSQL("UPDATE shop_book SET title = 'a'"),
+    m.RunSQL([("UPDATE shop_book SET title = %s", ["b"])]),
+    m.RunPython(lambda *_: sys.exit(7), m.RunPython.noop),
+"""
+
+
+def record(books: Books, path: Path, operations: str, *options: str) -> str:
+    """Return the transcript of a ``migrate`` in a process of its own."""
+    empty_database("default")
+    migrate("shop", "0001")
+    write(books, 2, operations, head="import sys")
+    books.project.run("migrate", *options, **{transcripts.FILE: str(path)})
+    return path.read_text()
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [("", ""), ("= 'a'", "= 'c'"), ('["b"]', '["c"]'), ("exit(7)", "exit(8)")],
+    ids=["nothing", "statement", "parameter", "status"],
+)
+def test_transcript_has_what_a_command_does(
+    books: Books, tmp_path: Path, old: str, new: str
+) -> None:
+    books.deploy()
+    before = record(books, tmp_path / "before", OPERATIONS)
+    after = record(books, tmp_path / "after", OPERATIONS.replace(old, new))
+    assert (before == after) == (old == new)
+
+
+@pytest.mark.parametrize("option", ["--plan", "--pre-deploy"], ids=["output", "error"])
+def test_transcript_has_each_word(books: Books, tmp_path: Path, option: str) -> None:
+    books.deploy()
+    rename = 'm.RenameField("book", "title", "name")'
+    before = record(books, tmp_path / "before", rename, option)
+    after = record(books, tmp_path / "after", rename.replace('"name', '"word'), option)
+    assert "Rename field title on book to name" in before
+    assert "Rename field title on book to word" in after
