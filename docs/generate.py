@@ -30,15 +30,14 @@ sys.path.insert(0, str(DOCS.parent))
 os.environ["DJANGO_SETTINGS_MODULE"] = "config.settings"
 django.setup()
 
-from django.core.management import (  # noqa: E402
-    BaseCommand,
-    get_commands,
-    load_command_class,
-)
+from django.core.management import BaseCommand, get_commands, load_command_class  # noqa: E402
 
 from syzygy import conf  # noqa: E402
-from syzygy.checks.explanations import read_rules, read_system_checks  # noqa: E402
-from syzygy.checks.review import get_explanations  # noqa: E402
+from syzygy.checks.review.explanations import (  # noqa: E402
+    read_checks,
+    read_rules,
+    read_system_checks,
+)
 
 COMMAND = "python docs/generate.py"
 GENERATED = re.compile(
@@ -88,7 +87,7 @@ def describe_settings() -> Iterator[str]:
 
 def describe_checks() -> Iterator[str]:
     """Yield a section for each check of ``check_migrations``."""
-    yield from describe_codes(get_explanations())
+    yield from describe_codes(read_checks())
 
 
 def describe_rules() -> Iterator[str]:

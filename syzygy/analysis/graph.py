@@ -45,7 +45,7 @@ def find_exempt_migrations(loader: MigrationLoader) -> set[MigrationKey]:
 
     These are the migrations up to ``MIGRATION_STAGES_BASELINE``, and squashed
     migrations: a database that is in use has usually applied the migrations that they
-    replace. ``stages/squashed.py`` is about the others.
+    replace. ``stages/refusals/squashed.py`` is about the others.
     """
     squashed = set(loader.graph.nodes).intersection(loader.replacements)
     return squashed | find_baseline(loader)

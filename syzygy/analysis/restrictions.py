@@ -153,7 +153,8 @@ class RestrictionLog:
         for earlier, lifted in self._lifted[life].items():
             if lifted & history[alteration]:
                 self.reinstated[alteration] = earlier
-        # Unique fields are a matter of replacements.py, and a default rejects no value.
+        # Unique fields are a matter of replaced_constraints.py. A default rejects no
+        # value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][alteration] = lifted - ignored

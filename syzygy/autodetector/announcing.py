@@ -7,16 +7,16 @@ from dataclasses import replace
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.migrations import Migration, RenameModel
 
-from syzygy.checks.gaps import report_gaps
-from syzygy.checks.operation import LintedOperation, get_subjects
-from syzygy.checks.rows_at_stake import diagnose_renamed_models
+from syzygy.checks.base.operation import LintedOperation, get_subjects
+from syzygy.checks.codes.constraint_gap import report_gaps
+from syzygy.checks.rollout.rows_at_stake import diagnose_renamed_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.stages.classifier import judge_rollouts
+from syzygy.stages.ordering.split import get_key
 from syzygy.stages.rules.verdicts import ADD_UNIQUE
 from syzygy.stages.schedule import Schedule, make_schedule
-from syzygy.stages.split import get_key
 from syzygy.utils.diagnostics import Level, render
 
 _OTHERS_MAY_BE_PENDING = (

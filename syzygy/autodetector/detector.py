@@ -40,7 +40,7 @@ from syzygy.stages.classifier import (
     has_conversion,
     judge_migrations,
 )
-from syzygy.stages.ordering import can_swap, may_overtake
+from syzygy.stages.ordering.overtaking import can_swap, may_overtake
 from syzygy.stages.rules.verdicts import (
     DECLARED,
     UNIQUE_OF_NEW_FIELD,

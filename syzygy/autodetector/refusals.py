@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from django.db.migrations.operations.base import Operation
 
 from syzygy.exceptions import Refused
-from syzygy.stages.file_advice import with_undeployed_case
+from syzygy.stages.advice.existing_files import with_undeployed_case
 from syzygy.stages.rules.verdicts import Verdict
 from syzygy.utils.diagnostics import Diagnostic, Level, render
 

@@ -20,7 +20,7 @@ from syzygy.analysis.fields import (
     has_column,
 )
 from syzygy.analysis.states import ModelKey
-from syzygy.stages.new_release import FieldKey
+from syzygy.stages.releases.new_release import FieldKey
 
 
 class _KeptColumn(NamedTuple):

@@ -15,14 +15,14 @@ from django.db.migrations.writer import MigrationWriter
 from syzygy import conf
 from syzygy.analysis.graph import MigrationKey, get_ancestry
 from syzygy.analysis.operation_info import OperationInfo, analyze
-from syzygy.checks.source import find_ignored_codes, read_lines
+from syzygy.checks.base.ignore_comments import find_ignored_codes, read_lines
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
 from syzygy.exceptions import Refused
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
+from syzygy.stages.ordering.split import get_first_part_key, get_graph_key
 from syzygy.stages.rules.verdicts import FALLBACK, Verdict
-from syzygy.stages.split import get_first_part_key, get_graph_key
 from syzygy.utils.diagnostics import make_error
 
 _CLASS_LINE = "\n\nclass Migration(migrations.Migration):\n"

@@ -9,7 +9,7 @@ from typing import Any, TextIO
 from django.core.management import BaseCommand, CommandParser
 from django.core.management.base import OutputWrapper
 
-from syzygy.checks.system import without_stages
+from syzygy.checks.system.migrations import without_stages
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.error_messages import explained, explained_in_notes, find_origin

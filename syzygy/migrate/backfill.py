@@ -27,8 +27,8 @@ from syzygy.database.rows.fields import Rows
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.steps.step import Step, StepKind, Steps
 from syzygy.operations import Backfill
-from syzygy.stages.ordering import find_blockers
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.overtaking import find_blockers
+from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import format_migration
 
 

@@ -8,7 +8,7 @@ from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.reversals import begin_reversal, end_reversal
 from syzygy.migrate.steps.step import Step
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 
 
 class RolloutRecorder:

@@ -27,8 +27,8 @@ from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import PlannedStep
 from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
 from syzygy.operations import is_backfill_of
+from syzygy.stages.ordering.split import get_graph_key, get_key
 from syzygy.stages.recipes import CHOOSE_RECIPE
-from syzygy.stages.split import get_graph_key, get_key
 from syzygy.utils import output
 from syzygy.utils.provenance import is_djangos
 

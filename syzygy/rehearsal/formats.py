@@ -1,7 +1,7 @@
 """The formats in which ``rehearse`` reports its result."""
 
-from syzygy.checks.findings import describe_by_cause
-from syzygy.checks.formats import annotate_for_github
+from syzygy.checks.base.findings import describe_by_cause
+from syzygy.checks.review.formats import annotate_for_github
 from syzygy.rehearsal.releases import NOT_TESTED
 from syzygy.rehearsal.run import Rehearsal, count_problems
 from syzygy.utils.diagnostics import Diagnostic, Level, render

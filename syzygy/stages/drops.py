@@ -10,7 +10,7 @@ from syzygy.analysis.fields import find_field, has_through_model
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.analysis.usage import find_dropped_by_sql
-from syzygy.stages.new_release import NewRelease
+from syzygy.stages.releases.new_release import NewRelease
 from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
 

@@ -11,7 +11,7 @@ from django.db import DatabaseError
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import IntegerField
 
-from syzygy.checks.accepting import OFFERED_CODES
+from syzygy.checks.rollout.accepting import OFFERED_CODES
 from tests.support.books import Books, migrate, migrate_with_django
 from tests.support.diagnostics import find_diagnostics, read_offer
 from tests.support.schema import schema

@@ -18,7 +18,7 @@ from django.db.migrations.operations.base import Operation
 from django.utils import autoreload
 
 from syzygy import Stage
-from syzygy.checks.system import without_stages
+from syzygy.checks.system.migrations import without_stages
 from syzygy.database.backends.mysql.backend import MySQLBackend
 from syzygy.database.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.operations import ConvertFields

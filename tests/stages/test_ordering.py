@@ -11,7 +11,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import DateTimeField, Field, Index, IntegerField, ManyToManyField
 
 from syzygy.analysis.operation_info import analyze
-from syzygy.stages.ordering import can_swap
+from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.fields import char, money, refer
 
 UPDATE = m.RunSQL("UPDATE shop_book SET n = n")

@@ -35,7 +35,7 @@ from django.db.models import (
 
 from syzygy import Stage
 from syzygy.analysis.operation_info import OperationInfo
-from syzygy.stages.new_release import NewRelease
+from syzygy.stages.releases.new_release import NewRelease
 from syzygy.stages.rules import either, judge, post, rule
 from tests.support.fields import char
 

@@ -27,8 +27,8 @@ from django.db.models.functions import Lower
 from syzygy import Stage
 from syzygy.analysis.graph import get_migration
 from syzygy.stages.classifier import judge_migrations
+from syzygy.stages.ordering.skipping import restore_skipped
 from syzygy.stages.schedule import Schedule, make_schedule
-from syzygy.stages.skipping import restore_skipped
 from tests.support.fields import char, refer
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY

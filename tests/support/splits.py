@@ -20,8 +20,8 @@ from django.db.migrations.state import ProjectState
 from syzygy import Stage
 from syzygy.analysis.graph import get_ancestry, get_migration
 from syzygy.analysis.states import State
-from syzygy.checks.gaps import report_gaps
-from syzygy.checks.linter import lint
+from syzygy.checks.codes.constraint_gap import report_gaps
+from syzygy.checks.rollout.linter import lint
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import make_schedule
 

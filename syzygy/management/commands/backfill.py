@@ -17,7 +17,7 @@ from syzygy.migrate.backfill import Job, NotPostponed, find_jobs
 from syzygy.migrate.executor import Executor
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 from syzygy.utils.error_messages import explained
 from syzygy.utils.output import format_database_options, pluralize, printing_to
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.core.management import CommandError
 
-from syzygy.checks.git import run_git, top_level
+from syzygy.checks.base.git import run_git, top_level
 from syzygy.management.base import SyzygyCommand
 
 BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\n"

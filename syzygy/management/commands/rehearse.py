@@ -7,8 +7,8 @@ from typing import Any
 from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
-from syzygy.checks.missing import find_missing_migrations
-from syzygy.checks.pre_deploy import find_refusals
+from syzygy.checks.codes.missing_migration import find_missing_migrations
+from syzygy.checks.deployment.pre_deploy import find_refusals
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import FORMATS
 from syzygy.rehearsal.releases import find_deployed

@@ -13,8 +13,12 @@ from syzygy.analysis.operation_info import (
 )
 from syzygy.database.backends.statements import Obstacle
 from syzygy.migrate.transitional.defaults import needs_distinct_values
+from syzygy.stages.advice.separate_files import (
+    describe_files,
+    runs_as_written,
+    separate,
+)
 from syzygy.stages.recipes import EXPLAIN, RISK_WITHOUT_LOCK
-from syzygy.stages.separate_files import describe_files, runs_as_written, separate
 
 # The remedy of a lock that no change to the migration avoids.
 ACCEPT_LOCK = 'Migrate with "--allow-long-locks" while few clients use the table.'

@@ -44,7 +44,7 @@ from syzygy.migrate.steps.step import (
 from syzygy.migrate.transitional.elements import get_state_field
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import find_conversions
-from syzygy.stages.replacements import Replacement
+from syzygy.stages.ordering.replaced_constraints import Replacement
 
 
 @dataclass(frozen=True)

@@ -42,8 +42,8 @@ from syzygy.operations import (
     find_conversions,
     find_converted_fields,
 )
+from syzygy.stages.ordering.split import get_key
 from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import get_key
 from syzygy.utils.diagnostics import make_error
 
 # Raises ``CommandError`` if a conversion would lose values. The other arguments are its

@@ -13,8 +13,8 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume.interrupted import find_point
 from syzygy.migrate.steps.resume.progress import ResumeTarget
 from syzygy.migrate.steps.step import MigrationRun, Step, StepKind
-from syzygy.stages.ordering import overtakes_dropped_column
-from syzygy.stages.split import get_graph_key, get_key
+from syzygy.stages.ordering.overtaking import overtakes_dropped_column
+from syzygy.stages.ordering.split import get_graph_key, get_key
 
 
 def make_alteration(

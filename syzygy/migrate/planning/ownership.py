@@ -16,7 +16,7 @@ from syzygy.database.journal.tables import Journal
 from syzygy.migrate.planning.request import Goal
 from syzygy.migrate.planning.selection import Selection
 from syzygy.migrate.planning.undo import Undo
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 
 
 @dataclass(frozen=True)

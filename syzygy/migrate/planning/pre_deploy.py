@@ -25,9 +25,9 @@ from syzygy.migrate.steps.step import Step, StepKind, Steps
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.strategies.base import PlannedRollout
 from syzygy.operations import find_conversions
-from syzygy.stages.destructive_sql import find_destructive_sql
+from syzygy.stages.ordering.split import is_applied
+from syzygy.stages.refusals.destructive_sql import find_destructive_sql
 from syzygy.stages.schedule import MigrationPlan
-from syzygy.stages.split import is_applied
 from syzygy.utils.diagnostics import Diagnostic
 
 

@@ -1,7 +1,7 @@
 """Keeps one of two constraints in effect while the other one replaces it.
 
 Any other constraint is dropped as soon as its removal is postponed, and is restored
-last in a rollback. ``stages/replacements.py`` finds the replacements.
+last in a rollback. ``stages/ordering/replaced_constraints.py`` finds the replacements.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -25,16 +25,16 @@ from syzygy.migrate.steps.step import Step, Steps, make_check_step
 from syzygy.migrate.transitional.elements import locate_constraints
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.translation import find_element
-from syzygy.stages.replacements import (
+from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
+from syzygy.stages.ordering.replaced_constraints import (
     CONSTRAINT_GAP,
     ConstraintChange,
     Replacement,
     find_replacements,
     get_declarations,
 )
-from syzygy.stages.reverse_copies import find_reversed_code
+from syzygy.stages.ordering.split import get_key
 from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import get_key
 from syzygy.stages.unsupported import is_unsupported
 from syzygy.utils.diagnostics import Diagnostic, Level, make_error
 from syzygy.utils.output import say

@@ -15,10 +15,10 @@ from syzygy.database.journal.records import Status
 from syzygy.migrate.planning.request import Goal, Request
 from syzygy.migrate.planning.undo import Undo, plan_undo, splits_squash
 from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.ordering.split import get_key
+from syzygy.stages.refusals.squashed import find_early_squashes
 from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.stages.schedule import Schedule, make_schedule
-from syzygy.stages.split import get_key
-from syzygy.stages.squashed import find_early_squashes
 from syzygy.stages.unsupported import judge_for_server
 from syzygy.utils import memo
 

@@ -15,8 +15,8 @@ from syzygy.analysis.operation_info import Effect, analyze_migration
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import Rollout, RolloutMigration, Status
 from syzygy.database.journal.tables import Journal
+from syzygy.stages.ordering.split import get_graph_key, get_key, get_whole_key
 from syzygy.stages.schedule import MigrationPlan
-from syzygy.stages.split import get_graph_key, get_key, get_whole_key
 from syzygy.utils.output import format_time
 
 # The value of "--undo" without an argument.

@@ -32,7 +32,7 @@ from syzygy.migrate.steps.database import Database, is_above_lock_limit
 from syzygy.migrate.steps.step import JournalUpdate, MigrationRun, Step, StepKind
 from syzygy.migrate.transitional.strategies import destroys_data
 from syzygy.migrate.transitional.strategies.base import StrategyContext
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import erasing_progress, format_names, show_progress
 

@@ -16,7 +16,7 @@ from syzygy.migrate.preview.dry_run import (
 )
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 from syzygy.utils.diagnostics import Diagnostic, Level, render
 from syzygy.utils.output import say
 

@@ -2,8 +2,8 @@
 
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.selection import divide_by_stage
+from syzygy.stages.ordering.split import get_graph_key
 from syzygy.stages.rules.verdicts import Verdict
-from syzygy.stages.split import get_graph_key
 
 
 def find_verdicts(planner: Planner) -> dict[int, Verdict]:

@@ -13,7 +13,7 @@ from syzygy.database.backends.timeouts import get_lock_timeouts
 from syzygy.migrate.steps.alteration import Alteration
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume.definitions import read_lines
-from syzygy.stages.replacements import Replacement, find_replacements
+from syzygy.stages.ordering.replaced_constraints import Replacement, find_replacements
 from syzygy.stages.unsupported import is_unsupported
 
 QUEUEING = "Clients may queue: there is no lock timeout while a constraint is replaced."

@@ -13,7 +13,7 @@ from syzygy.analysis.fields import find_field, get_options, has_table
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 from syzygy.constants import Stage
-from syzygy.stages.new_release import NewRelease
+from syzygy.stages.releases.new_release import NewRelease
 from syzygy.stages.rules.verdicts import (
     DECLARED,
     NO_EFFECT,

@@ -19,7 +19,7 @@ from syzygy.database.journal.loader import History
 from syzygy.database.journal.lock import claim
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.signals import post_step, pre_step
-from syzygy.stages.split import get_first_part_key
+from syzygy.stages.ordering.split import get_first_part_key
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (
     Books,

@@ -34,7 +34,7 @@ from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.transitional.schema import TransitionalSchema
-from syzygy.stages.split import get_key
+from syzygy.stages.ordering.split import get_key
 from syzygy.utils.diagnostics import as_code, make_error
 from syzygy.utils.output import format_migration, name_shell
 

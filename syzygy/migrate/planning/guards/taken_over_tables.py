@@ -20,8 +20,8 @@ from syzygy.migrate.transitional import strategies
 from syzygy.migrate.transitional.elements import ElementKey
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.migrate.transitional.translation import find_element
+from syzygy.stages.ordering.split import FirstPart
 from syzygy.stages.schedule import Schedule
-from syzygy.stages.split import FirstPart
 
 
 def find_relaxed(

@@ -33,7 +33,7 @@ from syzygy.migrate.steps.resume.progress import (
 )
 from syzygy.migrate.steps.resume.tracking import run_statements
 from syzygy.migrate.steps.step import JournalUpdate, Step, StepKind, Steps
-from syzygy.stages import split
+from syzygy.stages.ordering import split
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import format_migration, say
 

@@ -24,7 +24,7 @@ from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntrySta
 from syzygy.database.journal.tables import Journal
 from syzygy.migrate.steps.resume.definitions import read_lines
 from syzygy.migrate.steps.step import MigrationRun
-from syzygy.stages.split import get_graph_key, get_whole_key
+from syzygy.stages.ordering.split import get_graph_key, get_whole_key
 from syzygy.utils.output import format_migration
 
 _DIGEST_LENGTH = 32

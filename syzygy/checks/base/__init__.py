@@ -1,0 +1,1 @@
+"""What the checks share: each gets a ``LintedOperation``, and yields findings."""

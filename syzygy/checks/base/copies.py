@@ -1,0 +1,338 @@
+"""Find the data migrations that miss or overwrite what a release writes."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from django.db.migrations import AlterField, CreateModel, Migration
+
+from syzygy import conf
+from syzygy.analysis.fields import find_model, get_table
+from syzygy.analysis.operation_info import FieldOrModel, analyze
+from syzygy.analysis.sql.actions import find_unique_indexes
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import LintedOperation, get_subjects
+from syzygy.constants import Stage
+from syzygy.database.backends.base import Backend
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.data_migrations.mentions import Mentions, read_mentions
+from syzygy.stages.data_migrations.reverse_copies import (
+    find_refills,
+    find_reversed_code,
+)
+from syzygy.stages.drops import Drop
+from syzygy.stages.rules.verdicts import Trait
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.utils.output import format_names
+
+COPY_THEN_DROP = "copy-then-drop"
+
+
+class Use(NamedTuple):
+    """A data migration that mentions a field or a model."""
+
+    subject: LintedOperation
+    # If the data migration only may use it: why Syzygy can't read the code.
+    why_unreadable: str = ""
+
+
+@dataclass
+class CopyAndDrop:
+    """A pair of migrations: one may copy what the other drops. They may be one file."""
+
+    # In each of the two files, the first operation that is concerned.
+    copy: LintedOperation
+    drop: LintedOperation
+    # The dropped fields and models that the data migration mentions.
+    mentioned: list[Drop] = field(default_factory=list)
+    # Those that it may use without mentioning them, and why Syzygy can't tell.
+    possible: list[Drop] = field(default_factory=list)
+    why_unreadable: str = ""
+
+    @property
+    def has_third_party(self) -> bool:
+        """Whether one of the two migrations belongs to a third-party app."""
+        migrations = self.copy.migration, self.drop.migration
+        return any(conf.is_third_party(each.app_label) for each in migrations)
+
+    @property
+    def is_drop_first(self) -> bool:
+        """Whether the drop comes first in Django's order."""
+        return self.drop in self.copy.earlier
+
+    def describe(self) -> str:
+        """Return what Syzygy knows of the pair, in one line."""
+        copying, dropping = self.copy.migration, self.drop.migration
+        dropper = "it" if dropping is copying else str(dropping)
+        mentioned = format_names(map(str, self.mentioned))
+        possible = format_names(map(str, self.possible))
+        if not mentioned:
+            return (
+                f"Syzygy can't tell whether {copying} copies {possible}, which "
+                f"{dropper} drops, because {self.why_unreadable}."
+            )
+        text = f"{copying} mentions and may copy {mentioned}, which {dropper} drops."
+        if possible:
+            text += f" It may also copy {possible}, because {self.why_unreadable}."
+        return text
+
+
+def find_copies_and_drops(subjects: Iterable[LintedOperation]) -> list[CopyAndDrop]:
+    """Return each pair of migrations that may lose writes, for these dropping ones.
+
+    Operations with an ignore comment are left out.
+    """
+    pairs: dict[tuple[Migration, Migration], CopyAndDrop] = {}
+    for subject in subjects:
+        if not subject.drops:
+            continue
+        if is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            continue
+        for drop in subject.drops:
+            for copy, why_unreadable in find_lost_copies(subject, drop):
+                key = copy.migration, subject.migration
+                pair = pairs.setdefault(key, CopyAndDrop(copy, subject))
+                if why_unreadable:
+                    pair.possible.append(drop)
+                    pair.why_unreadable = why_unreadable
+                else:
+                    pair.mentioned.append(drop)
+    return list(pairs.values())
+
+
+def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
+    """Return the data migrations that may copy what an operation drops.
+
+    Neither stage is safe for such a copy. Those with an ignore comment are left out.
+    """
+    uses = [
+        use
+        for use in _find_copies(subject, drop)
+        if not is_ignored(COPY_THEN_DROP, use.subject.migration, use.subject.position)
+    ]
+    return _prefer_evident(uses)
+
+
+def _prefer_evident(uses: list[Use]) -> list[Use]:
+    return [use for use in uses if not use.why_unreadable] or uses
+
+
+def _find_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
+    if _is_moved(subject, drop):
+        return []
+    # The drop needn't depend on a copy in another app, and is postponed in any case.
+    later = [
+        other
+        for other in subject.rollout[len(subject.earlier) :]
+        if other.is_data_migration
+        and other.migration.app_label != subject.migration.app_label
+    ]
+    uses = _find_uses(subject, drop, later)
+    return [use for use in uses if _is_plausible(use, subject)]
+
+
+def diagnose_unreversed_copies(
+    schedule: Schedule, backend: Backend
+) -> Iterator[Diagnostic]:
+    """Yield a warning for each copy of dropped values that isn't reversed."""
+    rollout = schedule.judged
+    refilled = [drop for judged in rollout for drop in find_refills(judged, rollout)]
+    verdicts = {key: verdict.reverse() for key, verdict in schedule.verdicts.items()}
+    sources = defaultdict(list)
+    for subject in get_subjects(rollout, verdicts, backend):
+        # A field that has only left the state still has its values.
+        if subject.info.is_separate:
+            continue
+        for drop in subject.drops:
+            for use in _prefer_evident(_find_copies(subject, drop)):
+                if drop not in refilled and _loses_copy_in_reverse(use.subject):
+                    sources[use.subject.migration].append(str(drop))
+    for migration, names in sources.items():
+        yield Diagnostic(
+            Level.WARNING,
+            "The rollback may drop the only copy of some values.",
+            location=str(migration),
+            reason=(
+                f"It may have copied {format_names(names)}, and has no reverse that "
+                "copies the values back.\n"
+                "The rollback drops the new release's columns and tables."
+            ),
+            advice="Back up the values before you finish the rollback.",
+        )
+
+
+def _loses_copy_in_reverse(copy: LintedOperation) -> bool:
+    """Return whether an operation has no reverse, and may have filled new fields."""
+    reversed_operations = [
+        info.operation for info in find_reversed_code(copy.migration)
+    ]
+    if copy.info.conversion or copy.operation in reversed_operations:
+        return False
+    new = copy.judged.new_release
+    mentions = read_mentions(copy.info, copy.judged)
+    if mentions.why_unreadable:
+        return bool(new.fields or new.models)
+    return _names_addition(mentions, copy.judged)
+
+
+def _is_plausible(use: Use, dropping: LintedOperation) -> bool:
+    """Return whether a data migration may have been written for what is dropped.
+
+    A third-party app hardly knows the fields of the project, and an app that is being
+    installed has hardly any reason to copy. Unreadable code is no evidence for either.
+    """
+    if not conf.is_third_party(use.subject.migration.app_label):
+        return True
+    is_own_drop = not conf.is_third_party(dropping.migration.app_label)
+    is_new_app = is_being_installed(use.subject)
+    if use.why_unreadable:
+        return not (is_own_drop or is_new_app)
+    return not (is_own_drop and is_new_app)
+
+
+def is_being_installed(subject: LintedOperation) -> bool:
+    """Return whether an operation is of an app that has no tables yet."""
+    app_label = subject.migration.app_label
+    judged = subject.judged
+    old_models = judged.models.keys() - judged.new_release.models
+    return all(label != app_label for label, _ in old_models)
+
+
+def _is_moved(subject: LintedOperation, drop: Drop) -> bool:
+    """Return whether a model leaves the state only because another app takes it."""
+    written = subject.judged.operations[subject.position].info
+    if drop.field or not written.is_separate:
+        return False
+    app_label, name = drop.model
+    table = get_table(drop.model, subject.judged.models)
+    for migration in {other.migration for other in subject.rollout}:
+        for info in analyze(migration.operations, migration.app_label):
+            for nested in info.state_operations:
+                new = nested.operation
+                if not isinstance(new, CreateModel) or nested.app_label == app_label:
+                    continue
+                if new.name_lower == name or new.options.get("db_table") == table:
+                    return True
+    return False
+
+
+def find_preparation(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    """Return a pre-deploy data migration that may prepare rows for a later restriction.
+
+    The second element is the field that becomes required, or else the restricted model.
+    """
+    if subject.stage is not Stage.POST_DEPLOY:
+        return None
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
+        return None
+    verdict = subject.verdict
+    if verdict.has(Trait.FORBIDS_NULL) and not verdict.has(Trait.FILLS_NULLS):
+        return _find_backfill(subject)
+    for change in verdict.changes:
+        is_about_nulls = change.traits & (Trait.FORBIDS_NULL | Trait.FILLS_NULLS)
+        if Trait.RESTRICTS in change.traits and not is_about_nulls:
+            return _find_clean_up(subject)
+    return None
+
+
+def _find_backfill(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    operation = subject.operation
+    if not isinstance(operation, AlterField) or subject.model is None:
+        return None
+    required = Drop(subject.model, operation.name, operation.field)
+    backfills = _find_unrepeated(subject, required)
+    if not backfills or not subject.table:
+        return None
+    return backfills[0].subject.migration, required
+
+
+def _find_clean_up(subject: LintedOperation) -> tuple[Migration, Drop] | None:
+    for model in _find_restricted_models(subject):
+        restricted = Drop(model)
+        clean_ups = _find_unrepeated(subject, restricted, only_copies=False)
+        if clean_ups:
+            return clean_ups[0].subject.migration, restricted
+    return None
+
+
+def _find_restricted_models(subject: LintedOperation) -> Iterator[ModelKey]:
+    """Yield the model that an operation alters, or those that its SQL makes unique."""
+    if subject.model and subject.table:
+        yield subject.model
+    for index in find_unique_indexes(subject.info.sql):
+        model = find_model(index.table, subject.judged.models)
+        if model:
+            yield model
+
+
+def _find_unrepeated(
+    subject: LintedOperation, target: Drop, *, only_copies: bool = True
+) -> list[Use]:
+    """Return the pre-deploy uses, unless a post-deploy one sees the remaining rows."""
+    pre_deploy = []
+    for use in _find_uses(subject, target, only_copies=only_copies):
+        if use.subject.stage is Stage.PRE_DEPLOY:
+            pre_deploy.append(use)
+        elif not use.why_unreadable:
+            return []
+    return pre_deploy
+
+
+def _find_uses(
+    subject: LintedOperation,
+    target: Drop,
+    later: Sequence[LintedOperation] = (),
+    *,
+    only_copies: bool = True,
+) -> Iterator[Use]:
+    """Yield the data migrations that may use a field or a model, the latest first.
+
+    Of those that follow ``subject``, only ``later`` count. One that Syzygy can't read
+    may use all that it can reach in its app, and the models that it mentions.
+    """
+    app_label, _ = target.model
+    app_labels = {app_label, subject.migration.app_label}
+    old_release = subject.judged.new_release.old_release
+    life = subject.find_life(FieldOrModel(target.model, target.name))
+    is_converted = False
+    for other in [*reversed(later), *_look_back(subject)]:
+        target = Drop(*other.get_name(life), target.field)
+        if conversion := other.info.conversion:
+            if other.model != target.model or target.name not in conversion.backwards:
+                continue
+            if other.stage is Stage.POST_DEPLOY or other.migration is subject.migration:
+                is_converted = True
+            else:
+                yield Use(other)  # It ends before the rollout, so it is only a copy.
+        elif other.is_data_migration:
+            mentions = read_mentions(other.info, other.judged, only_copies=only_copies)
+            if is_converted and not _names_addition(mentions, other.judged):
+                continue  # The conversion moves the values, which this may prepare.
+            models = {**other.judged.models, **subject.judged.models}
+            is_in_app = other.migration.app_label in app_labels
+            is_in_reach = is_in_app or mentions.has_model(target.model, models)
+            may_hide = other is not subject and is_in_reach
+            if mentions.has_source(target, models, old_release):
+                yield Use(other)
+            elif may_hide and mentions.may_hide_use(target.model, models):
+                yield Use(other, mentions.why_unreadable)
+
+
+def _look_back(subject: LintedOperation) -> Iterator[LintedOperation]:
+    # One script can copy a column and drop it, but no release writes to an archive.
+    has_archive = any(each.is_copy for each in subject.info.sql_additions)
+    if subject.info.sql_drops and not has_archive:
+        yield subject
+    yield from reversed(subject.earlier)
+
+
+def _names_addition(mentions: Mentions, judged: JudgedMigration) -> bool:
+    """Return whether a data migration names a field or a model that is new."""
+    new = judged.new_release
+    for _, _, name in new.fields:
+        if mentions.words & {name.lower(), f"{name.lower()}_id"}:
+            return True
+    return any(mentions.has_model(model, judged.models) for model in new.models)

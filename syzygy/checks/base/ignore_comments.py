@@ -1,0 +1,157 @@
+"""Find operations and ``syzygy: ignore`` comments in the file of a migration."""
+
+import ast
+import json
+import linecache
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from django.db.migrations import Migration
+
+from syzygy import conf
+from syzygy.analysis.naming import name_operation
+from syzygy.checks.base.findings import Finding
+from syzygy.utils.diagnostics import as_code
+
+_IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
+
+
+@dataclass(frozen=True)
+class _Span:
+    """The line numbers of an operation."""
+
+    # The line on which the operation starts.
+    line: int
+    # All its lines, including the comments above it.
+    all_lines: range
+
+
+def add_locations(
+    findings: Collection[Finding],
+    migration: Migration,
+    position: int | None = None,
+    *,
+    may_ignore: bool = True,
+) -> Iterator[Finding]:
+    """Yield the findings with their file and line, unless a comment ignores them.
+
+    ``position`` is the index of the operation that the findings are about, or ``None``
+    if they are about the whole migration. An entry of ``MIGRATION_IGNORED_CHECKS``
+    counts as a comment. Without ``may_ignore``, nothing is ignored.
+    """
+    if not findings:
+        return
+    line, ignored_codes = _read_place(migration, position)
+    name = "" if position is None else name_operation(migration.operations[position])
+    for finding in findings:
+        if not may_ignore or finding.code not in ignored_codes:
+            yield replace(
+                finding,
+                operation=name,
+                migration=str(migration),
+                position=position,
+                path=get_path(migration.__module__),
+                line=line,
+            )
+
+
+def is_ignored(code: str, migration: Migration, position: int) -> bool:
+    """Return whether a comment or the settings ignore a code for an operation."""
+    _, ignored_codes = _read_place(migration, position)
+    return code in ignored_codes
+
+
+def _read_place(migration: Migration, position: int | None) -> tuple[int, set[str]]:
+    """Return the line of an operation or a class, and the codes ignored there."""
+    lines = read_lines(migration.__module__)
+    tree = ast.parse("".join(lines))
+    other_spans = _find_operation_spans(tree, len(migration.operations))
+    line = _find_class_line(tree)
+    if position is not None and other_spans:
+        line = other_spans.pop(position).line
+
+    # A comment applies unless it belongs to another operation.
+    applicable_lines = []
+    for number, text in enumerate(lines, start=1):
+        is_in_other_operation = any(number in span.all_lines for span in other_spans)
+        if number == line or not is_in_other_operation:
+            applicable_lines.append(text)
+    by_settings = conf.get_ignored_codes(migration.app_label, migration.name)
+    return line, find_ignored_codes(applicable_lines) | by_settings
+
+
+def find_ignored_codes(lines: Iterable[str]) -> set[str]:
+    """Return the finding codes in ``# syzygy: ignore[CODE, ...]`` comments."""
+    codes: set[str] = set()
+    for line in lines:
+        for code_list in _IGNORE_COMMENT.findall(line):
+            for code in code_list.split(","):
+                codes.add(code.strip())
+    return codes
+
+
+def read_lines(module_name: str) -> list[str]:
+    """Return the source lines of an imported module, or none if it is only bytecode."""
+    path = get_path(module_name)
+    linecache.checkcache(path)
+    return linecache.getlines(path)
+
+
+def get_path(module_name: str) -> str:
+    """Return the absolute path of an imported module."""
+    module = sys.modules.get(module_name)
+    return getattr(module, "__file__", None) or "unknown"
+
+
+def _find_class_line(tree: ast.Module) -> int:
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef) and node.name == "Migration":
+            return node.lineno
+    return 1
+
+
+def _find_operation_spans(tree: ast.Module, operation_count: int) -> list[_Span]:
+    """Return the span of each operation.
+
+    Return no spans if the source can't be matched with the operations, because the list
+    is computed or has an element such as ``*more_operations``.
+    """
+    for node in ast.walk(tree):
+        match node:
+            case ast.Assign(targets=[ast.Name("operations")], value=ast.List(elements)):
+                if len(elements) == operation_count:
+                    return _get_spans(elements, node.lineno)
+    return []
+
+
+def _get_spans(elements: list[ast.expr], list_line: int) -> list[_Span]:
+    spans = []
+    previous_end = list_line
+    for element in elements:
+        start = min(previous_end + 1, element.lineno)
+        end = element.end_lineno or element.lineno
+        all_lines = range(start, end + 1)
+        spans.append(_Span(element.lineno, all_lines))
+        previous_end = end
+    return spans
+
+
+def format_ignoring(code: str, migrations: Iterable[Migration]) -> str:
+    """Return the lines for the settings that ignore a finding in these migrations."""
+    entries = {}
+    for migration in migrations:
+        ignored = conf.get_ignored_codes(migration.app_label, migration.name) | {code}
+        entries[str(migration)] = json.dumps(sorted(ignored))
+    return format_setting("MIGRATION_IGNORED_CHECKS", entries)
+
+
+def format_setting(name: str, entries: Mapping[str, str]) -> str:
+    """Return code for the end of the settings, which keeps the existing entries.
+
+    The values of ``entries`` are Python code.
+    """
+    operator = "|=" if conf.get(name) else "="
+    lines = [f'    "{key}": {code},' for key, code in entries.items()]
+    return as_code("\n".join([f"{name} {operator} {{", *lines, "}"]))

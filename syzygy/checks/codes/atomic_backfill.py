@@ -1,0 +1,30 @@
+"""A ``Backfill`` is in an atomic migration, so ``migrate`` would fail on it.
+
+Bad::
+
+    operations = [Backfill("product", "sku", value=models.F("id"))]
+
+Good::
+
+    atomic = False
+    operations = [Backfill("product", "sku", value=models.F("id"))]
+"""
+
+from collections.abc import Iterator
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.operations import (
+    BACKFILL_IS_ATOMIC,
+    FIX_ATOMIC_BACKFILL,
+    is_atomic_backfill,
+)
+
+# The code of an error that is no risk to accept, because the migration can't run.
+ATOMIC_BACKFILL = "atomic-backfill"
+
+
+def check_atomic_backfill(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield an error for a ``Backfill`` in an atomic migration."""
+    if is_atomic_backfill(subject.operation, subject.migration):
+        yield Finding(BACKFILL_IS_ATOMIC, FIX_ATOMIC_BACKFILL, is_error=True)

@@ -1,0 +1,317 @@
+"""A rollout replaces a constraint, and for a time the table has neither of the two.
+
+Rows that both releases forbid can then get in, and ``migrate`` fails on them. A
+removal and an addition count as a replacement if they share a field or the name.
+Declare the stage in which one migration exchanges the two constraints, or ignore
+the finding to accept the gap. For a check constraint and in a third-party app, the
+finding is only a warning.
+
+This code also warns if only other operations postpone a unique constraint on a new
+field. The new release can then store duplicates. Move the constraint to a migration
+of its own, directly after the migration that adds the field.
+
+Bad, if the old constraint covers ``name`` and ``sku``::
+
+    operations = [migrations.RemoveConstraint("product", "old")]
+
+and in the next migration::
+
+    new = models.UniqueConstraint(fields=["name", "stock"], name="new")
+    operations = [migrations.AddConstraint("product", new)]
+
+Good::
+
+    stage = Stage.POST_DEPLOY
+    new = models.UniqueConstraint(fields=["name", "stock"], name="new")
+    operations = [
+        migrations.AddConstraint("product", new),
+        migrations.RemoveConstraint("product", "old"),
+    ]
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import RunSQL, SeparateDatabaseAndState
+
+from syzygy.analysis.fields import get_column
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import add_locations, is_ignored
+from syzygy.constants import Stage
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.drops import Drop
+from syzygy.stages.ordering.replaced_constraints import (
+    CONSTRAINT_GAP,
+    ConstraintChange,
+    Replacement,
+)
+from syzygy.stages.recipes import IMPORT_STAGE
+from syzygy.stages.rules.verdicts import DECLARED, UNIQUE_OF_NEW_FIELD, Trait, Verdict
+from syzygy.stages.schedule import Schedule, make_schedule
+from syzygy.stages.unsupported import is_unsupported
+
+_CONSEQUENCE = (
+    "The {holding} constraint holds during the rollout, so the {failing} release may "
+    "get an IntegrityError."
+)
+_NO_TRANSACTION = "MySQL and MariaDB can't exchange two constraints in one transaction."
+_LATE_CONSTRAINT = (
+    "The constraint is postponed with other operations, although the old release's "
+    "inserts can't violate it. The new release can store duplicates, on which "
+    '"migrate" then fails.'
+)
+_ADD_EARLIER = (
+    "Move the operation to a migration of its own, directly after the migration that "
+    "adds the new field."
+)
+
+
+def find_gaps(schedule: Schedule) -> Iterator[Replacement]:
+    """Yield the replacements that leave a gap, unless a comment accepts it."""
+    for replacement in schedule.replacements:
+        if _has_gap(schedule, replacement) and not _is_accepted(replacement):
+            yield replacement
+
+
+def _is_accepted(replacement: Replacement) -> bool:
+    return any(
+        is_ignored(CONSTRAINT_GAP, each.migration, each.position)
+        for each in (replacement.removal, replacement.addition)
+    )
+
+
+def report_gaps(
+    schedule: Schedule, checked: Iterable[JudgedMigration]
+) -> Iterator[Finding]:
+    """Yield an error for each replacement whose gap the author has to decide on."""
+    # The operations of a refused migration have no stages yet.
+    migrations = [judged.migration for judged in checked if judged.verdict.safe]
+    for replacement in find_gaps(schedule):
+        addition = replacement.addition
+        if addition.migration in migrations:
+            finding = Finding(
+                reason=replacement.describe_gap(),
+                fix="\n".join(_offer_choices(schedule, replacement)),
+                is_error=_needs_decision(schedule, replacement),
+                code=CONSTRAINT_GAP,
+            )
+            yield from add_locations([finding], addition.migration, addition.position)
+
+
+def report_mysql_gaps(
+    schedule: Schedule,
+    checked: Iterable[JudgedMigration],
+    connection: BaseDatabaseWrapper,
+) -> Iterator[Finding]:
+    """Warn of the gaps in unique constraints that only a transaction would close.
+
+    MySQL and MariaDB commit the removal of a constraint before the addition runs.
+    """
+    if connection.vendor != "mysql" or schedule.is_backward:
+        return
+    migrations = [judged.migration for judged in checked if judged.verdict.safe]
+    for replacement in schedule.replacements:
+        addition = replacement.addition
+        if addition.migration not in migrations or _is_accepted(replacement):
+            continue
+        if _has_gap(schedule, replacement):  # report_gaps() has that finding.
+            continue
+        if not _drops_unique_first(replacement, connection):
+            continue
+        finding = Finding(
+            reason=f"{replacement.describe_gap()} {_NO_TRANSACTION}",
+            fix=_suggest_order(replacement),
+            code=CONSTRAINT_GAP,
+        )
+        yield from add_locations([finding], addition.migration, addition.position)
+
+
+def report_late_constraints(
+    schedule: Schedule,
+    checked: Iterable[JudgedMigration],
+    connection: BaseDatabaseWrapper,
+) -> Iterator[Finding]:
+    """Warn of each unique constraint that is postponed only by other operations."""
+    if schedule.is_backward:
+        return
+    for judged in checked:
+        if judged.verdict.is_declared or not judged.verdict.safe:
+            continue
+        for position, item in enumerate(judged.operations):
+            if item.verdict.code != UNIQUE_OF_NEW_FIELD.code:
+                continue
+            constraint = getattr(item.operation, "constraint", None)
+            is_omitted = is_unsupported(constraint, connection)
+            if not is_omitted and not schedule.is_running(judged, position):
+                finding = Finding(_LATE_CONSTRAINT, _ADD_EARLIER, code=CONSTRAINT_GAP)
+                yield from add_locations([finding], judged.migration, position)
+
+
+def _drops_unique_first(
+    replacement: Replacement, connection: BaseDatabaseWrapper
+) -> bool:
+    """Return whether Django drops a unique constraint before it creates the other."""
+    if replacement.adds_first or replacement.old.is_check:
+        return False
+    for change in replacement.removal, replacement.addition:
+        operation = change.migration.operations[change.position]
+        if isinstance(operation, RunSQL | SeparateDatabaseAndState):
+            return False  # Its author has chosen the statements.
+        if is_unsupported(change.constraint.declaration, connection):
+            return False
+    return replacement.is_in_one_file
+
+
+def _suggest_order(replacement: Replacement) -> str:
+    old, new = replacement.old, replacement.new
+    if isinstance(old.declaration, tuple) and isinstance(new.declaration, tuple):
+        return (
+            "Write two AlterUniqueTogether operations. Give the first both the old and "
+            "the new set of fields, and remove the old set with the second."
+        )
+    advice = f"Move the removal of {old} after the addition, in the same migration."
+    if old.has_identity_of(new):
+        advice += " Give the new constraint another name, also in the model."
+    return advice
+
+
+def is_decided_by_stage(
+    judged: JudgedMigration, position: int, stage: Stage | None
+) -> bool:
+    """Return whether only a replacement keeps an operation out of a stage."""
+    changes = []
+    for replacement in judged.replacements:
+        changes += [replacement.removal, replacement.addition]
+    positions = {
+        each.position for each in changes if each.migration is judged.migration
+    }
+    if position not in positions:
+        return False
+    operation = judged.operations[position]
+    if stage is Stage.POST_DEPLOY:
+        return operation.is_expandable
+    late = [
+        each
+        for each in operation.verdict.changes
+        if each.required_stage is Stage.POST_DEPLOY
+    ]
+    return all(Trait.ADDS_CONSTRAINT in verdict.traits for verdict in late)
+
+
+def _get_judged(schedule: Schedule, change: ConstraintChange) -> JudgedMigration:
+    return next(each for each in schedule.judged if each.migration is change.migration)
+
+
+def _get_stage(schedule: Schedule, change: ConstraintChange) -> Stage:
+    if schedule.is_running(_get_judged(schedule, change), change.position):
+        return Stage.PRE_DEPLOY
+    return Stage.POST_DEPLOY
+
+
+def _needs_decision(schedule: Schedule, replacement: Replacement) -> bool:
+    if replacement.old.is_check:
+        return False
+    is_declared = _get_judged(schedule, replacement.removal).verdict.is_declared
+    return not is_declared or replacement.has_gap(*_get_stages(schedule, replacement))
+
+
+def _get_stages(schedule: Schedule, replacement: Replacement) -> tuple[Stage, Stage]:
+    removal_stage = _get_stage(schedule, replacement.removal)
+    return removal_stage, _get_stage(schedule, replacement.addition)
+
+
+def _has_gap(schedule: Schedule, replacement: Replacement) -> bool:
+    """Return whether neither constraint exists, or a default defeats the only one."""
+    removal_stage, addition_stage = _get_stages(schedule, replacement)
+    if replacement.has_gap(removal_stage, addition_stage):
+        return True
+    if removal_stage is Stage.PRE_DEPLOY:
+        adding = _get_judged(schedule, replacement.addition)
+        return adding.new_release.old_release.evades(replacement.old)
+    if addition_stage is Stage.POST_DEPLOY:
+        return _find_abandoned_key(schedule, replacement) is not None
+    return False
+
+
+def _find_abandoned_key(schedule: Schedule, replacement: Replacement) -> Drop | None:
+    """Return a field of the old constraint that the new release doesn't write."""
+    old = replacement.old
+    operations = [item for judged in schedule.judged for item in judged.operations]
+    for drop in chain.from_iterable(item.drops for item in operations):
+        if drop.field is None or drop.model != old.model:
+            continue
+        if get_column(drop.name, drop.field) in old.sources:
+            return drop
+    return None
+
+
+def _offer_choices(schedule: Schedule, replacement: Replacement) -> Iterator[str]:
+    """Yield each edit that decides a replacement, with its consequence."""
+    adding = _get_judged(schedule, replacement.addition)
+    yield _suggest_safest_edit(schedule, replacement)
+    advanced = _declare(schedule, adding, Stage.PRE_DEPLOY)
+    # All rows of the old release have the same value in a new field.
+    omitted = adding.new_release.old_release.find_omitted_fields(replacement.new.model)
+    has_new_key = any(name in omitted for name in replacement.new.columns)
+    if advanced and not has_new_key and not _has_gap(advanced, replacement):
+        consequence = _CONSEQUENCE.format(holding="new", failing="old")
+        yield (
+            f"Or exchange the constraints before the rollout. {consequence} In "
+            f"{adding.migration}, set stage = Stage.PRE_DEPLOY."
+        )
+    yield IMPORT_STAGE
+    yield (
+        "Or accept the gap. Neither release then gets an IntegrityError, but "
+        '"migrate" fails if clients have written rows that violate the new '
+        f'constraint. In {adding.migration}, add "# syzygy: ignore[{CONSTRAINT_GAP}]".'
+    )
+
+
+def _suggest_safest_edit(schedule: Schedule, replacement: Replacement) -> str:
+    removing = _get_judged(schedule, replacement.removal)
+    adding = replacement.addition.migration
+    _, addition_stage = _get_stages(schedule, replacement)
+    if abandoned := _find_abandoned_key(schedule, replacement):
+        return (
+            f"Keep {abandoned} until a later release, and then choose a stage. The new "
+            "release's rows would all have NULL, or the same default."
+        )
+    if not replacement.is_continuous and not adding.atomic:
+        return (
+            "Put the addition before the removal, and give it a name of its own. Then "
+            "choose a stage, unless the new constraint is equal or looser."
+        )
+    if not replacement.is_continuous and addition_stage is Stage.PRE_DEPLOY:
+        return (
+            f"Move the removal to the start of {adding}. One transaction then "
+            "exchanges the constraints before the rollout."
+        )
+    if replacement.is_continuous and _declare(schedule, removing, Stage.POST_DEPLOY):
+        edit = f"In {removing.migration}, set stage = Stage.POST_DEPLOY."
+    else:
+        edit = (
+            "Move the removal and the addition to one atomic migration with stage = "
+            "Stage.POST_DEPLOY. Put that migration after the pre-deploy operations. "
+            "Remove fields of the old constraint only after it."
+        )
+    consequence = _CONSEQUENCE.format(holding="old", failing="new")
+    return (
+        f'{edit} {consequence} "migrate" fails on rows that violate the new constraint.'
+    )
+
+
+def _declare(
+    schedule: Schedule, judged: JudgedMigration, stage: Stage
+) -> Schedule | None:
+    """Return the schedule if a migration declares a stage, or ``None`` if it can't."""
+    if judged.verdict.is_declared:
+        return None
+    for position, operation in enumerate(judged.operations):
+        is_safe = operation.verdict.required_stage in {None, stage}
+        if not is_safe and not is_decided_by_stage(judged, position, stage):
+            return None
+    declared = judged._replace(verdict=Verdict(DECLARED, stage, ""), first_part=[])
+    rollout = [declared if each is judged else each for each in schedule.judged]
+    trial = make_schedule(schedule.written_graph, rollout)
+    return None if len(trial.problems) > len(schedule.problems) else trial

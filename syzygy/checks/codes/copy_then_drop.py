@@ -1,0 +1,186 @@
+"""A data migration mentions a field or a model that the same rollout drops.
+
+A copy before the rollout misses what the old release writes later. A copy after it
+overwrites what the new release has written. Use one of the moves in
+``check_migrations --explain recipes``. If no value can get lost, ignore the finding
+at either operation.
+
+A third-party app is refused in the same way if the drop would run after the
+rollout. The message then prints the settings that you can choose from.
+
+The check reads the text of the SQL, or of the function and its helpers. A data
+migration that Syzygy can't read counts as using all that its app drops, and the
+models that it mentions. That is the case if it imports the project's code inside a
+function, computes SQL, selects whole rows, calls a procedure, or has a ``DO`` block
+with more than SQL statements. If it only computes the names of fields, it counts as
+using the models that it mentions, and those of its app that are directly related.
+
+The check can't trace every copy. So if it finds none in a rollout that has both a
+data migration and a drop, a note names both. The same comment removes that note.
+
+Bad::
+
+    stage = Stage.PRE_DEPLOY
+    operations = [
+        migrations.AddField("product", "code", models.IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_product SET code = sku", ""),
+    ]
+
+and in the next migration::
+
+    operations = [migrations.RemoveField("product", "sku")]
+
+Good::
+
+    operations = [
+        migrations.AddField("product", "code", models.IntegerField(null=True)),
+        ConvertFields(
+            "product", {"code": models.F("sku")}, {"sku": models.F("code")}
+        ),
+        migrations.RemoveField("product", "sku"),
+    ]
+"""
+
+from collections.abc import Iterator, Sequence
+
+from django.db.models import Expression, Func, QuerySet, Subquery
+from django.db.models.expressions import RawSQL
+from django.db.models.sql import Query
+
+from syzygy.checks.base.copies import (
+    COPY_THEN_DROP,
+    CopyAndDrop,
+    _is_moved,
+    find_copies_and_drops,
+    find_lost_copies,
+)
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import LintedOperation, get_subjects
+from syzygy.database.backends.base import Backend
+from syzygy.operations import Backfill
+from syzygy.stages.recipes import CHOOSE_RECIPE, EXPLAIN
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.utils.output import format_names
+from syzygy.utils.provenance import get_package
+
+SAFE_WAYS_TO_MOVE = (
+    "Move the values with a recipe, which says what your code must do:\n"
+    "  - In one rollout with ConvertFields, if SQL can compute each field from the "
+    f'other, and neither is a relation: "{EXPLAIN} move".\n'
+    f'  - In any other case: "{EXPLAIN} move-in-three-releases".\n'
+    'To lose nothing, you can also stop the old release, and run "migrate" before you '
+    "start the new release. A later drop alone doesn't help."
+)
+
+
+def report_copies(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[tuple[LintedOperation, Finding]]:
+    """Yield an error for each drop of what may be copied, with its operation."""
+    pairs = find_copies_and_drops(subjects)
+    for pair in pairs:
+        reason = pair.describe()
+        if pair.is_drop_first:
+            reason += (
+                " Even with downtime, the drop would come first, so make it depend on "
+                "the copy."
+            )
+        reason += (
+            "\nA copy before the rollout misses what the old release writes later. A "
+            "copy after the rollout overwrites what the new release has written."
+        )
+        fix = advise_on_copies(pairs)
+        yield pair.drop, Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
+
+
+def advise_on_copies(pairs: Sequence[CopyAndDrop]) -> str:
+    """Return the ways to move values, and how to accept a loss, once for all pairs."""
+    copying, dropped = "the data migration", "the dropped data"
+    if len(pairs) == 1:
+        [pair] = pairs
+        copying = str(pair.copy.migration)
+        dropped = format_names(map(str, [*pair.mentioned, *pair.possible]))
+    return (
+        f"{SAFE_WAYS_TO_MOVE}\n"
+        f"If {copying} doesn't copy {dropped}, or if no client changes {dropped} "
+        "during the rollout, you can ignore this error. Run any copy before the "
+        "rollout. If a client does change the copied data, that write is lost. To "
+        "accept that, add this comment above the operation:\n"
+        f"  # syzygy: ignore[{COPY_THEN_DROP}]"
+    )
+
+
+def diagnose_possible_copies(
+    schedule: Schedule, backend: Backend
+) -> Iterator[Diagnostic]:
+    """Yield one warning if a rollout has both a data migration and a drop.
+
+    A copy that :func:`find_lost_copies` can't trace is easy to write, so its silence
+    must not read as approval. Operations with an ignore comment are left out.
+    """
+    if schedule.is_backward:
+        return
+    migrations = set()
+    drops = set()
+    for subject in get_subjects(schedule.judged, schedule.verdicts, backend):
+        is_data_migration = _may_hide_copy(subject)
+        dropped = _name_unreported_drops(subject)
+        if not (is_data_migration or dropped):
+            continue
+        if not is_ignored(COPY_THEN_DROP, subject.migration, subject.position):
+            drops.update(dropped)
+            if is_data_migration:
+                migrations.add(str(subject.migration))
+    if migrations and drops:
+        reason = (
+            "This rollout has both a data migration "
+            f"({format_names(sorted(migrations))}) and a drop "
+            f"({format_names(sorted(drops))}). If the data migration copies what is "
+            f"dropped, writes during the rollout are lost."
+        )
+        advice = (
+            f"If it copies those values, don't deploy it as it is. {CHOOSE_RECIPE}\n"
+            f'If it doesn\'t, add "# syzygy: ignore[{COPY_THEN_DROP}]" above its '
+            "operation, or list that code in MIGRATION_IGNORED_CHECKS."
+        )
+        yield Diagnostic(
+            Level.WARNING, code=COPY_THEN_DROP, reason=reason, advice=advice
+        )
+
+
+def _may_hide_copy(subject: LintedOperation) -> bool:
+    """Return whether an operation changes rows, and may read more than it names."""
+    backfill = subject.operation
+    if type(backfill) is not Backfill or backfill.from_row or callable(backfill.value):
+        return subject.info.is_about_rows
+    value = backfill.value
+    nodes = value.flatten() if isinstance(value, Expression) else [value]
+    return any(map(_may_read_other_rows, nodes))
+
+
+def _may_read_other_rows(node: object) -> bool:
+    """Return whether a part of a value is a query, or has SQL of the project."""
+    if isinstance(node, Expression) and get_package(type(node)) != "django":
+        return True
+    return type(node) is Func or isinstance(node, Query | QuerySet | RawSQL | Subquery)
+
+
+def _name_unreported_drops(subject: LintedOperation) -> list[str]:
+    """Return what an operation drops, unless it is converted, moved or reported."""
+    if not subject.drops:
+        # SQL may drop what has left the models earlier.
+        actions = [action for action in subject.ddl_actions if action.is_drop]
+        return [f"{each.table}.{each.column}".removesuffix(".") for each in actions]
+    converted = set()
+    for other in subject.earlier:
+        if conversion := other.info.conversion:
+            converted |= {(other.model, name) for name in conversion.backwards}
+    return [
+        str(drop)
+        for drop in subject.drops
+        if (drop.model, drop.name) not in converted
+        and not _is_moved(subject, drop)
+        and not find_lost_copies(subject, drop)
+    ]

@@ -1,0 +1,248 @@
+"""An existing migration has other operations, or was renamed or deleted.
+
+A database that has already applied the migration never gets the edit, so it differs
+from a new database. Restore the migration, and make the change in a new one.
+
+The check runs with ``--since``. It compares the operations, and the functions and
+constants in the same file that they use. Imports, comments, formatting,
+``dependencies`` and ``stage`` may change. You can delete the migrations that a
+squashed migration replaces.
+
+For example, a database keeps its short column after this edit::
+
+    -    field=models.CharField(max_length=100),
+    +    field=models.CharField(max_length=200),
+"""
+
+import ast
+from collections.abc import Iterator, Mapping
+from copy import deepcopy
+from difflib import SequenceMatcher
+from itertools import zip_longest
+
+from django.db.migrations import Migration
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.git import ChangedFile, find_changed
+from syzygy.checks.base.ignore_comments import add_locations
+
+FINDING_CODE = "edited-migration"
+
+# How many characters of an operation a finding quotes, in total and before the first
+# difference.
+EXCERPT_LENGTH = 90
+EXCERPT_CONTEXT = 40
+
+
+def find_edited_migrations(
+    migrations: Mapping[MigrationKey, Migration], ref: str
+) -> Iterator[Finding]:
+    """Yield the findings about files that were edited or deleted since ``ref``.
+
+    This compares syntax trees. The old version is never executed, because the modules
+    that it imports may no longer exist.
+    """
+    changed_files = find_changed(migrations, ref)
+    old_versions = _parse_old_versions(changed_files)
+    replaced: set[MigrationKey] = set()
+    for migration in migrations.values():
+        # Old migrations may have lists instead of tuples.
+        for app_label, name in migration.replaces:
+            replaced.add((app_label, name))
+    for old_tree in old_versions.values():
+        # The same branch may remove "replaces" and delete the files that it named.
+        replaced.update(_read_replaces(old_tree))
+
+    for file, old_tree in old_versions.items():
+        if file.key in migrations:
+            yield from _report_edits(file, old_tree, migrations[file.key])
+        elif file.key not in replaced and not _read_replaces(old_tree):
+            yield _report_deletion(file)
+
+
+def _parse_old_versions(files: list[ChangedFile]) -> dict[ChangedFile, ast.Module]:
+    trees = {}
+    for file in files:
+        source = file.old_source.removeprefix("\N{BYTE ORDER MARK}")
+        try:
+            trees[file] = ast.parse(source)
+        except SyntaxError:
+            continue  # No database can have applied that version.
+    return trees
+
+
+def _report_edits(
+    file: ChangedFile, old_tree: ast.Module, migration: Migration
+) -> list[Finding]:
+    new_tree = ast.parse(file.path.read_bytes())
+    old_outline = _outline(old_tree)
+    new_outline = _outline(new_tree)
+    differences = list(_describe_differences(old_outline, new_outline))
+    if not differences:
+        return []
+    lines = [
+        "Its operations were edited:",
+        *differences,
+    ]
+    finding = Finding(
+        reason="\n".join(lines),
+        fix="Restore the migration, and make the change in a new one.",
+        code=FINDING_CODE,
+    )
+    return list(add_locations([finding], migration))
+
+
+def _report_deletion(file: ChangedFile) -> Finding:
+    name = ".".join(file.key)
+    return Finding(
+        reason=(
+            "The file was renamed or deleted. Databases may already have applied it."
+        ),
+        fix="Restore the file. To revert its operations, write a new migration.",
+        code=FINDING_CODE,
+        migration=name,
+        path=str(file.path),
+        line=1,
+    )
+
+
+def _read_replaces(tree: ast.Module) -> set[MigrationKey]:
+    """Return the migrations that a file lists literally in ``replaces``."""
+    keys: set[MigrationKey] = set()
+    for statement in _get_statements(tree):
+        if not isinstance(statement, ast.Assign):
+            continue
+        if _get_defined_name(statement) == "replaces":
+            keys.update(_find_string_pairs(statement.value))
+    return keys
+
+
+def _find_string_pairs(expression: ast.expr) -> Iterator[MigrationKey]:
+    """Yield each tuple of two string literals in an expression."""
+    for node in ast.walk(expression):
+        match node:
+            case ast.Tuple([ast.Constant(str(app_label)), ast.Constant(str(name))]):
+                yield app_label, name
+
+
+def _outline(tree: ast.Module) -> list[str]:
+    """Return the normalized source of each operation, and of each definition in use."""
+    used_names = _find_used_names(tree)
+    normalized = _Normalizer(tree).visit(deepcopy(tree))
+    operations = []
+    definitions = []
+    for statement in _get_statements(normalized):
+        name = _get_defined_name(statement)
+        value = getattr(statement, "value", None)
+        if name == "operations" and isinstance(value, ast.List | ast.Tuple):
+            operations += [ast.unparse(element) for element in value.elts]
+        elif name in {None, "operations"} or name in used_names:
+            definitions.append(ast.unparse(statement))
+    return operations + sorted(definitions)
+
+
+def _find_used_names(tree: ast.Module) -> set[str]:
+    names = set()
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Load):
+            names.add(node.id)
+    return names
+
+
+def _get_statements(tree: ast.Module) -> Iterator[ast.stmt]:
+    """Yield the statements of a module and of its ``Migration`` class."""
+    for statement in tree.body:
+        if isinstance(statement, ast.ClassDef) and statement.name == "Migration":
+            yield from statement.body
+        else:
+            yield statement
+
+
+def _get_defined_name(statement: ast.stmt) -> str | None:
+    match statement:
+        case ast.FunctionDef(name=name) | ast.ClassDef(name=name):
+            return name
+        case ast.Assign(targets=[ast.Name(name)]):
+            return name
+        case ast.AnnAssign(target=ast.Name(name)):
+            return name
+    return None
+
+
+class _Normalizer(ast.NodeTransformer):
+    """Removes the differences between two files that don't affect their operations."""
+
+    def __init__(self, tree: ast.Module) -> None:
+        self.imported_names = set()
+        for node in ast.walk(tree):
+            if isinstance(node, ast.alias):
+                package, _, _ = node.name.partition(".")
+                self.imported_names.add(node.asname or package)
+
+    def visit_Import(self, node: ast.Import) -> None:
+        return None
+
+    def visit_ImportFrom(self, node: ast.ImportFrom) -> None:
+        return None
+
+    def visit_Expr(self, node: ast.Expr) -> ast.AST | None:
+        if isinstance(node.value, ast.Constant):
+            return None  # A docstring.
+        return self.generic_visit(node)
+
+    def visit_Constant(self, node: ast.Constant) -> ast.AST:
+        return ast.Constant(node.value)  # Without the "u" prefix of Python 2.
+
+    def visit_Call(self, node: ast.Call) -> ast.AST:
+        node.keywords.sort(key=lambda keyword: keyword.arg or "")
+        return self.generic_visit(node)
+
+    def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
+        # Shorten both models.CASCADE and django.db.models.CASCADE to CASCADE.
+        root = node.value
+        while isinstance(root, ast.Attribute):
+            root = root.value
+        if isinstance(root, ast.Name) and root.id in self.imported_names:
+            return ast.Name(node.attr, node.ctx)
+        return self.generic_visit(node)
+
+
+def _describe_differences(
+    old_outline: list[str], new_outline: list[str]
+) -> Iterator[str]:
+    """Yield the lines of a short diff."""
+    matcher = SequenceMatcher(a=old_outline, b=new_outline, autojunk=False)
+    for tag, old_start, old_end, new_start, new_end in matcher.get_opcodes():
+        if tag == "equal":
+            continue
+        old_sources = old_outline[old_start:old_end]
+        new_sources = new_outline[new_start:new_end]
+        pairs = zip_longest(old_sources, new_sources, fillvalue="")
+        for old_source, new_source in pairs:
+            first_difference = _find_first_difference(old_source, new_source)
+            start = max(first_difference - EXCERPT_CONTEXT, 0)
+            if old_source:
+                yield f"  -  {_excerpt(old_source, start)}"
+            if new_source:
+                yield f"  +  {_excerpt(new_source, start)}"
+
+
+def _find_first_difference(old_source: str, new_source: str) -> int:
+    pairs = zip_longest(old_source, new_source)
+    for index, (old_character, new_character) in enumerate(pairs):
+        if old_character != new_character:
+            return index
+    return 0
+
+
+def _excerpt(source: str, start: int) -> str:
+    """Return an excerpt of the source as a single line."""
+    end = start + EXCERPT_LENGTH
+    words = source[start:end].split()
+    excerpt = " ".join(words)
+    if start > 0:
+        excerpt = f"...{excerpt}"
+    if end < len(source):
+        excerpt = f"{excerpt}..."
+    return excerpt

@@ -1,0 +1,39 @@
+"""The migration can't be reverted, so the release can't be rolled back.
+
+Bad::
+
+    operations = [migrations.RunSQL("DELETE FROM shop_product WHERE stock < 0")]
+
+Good::
+
+    stage = Stage.POST_DEPLOY
+    operations = [
+        migrations.RunSQL(
+            "DELETE FROM shop_product WHERE stock < 0", reverse_sql=""
+        ),
+    ]
+"""
+
+from collections.abc import Iterator
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+
+
+def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield a warning for Python code or SQL that has no reverse."""
+    if subject.info.is_sql:
+        argument = "reverse_sql=migrations.RunSQL.noop"
+    elif subject.info.is_python:
+        argument = "reverse_code=migrations.RunPython.noop"
+    else:
+        return
+    if subject.operation.reversible:
+        return
+    yield Finding(
+        reason="The operation has no reverse, so Django can't revert its migration.",
+        fix=(
+            "Give the operation a reverse. If there is nothing to revert, add:\n"
+            f"  {argument}"
+        ),
+    )

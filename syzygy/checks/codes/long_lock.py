@@ -1,0 +1,278 @@
+"""The table is locked while the database scans or rewrites all its rows.
+
+MySQL and MariaDB copy a table for most new types, for a check constraint, and for a
+foreign key that has rows to check. MySQL also does so for some new columns.
+PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
+a volatile default, and a new collation of an indexed column. For its other slow
+work ``migrate`` has online DDL, unless the migration contains ``RunPython`` or
+``RunSQL``, has ``atomic = False``, renames something, creates an extension or the
+target of a new foreign key, or changes a column in another way before it changes
+the column's type. A ``RunPython`` also holds the locks of earlier operations in its
+transaction, which can take long even if the table is small.
+
+The finding names the cause and its remedy. If the lock depends on something that
+only the server knows, such as its version or a character set, the finding says so.
+
+This finding is only a warning, but ``migrate`` refuses the lock if the table is
+larger than ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run
+``migrate --allow-long-locks``, or set ``allow_long_locks = True`` in the migration.
+
+Bad::
+
+    atomic = False
+    operations = [
+        migrations.AlterField("product", "stock", models.BigIntegerField()),
+    ]
+
+Good on all servers, because a conversion fills a new column in batches::
+
+    operations = [
+        migrations.AddField("product", "units", models.BigIntegerField(default=0)),
+        ConvertFields(
+            "product", {"units": models.F("stock")}, {"stock": models.F("units")}
+        ),
+        migrations.RemoveField("product", "stock"),
+    ]
+
+On PostgreSQL, it is enough to remove ``atomic = False`` from the bad example.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, product
+from typing import NamedTuple
+
+from django.db.models import NOT_PROVIDED
+
+from syzygy.analysis.column_types import has_same_type
+from syzygy.analysis.field_copies import with_options
+from syzygy.analysis.sql.actions import find_created_tables, get_plain_name
+from syzygy.analysis.sql.locks import Blocks
+from syzygy.analysis.sql.text import parse
+from syzygy.analysis.table_changes import (
+    AlteredColumn,
+    NewColumn,
+    RetypedReference,
+    TableChange,
+)
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.database.backends.postgresql import predictions
+from syzygy.database.backends.statements import Obstacle, Statement
+from syzygy.migrate.online.obstacles import (
+    ACCEPT_LOCK,
+    LOCK_IS_ACCEPTED,
+    Conflict,
+    find_obstacle,
+    suggest_separate_files,
+)
+from syzygy.stages.advice.separate_files import creates_target
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.utils.output import format_names
+
+_SLOW_SQL = Obstacle("its SQL scans or rewrites the table", ACCEPT_LOCK)
+
+
+class PredictedLock(NamedTuple):
+    """A table of the old release that may get a long lock, and why."""
+
+    table: str
+    obstacle: Obstacle
+
+
+def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield the long locks that an operation seems to take. Sends no query."""
+    runs_python = subject.info.is_python
+    is_accepted = getattr(subject.migration, "allow_long_locks", False)
+    for table, obstacle in dict.fromkeys(_predict_long_locks(subject)):
+        remedy = LOCK_IS_ACCEPTED if is_accepted else obstacle.remedy
+        yield Finding(
+            _describe_lock([table], obstacle, runs_python=runs_python),
+            remedy,
+            locked_table=table,
+            obstacle=obstacle,
+            runs_python=runs_python,
+        )
+
+
+def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[str]:
+    """Yield the reasons of findings, with one for all tables that share an obstacle."""
+    tables_by_cause = defaultdict(list)
+    for finding in findings:
+        if finding.obstacle:
+            cause = finding.obstacle, finding.runs_python
+            tables_by_cause[cause].append(finding.locked_table)
+        else:
+            yield finding.reason
+    for (obstacle, runs_python), tables in tables_by_cause.items():
+        yield _describe_lock(tables, obstacle, runs_python=runs_python)
+
+
+def _describe_lock(tables: list[str], obstacle: Obstacle, *, runs_python: bool) -> str:
+    condition = "it is large" if len(set(tables)) == 1 else "they are large"
+    if runs_python:
+        condition = "the code is slow"
+    names = format_names(tables)
+    reason = f"This can lock {names} for a long time if {condition}: {obstacle.cause}."
+    if obstacle.depends_on:
+        reason += f"\nThat depends on {obstacle.depends_on}."
+    return reason
+
+
+def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
+    """Return the locks of an operation that are long if their tables are large."""
+    unavoidable = [*_find_locks_of_changes(subject), *_find_locks_of_sql(subject)]
+    return unavoidable or list(_find_locks_without_online_ddl(subject))
+
+
+def _find_locks_of_changes(subject: LintedOperation) -> Iterator[PredictedLock]:
+    for change in subject.table_changes:
+        obstacle = subject.backend.predict_obstacle(_as_deployed(change, subject))
+        if obstacle and change.table not in subject.new_tables:
+            yield PredictedLock(change.table, obstacle)
+
+
+def _as_deployed(change: TableChange, subject: LintedOperation) -> TableChange:
+    """Return a change as ``migrate`` makes it: a converted column starts out empty."""
+    if not isinstance(change, NewColumn):
+        return change
+    for info in subject.judged.flattened:
+        if subject.info.added in info.converted_fields:
+            empty = with_options(change.field, null=True, default=NOT_PROVIDED)
+            return replace(change, field=empty)
+    return change
+
+
+def _find_locks_of_sql(subject: LintedOperation) -> Iterator[PredictedLock]:
+    """Yield each table in use that a ``RunSQL`` scans or rewrites under a lock."""
+    backend = subject.backend
+    sql = subject.info.sql
+    if not sql or not backend.has_lock_timeout:
+        return
+    vendor = backend.connection.vendor
+    has_transaction = backend.connection.features.can_rollback_ddl
+    new_tables = subject.new_tables | find_created_tables(sql)
+    locked_tables = set()
+    for statement in parse(sql, vendor):
+        single = Statement(statement.sql, vendor=vendor)
+        access = backend.estimate(single)
+        table = get_plain_name(statement.table)
+        if access is None or not table or table in new_tables:
+            continue
+        if access.lock.blocks >= Blocks.WRITES:
+            locked_tables.add(table)
+        if access.work and table in locked_tables:
+            obstacle = access.obstacle or backend.explain_long_lock(single)
+            if obstacle is None and access.lock.blocks < Blocks.WRITES:
+                # An earlier statement of the transaction has locked the table.
+                obstacle = find_obstacle(subject.migration)
+            yield PredictedLock(table, obstacle or _SLOW_SQL)
+        if not (has_transaction and subject.migration.atomic):
+            locked_tables.clear()
+
+
+def _find_locks_without_online_ddl(subject: LintedOperation) -> Iterator[PredictedLock]:
+    """Yield the locks that online DDL would avoid, if the migration could use it."""
+    tables = list(_find_tables_for_online_ddl(subject))
+    if not tables:
+        return
+    obstacle = find_obstacle(subject.migration) or _find_other_operation(subject)
+    if obstacle:
+        for table in tables:
+            yield PredictedLock(table, obstacle)
+
+
+def _find_tables_for_online_ddl(subject: LintedOperation) -> Iterator[str]:
+    """Yield each table in use on which an operation has slow work to do."""
+    backend = subject.backend
+    # Such as AddIndexConcurrently and AddConstraintNotValid.
+    if type(subject.operation).__module__.startswith("django.contrib.postgres."):
+        return
+    runs_python = subject.info.is_python and subject.runs_python_or_sql
+    if backend.builds_online and runs_python and subject.migration.atomic:
+        # Locks are held until the end of the transaction.
+        for other in subject.earlier_in_migration:
+            if other.has_effect and other.table:
+                yield other.table
+    for change in subject.table_changes:
+        if backend.needs_online_ddl(change) and change.table not in subject.new_tables:
+            yield change.table
+
+
+def _find_other_operation(subject: LintedOperation) -> Obstacle | None:
+    """Return how another operation of the migration rules out online DDL, if at all."""
+    for conflict in Conflict:
+        if _has_conflict(subject, conflict):
+            remedy = suggest_separate_files(subject.migration, conflict)
+            return Obstacle(conflict, remedy)
+    return None
+
+
+def _has_conflict(subject: LintedOperation, conflict: Conflict) -> bool:
+    infos = subject.judged.flattened
+    earlier = [other.info for other in subject.earlier_in_migration]
+    columns = subject.altered_columns
+    match conflict:
+        case Conflict.EXTENSION:
+            return any(info.is_instance("CreateExtension") for info in infos)
+        case Conflict.RENAME:
+            return _renames(subject.judged)
+        case Conflict.INDEX_RENAME:
+            if all(has_same_type(each.old, each.new) for each in columns):
+                return False
+            return any(info.is_instance("RenameIndex") for info in infos)
+        case Conflict.EARLIER_CHANGE:
+            return _retypes_changed_column(subject)
+        case Conflict.READDED_COLUMN:
+            dropped = {other.dropped for other in earlier if other.dropped}
+            return subject.info.added in dropped
+        case Conflict.DEPENDENT_BACKFILL:
+            return any(_has_dependent_backfill(subject, each) for each in columns)
+        case Conflict.NEW_TARGET:
+            return any(creates_target(other, subject.info) for other in earlier)
+
+
+def _renames(judged: JudgedMigration) -> bool:
+    """Return whether a migration renames a table or a column, even a new column."""
+    for change in chain.from_iterable(item.table_changes for item in judged.operations):
+        if isinstance(change, AlteredColumn) and change.is_renamed:
+            return True
+    return any(item.verdict.renamed_tables for item in judged.operations)
+
+
+def _retypes_changed_column(subject: LintedOperation) -> bool:
+    """Return whether an earlier operation of the file rules out a shadow column."""
+    if not subject.backend.builds_online:
+        return False
+    columns = subject.altered_columns
+    if not any(predictions.rewrites_column(each.old, each.new) for each in columns):
+        return False
+    retyped = [
+        change
+        for change in subject.table_changes
+        if isinstance(change, AlteredColumn | RetypedReference)
+        and change.table not in subject.new_tables
+    ]
+    earlier = [other.table_changes for other in subject.earlier_in_migration]
+    for column, change in product(retyped, chain.from_iterable(earlier)):
+        is_same_table = change.table == column.table
+        if is_same_table and predictions.rules_out_shadow_column(change, column.name):
+            return True
+    return False
+
+
+def _has_dependent_backfill(subject: LintedOperation, column: AlteredColumn) -> bool:
+    """Return whether a default can replace NULLs only after an earlier statement."""
+    has_default = column.new.has_default() or column.new.has_db_default()
+    if column.new.null or not column.old.null or not has_default:
+        return False
+    for other in [*subject.earlier_in_migration, subject]:
+        if other.model != subject.model:
+            continue
+        if other.info.added == (subject.model, column.name):
+            return True
+        codes = {change.code for change in other.verdict.changes}
+        if codes & {"remove-constraint", "remove-unique"}:
+            return True
+    return False

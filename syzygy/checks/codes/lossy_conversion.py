@@ -1,0 +1,113 @@
+"""The ``backwards`` expressions of a conversion don't restore the existing values.
+
+So some information is lost when the old fields are dropped, such as the time of a
+datetime, the zeros of "007", or the difference between NULL and a default. Correct
+the expressions or the rows. If the loss is intended, put the ignore comment above
+``ConvertFields``.
+
+``migrate --pre-deploy`` finds this error in the real rows, and ``rehearse`` in
+generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
+
+For example, a stock of 25 comes back as 20 here::
+
+    ConvertFields(
+        "product", {"tens": F("stock") / 10}, {"stock": F("tens") * 10}
+    )
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from django.db import DatabaseError
+from django.db.migrations import Migration
+
+from syzygy import conf
+from syzygy.analysis.naming import name_operation
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import format_ignoring, is_ignored
+from syzygy.database.backends import errors
+from syzygy.database.rows.conversion_trials import Loss, find_losses
+from syzygy.database.rows.conversions import Conversion
+from syzygy.utils.diagnostics import make_refusal
+from syzygy.utils.output import pluralize
+
+LOSSY_CONVERSION = "lossy-conversion"
+_FIX = (
+    "Correct the expressions or the rows.\n"
+    'If these values may be lost, add the comment "# syzygy: '
+    f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.'
+)
+# The characters of a long value that are shown on each side of the first difference.
+_CONTEXT = 40
+
+
+def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Finding]:
+    """Yield an error if a conversion can't restore the values of the rows."""
+    table = conversion.table
+    try:
+        losses = find_losses(conversion, is_converted=is_converted)
+        reasons = [_describe_loss(table, loss) for loss in losses]
+    except DatabaseError as error:
+        if not errors.is_caused_by_rows(error):
+            raise
+        reason = errors.get_reason(error)
+        reasons = [f"A row of {table} can't be converted and restored: {reason}"]
+    if reasons:
+        yield Finding("\n".join(reasons), _FIX, is_error=True, code=LOSSY_CONVERSION)
+
+
+def refuse_losses(conversion: Conversion, migration: Migration, position: int) -> None:
+    """Raise ``CommandError`` if a conversion has a loss that isn't accepted.
+
+    Its operation is at ``position`` in ``migration``, which is as its file has it.
+    """
+    if is_ignored(LOSSY_CONVERSION, migration, position):
+        return
+    for finding in report_losses(conversion, is_converted=False):
+        operation = name_operation(migration.operations[position])
+        located = replace(finding, migration=str(migration), operation=operation)
+        if conf.is_third_party(migration.app_label):
+            fix = (
+                "Correct the rows.\nIf these values may be lost, add to the settings:\n"
+                f"{format_ignoring(LOSSY_CONVERSION, [migration])}"
+            )
+            located = replace(located, fix=fix)
+        raise make_refusal(located.diagnose(), "The old fields are unchanged.")
+
+
+def _describe_loss(table: str, loss: Loss) -> str:
+    before = _format_value(loss.before)
+    after = _format_value(loss.after)
+    difference = _find_difference(before, after)
+    before = _shorten(before, difference)
+    after = _shorten(after, difference)
+    rows = pluralize(loss.row_count, "row")
+    return (
+        f'"backwards" doesn\'t restore {table}.{loss.column} in {rows}. In row '
+        f"{loss.key}, {before} comes back as {after}."
+    )
+
+
+def _format_value(value: object) -> str:
+    if value is None:
+        return "NULL"
+    if isinstance(value, memoryview):
+        value = bytes(value)
+    return repr(value) if isinstance(value, str) else str(value)
+
+
+def _find_difference(text: str, other: str) -> int:
+    """Return the position of the first character in which two texts differ."""
+    for position, character in enumerate(text):
+        if not other.startswith(character, position):
+            return position
+    return len(text)
+
+
+def _shorten(text: str, position: int) -> str:
+    """Return an excerpt of a text around a position."""
+    if len(text) > position + _CONTEXT:
+        text = f"{text[: position + _CONTEXT]}..."
+    if position > _CONTEXT:
+        text = f"...{text[position - _CONTEXT :]}"
+    return text

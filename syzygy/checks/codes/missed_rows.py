@@ -1,0 +1,320 @@
+"""Rows have the temporary default of a field that a data migration has filled.
+
+The old release doesn't know a new field, so the rows that it inserts get the
+field's temporary default. A data migration that has run before the rollout misses
+these rows. Correct them with the help of the warning's query. If the default is
+right for them, put the ignore comment above the data migration. To avoid such rows,
+follow the recipe that ``check_migrations --explain initialize`` prints.
+
+``migrate`` and ``migrate --plan`` print this warning after the rollout, for a new
+field that a pre-deploy data migration mentions, and no post-deploy one. They count
+the rows that were inserted since the data migration began, or all rows with the
+default if the primary key isn't an ``AutoField``. They can't recognize a default
+that is the current time. ``check_migrations`` reads no rows, so it doesn't warn.
+
+For example, the old release's later products get an empty slug here::
+
+    AddField("product", "slug", SlugField(default=""), preserve_default=False),
+    RunSQL("UPDATE shop_product SET slug = id", ""),
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+
+from django.db.migrations import AddField
+from django.db.migrations.state import ProjectState
+from django.db.models import AutoField, Field, JSONField
+from django.utils import timezone
+
+from syzygy import conf
+from syzygy.analysis.fields import (
+    find_field,
+    get_column,
+    get_table,
+    is_automatic_timestamp,
+)
+from syzygy.analysis.lineage import Life
+from syzygy.analysis.operation_info import FieldOrModel
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import add_locations, is_ignored
+from syzygy.checks.base.operation import LintedOperation, get_subjects
+from syzygy.constants import Stage
+from syzygy.database.backends.errors import Declined
+from syzygy.database.journal.records import Entry, EntryKey, EntryKind, Rollout
+from syzygy.database.rows.violations import describe_count
+from syzygy.migrate.executor import Executor
+from syzygy.migrate.planning.ownership import find_ownership
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.steps.resume.interrupted import find_point
+from syzygy.migrate.steps.resume.progress import ResumeTarget
+from syzygy.migrate.steps.step import Begin, JournalUpdate, MigrationRun, Step
+from syzygy.stages.classifier import judge_migrations
+from syzygy.stages.data_migrations.mentions import Mentions, Models, read_mentions
+from syzygy.stages.drops import Drop
+from syzygy.stages.ordering.split import get_key
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code, render
+from syzygy.utils.output import name_shell, pluralize, say
+
+MISSED_ROWS = "missed-rows"
+
+
+@dataclass(frozen=True)
+class FilledField:
+    """A new field, and the last pre-deploy data migration that mentions it."""
+
+    name: FieldOrModel
+    field: Field
+    data_migration: LintedOperation
+    # That of the field's temporary default, if the field has one.
+    entry_key: EntryKey
+    # The primary key's column if its values ascend as rows are inserted, or else "".
+    serial_column: str
+
+
+class KeyRecorder:
+    """Records a table's highest key before a data migration, in ``--pre-deploy``.
+
+    ``migrate`` counts the later rows that have the default. Both are aids.
+    """
+
+    def __init__(self, planner: Planner) -> None:
+        self.planner = planner
+        # A field may get its temporary default only in a later migration.
+        self._unsaved: dict[EntryKey, int] = {}
+
+    @cached_property
+    def _filled_fields(self) -> list[FilledField]:
+        return list(_find_filled_fields(self.planner))
+
+    @contextmanager
+    def recording(self, step: Step) -> Iterator[None]:
+        """Enclose a step, and record the keys for the fields that it may fill.
+
+        The keys are read first, because a data migration may also miss the rows that
+        are inserted while it runs.
+        """
+        run = step.migration_run
+        if run:
+            for filled in self._filled_fields:
+                if filled.data_migration.judged.key == step.owner:
+                    self._read_highest_key(filled, run)
+        yield
+        if run and self._unsaved:
+            self._save_keys()
+
+    def _save_keys(self) -> None:
+        journal = self.planner.journal
+        for entry in journal.get_entries():
+            if entry.key in self._unsaved:
+                highest_key = self._unsaved.pop(entry.key)
+                journal.save_entry(replace(entry, highest_key=highest_key))
+
+    def _read_highest_key(self, filled: FilledField, run: MigrationRun) -> None:
+        # In a migration that is resumed, the data migration may have run long ago.
+        is_resumed = find_point(self.planner.journal, ResumeTarget.of(run)) is not None
+        if is_resumed or not filled.serial_column:
+            return
+        backend = self.planner.database.backend
+        column = backend.quote(filled.serial_column)
+        table = backend.quote(filled.entry_key.table)
+        # Without the key, the warning says that the rows can't be told apart.
+        with suppress(Declined), backend.optional():
+            key = backend.query_value(f"SELECT MAX({column}) FROM {table}")
+            if isinstance(key, int | None):  # A parent model may have any key.
+                self._unsaved[filled.entry_key] = key or 0
+
+
+class PostDeployExecutor(Executor):
+    """The executor of a plain ``migrate``, which warns of missed rows."""
+
+    def _run(self, item: Step | JournalUpdate | Begin) -> None:
+        # The wait for the old release is over, and no default has been dropped yet.
+        if isinstance(item, Begin):
+            for warning in render(diagnose_missed_rows(self.planner)):
+                say(warning)
+        super()._run(item)
+
+
+def diagnose_missed_rows(planner: Planner) -> Iterator[Diagnostic]:
+    """Yield what the data migrations of the unfinished rollouts have missed."""
+    if planner.stage is Stage.PRE_DEPLOY:
+        return
+    for filled in _find_filled_fields(planner):
+        subject = filled.data_migration
+        if is_ignored(MISSED_ROWS, subject.migration, subject.position):
+            continue
+        entry = planner.journal.find_entry(filled.entry_key)
+        owned = find_ownership(planner.journal, planner.loader, planner.selection)
+        if entry and owned.owns(entry):
+            yield from _count_rows(planner, filled, entry)
+
+
+def _count_rows(
+    planner: Planner, filled: FilledField, entry: Entry
+) -> Iterator[Diagnostic]:
+    """Yield a warning if there are missed rows, or a note if that is unknown."""
+    backend = planner.database.backend
+    _, table, name = entry.key
+    column = backend.read_default(table, name, filled.field)
+    if column is None or column.default is None:
+        return
+    default = column.default
+    if not column.is_sql:
+        default = backend.interpolate("%s", [default])
+    if isinstance(filled.field, JSONField):
+        # MySQL would take the text for a JSON string.
+        default = backend.get_stored_sql(default, filled.field)
+    query = (
+        f"SELECT * FROM {backend.quote(table)} WHERE {backend.quote(name)} = {default}"
+    )
+    has_key = entry.highest_key is not None and bool(filled.serial_column)
+    if has_key:
+        query += f" AND {backend.quote(filled.serial_column)} > {entry.highest_key}"
+
+    count = describe_count(query, planner.connection)
+    subject = filled.data_migration
+    if count is None:
+        return
+    if not count.isdecimal():
+        headline = (
+            f"The rows that {subject.migration} may have missed are {count}. "
+            f"This query finds them: {query}"
+        )
+        yield Diagnostic(Level.NOTE, headline, code=MISSED_ROWS)
+        return
+    rows = pluralize(int(count), "row")
+    if has_key:
+        rows += " inserted since this data migration began"
+        others = "the new release has"
+    else:
+        others = "the data migration or the new release has"
+    reason = (
+        f"{filled.name} has its temporary default in {rows}. "
+        f"This query finds them in {name_shell(planner.connection.alias)}:\n"
+        f"{as_code(planner.journal.format_sql([query]))}\n"
+        "The old release inserts rows with this default. Syzygy can't tell those from "
+        f"rows in which {others} stored the same value on purpose."
+    )
+    finding = Finding(reason, _advise(subject), code=MISSED_ROWS)
+    for located in add_locations([finding], subject.migration, subject.position):
+        yield located.diagnose()
+
+
+def _advise(subject: LintedOperation) -> str:
+    migration = subject.migration
+    if conf.is_third_party(migration.app_label):
+        place = "to MIGRATION_IGNORED_CHECKS"
+        code = f'"{migration}": ["{MISSED_ROWS}"],'
+    else:
+        place = "above the data migration"
+        code = f"# syzygy: ignore[{MISSED_ROWS}]"
+    return (
+        "Check these rows, and update those in which the default is wrong. Don't run "
+        "the data migration again, which may overwrite what the new release has "
+        "written.\n"
+        f"If the default is right for all new rows, add this {place}:\n{as_code(code)}"
+    )
+
+
+def _find_filled_fields(planner: Planner) -> Iterator[FilledField]:
+    """Yield the fields that the unfinished rollouts add, and may fill too early."""
+    selection = planner.selection
+    is_forward = selection.applies_migrations and not selection.undo
+    if not is_forward or not planner.database.is_rollout:
+        return
+    for rollout in planner.journal.get_open():
+        subjects = _get_subjects(planner, rollout)
+        early = [each for each in subjects if _is_pre_deploy(each, planner, rollout)]
+        if not any(subject.info.is_about_rows for subject in early):
+            continue
+        late = [subject for subject in subjects if subject not in early]
+        is_pre_deploy = planner.stage is Stage.PRE_DEPLOY
+        plan = planner.schedule.migration_plan if is_pre_deploy else []
+        state = planner.history.get_state(plan)
+        release = subjects[0].judged.new_release
+        for life, subject in _find_last_uses([*early, *late], state.models).items():
+            model, name = _get_name_in(state, life)
+            # The old release doesn't use a new model, and writes to a replaced field.
+            if model in release.models or release.is_removed(FieldOrModel(model, name)):
+                continue
+            field = find_field(state, *model, name)
+            if field and subject in early and subject.is_data_migration:
+                table = get_table(model, state.models)
+                column = get_column(name, field)
+                yield FilledField(
+                    name=FieldOrModel(model, name),
+                    field=field,
+                    data_migration=subject,
+                    entry_key=EntryKey(EntryKind.TEMPORARY_DEFAULT, table, column),
+                    serial_column=_find_serial_column(state.models[model].fields),
+                )
+
+
+def _get_subjects(planner: Planner, rollout: Rollout) -> list[LintedOperation]:
+    """Return the operations of a rollout, and those of the other pending migrations."""
+    files = planner.loader.disk_migrations
+    pending = map(get_key, planner.schedule.selected)
+    keys = dict.fromkeys([*rollout.migrations, *pending])  # Without duplicates.
+    migrations = [files[key] for key in keys if key in files]
+    judged = judge_migrations(migrations, state=None)
+    return get_subjects(judged, {}, planner.database.backend)
+
+
+def _is_pre_deploy(
+    subject: LintedOperation, planner: Planner, rollout: Rollout
+) -> bool:
+    """Return whether ``--pre-deploy`` has run an operation, or is about to."""
+    recorded = rollout.migrations.get(subject.judged.key)
+    if recorded is None or recorded.is_faked:
+        return False
+    if subject.position in recorded.first_part:
+        return True
+    if planner.schedule.is_running(subject.judged, subject.position):
+        return planner.stage is Stage.PRE_DEPLOY
+    return recorded.stage is Stage.PRE_DEPLOY
+
+
+def _find_last_uses(
+    subjects: list[LintedOperation], models: Models
+) -> dict[Life, LintedOperation]:
+    """Return the last operation that adds or mentions each new field that stays."""
+    fields: dict[Life, Field] = {}
+    uses: dict[Life, LintedOperation] = {}
+    for subject in subjects:
+        info, operation = subject.info, subject.operation
+        if isinstance(operation, AddField) and info.added:
+            field = operation.field
+            # Each row gets another time, so no query finds the rows with that default.
+            is_time = is_automatic_timestamp(field) or field.default is timezone.now
+            life = subject.find_life(info.added)
+            if not is_time and not life.removal:
+                fields[life] = field
+                uses[life] = subject
+        elif uses and subject.is_data_migration and info.is_about_rows:
+            mentions = _read_mentions(subject)
+            for life, field in fields.items():
+                if mentions.has_drop(Drop(*subject.get_name(life), field), models):
+                    uses[life] = subject
+    return uses
+
+
+def _get_name_in(state: ProjectState, life: Life) -> FieldOrModel:
+    """Return the name of a field in a state, to which a rename may be still to come."""
+    known = [name for name in life.names if find_field(state, *name.model, name.name)]
+    return (known or life.names)[-1]
+
+
+def _read_mentions(subject: LintedOperation) -> Mentions:
+    # An app's settings object may name the model, but it also has unrelated words.
+    read = partial(read_mentions, subject.info, subject.judged, only_copies=True)
+    return replace(read(), words=read(reads_objects=False).words)
+
+
+def _find_serial_column(fields: dict[str, Field]) -> str:
+    for name, field in fields.items():
+        is_inherited = getattr(field.remote_field, "parent_link", False)
+        if field.primary_key and (isinstance(field, AutoField) or is_inherited):
+            return get_column(name, field)
+    return ""

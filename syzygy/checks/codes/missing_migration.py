@@ -1,0 +1,196 @@
+"""A model has changes that aren't in any migration.
+
+The new release would use tables or columns that don't match the database. Run
+``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
+
+Unlike ``makemigrations --check``, it skips the changes that are known not to reach
+the database, such as a help text or choices, as well as third-party apps and apps
+without a ``models`` module. To ignore it for one model, put the comment in the
+model's class.
+
+For example, each query for products fails after this change, without its
+migration::
+
+    class Product(models.Model):
+        size = models.IntegerField(null=True)  # New.
+"""
+
+import inspect
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from django.apps import AppConfig, apps
+from django.core.management import get_commands, load_command_class
+from django.db.migrations import (
+    AlterConstraint,
+    AlterField,
+    AlterModelManagers,
+    AlterModelOptions,
+    CreateModel,
+    Migration,
+)
+from django.db.migrations.autodetector import MigrationAutodetector
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+from django.db.models import Field
+from django.utils import translation
+
+from syzygy import conf
+from syzygy.analysis.fields import find_field, get_database_on_delete, get_options
+from syzygy.analysis.states import model_key
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import find_ignored_codes
+from syzygy.stages.rules.registry import judge
+from syzygy.stages.rules.verdicts import NO_EFFECT
+
+FINDING_CODE = "missing-migration"
+# The arguments of fields that only Python uses, in addition to Field.non_db_attrs.
+_PYTHON_ARGUMENTS = {
+    "auto_created",
+    "default",
+    "on_delete",
+    "serialize",
+    "auto_now",
+    "auto_now_add",
+    "unique_for_date",
+    "unique_for_month",
+    "unique_for_year",
+    "height_field",
+    "storage",
+    "upload_to",
+    "width_field",
+    "allow_files",
+    "allow_folders",
+    "match",
+    "path",
+    "recursive",
+    "allow_unicode",
+    "decoder",
+    "encoder",
+    "protocol",
+    "unpack_ipv4",
+}
+# The same for models. Permissions don't count: Django creates them from migrations.
+_PYTHON_OPTIONS = {
+    "base_manager_name",
+    "default_manager_name",
+    "default_related_name",
+    "get_latest_by",
+    "ordering",
+    "select_on_save",
+    "verbose_name",
+    "verbose_name_plural",
+}
+
+
+@dataclass(frozen=True)
+class _ModelSource:
+    """The definition of a model class. ``lines`` is empty if it can't be found."""
+
+    path: str
+    first_line: int
+    lines: list[str]
+
+
+def find_missing_migrations() -> Iterator[Finding]:
+    """Yield a finding for each change of the models that no migration has."""
+    loader = MigrationLoader(None)
+    state = loader.project_state()
+    for app_label, migrations in _detect_changes(loader).items():
+        app_config = apps.app_configs.get(app_label)
+        if app_config is None or app_config.models_module is None:
+            continue
+        if conf.is_third_party(app_label):
+            continue
+        for migration in migrations:
+            for operation in migration.operations:
+                if not _only_concerns_python(operation, app_label, state):
+                    yield from _report(operation, app_config)
+
+
+def _only_concerns_python(
+    operation: Operation, app_label: str, state: ProjectState
+) -> bool:
+    """Return whether a change is known not to reach the database."""
+    if judge(operation, app_label, state).code != NO_EFFECT.code:
+        return False
+    if isinstance(operation, AlterField):
+        old = find_field(state, app_label, operation.model_name_lower, operation.name)
+        if old is None:
+            return False
+        return _get_definition(old, state) == _get_definition(operation.field, state)
+    if isinstance(operation, AlterModelOptions):
+        options = get_options((app_label, operation.name_lower), state.models)
+        names = set(operation.ALTER_OPTION_KEYS) - _PYTHON_OPTIONS
+        return all(options.get(name) == operation.options.get(name) for name in names)
+    return isinstance(operation, AlterConstraint | AlterModelManagers)
+
+
+def _get_definition(field: Field, state: ProjectState) -> object:
+    """Return what may matter to the database about a field, in a comparable form."""
+    _, path, args, kwargs = field.deconstruct()
+    # non_db_attrs has db_column, but judge() has already found a renamed column.
+    ignored = {*field.non_db_attrs, *_PYTHON_ARGUMENTS}
+    arguments = {
+        name: _get_definition(value, state) if isinstance(value, Field) else value
+        for name, value in kwargs.items()
+        if name not in ignored
+    }
+    definition = path, args, arguments, get_database_on_delete(field)
+    return MigrationAutodetector(state, state).deep_deconstruct(definition)
+
+
+def _detect_changes(loader: MigrationLoader) -> dict[str, list[Migration]]:
+    # Projects and third-party apps can give makemigrations an autodetector of their
+    # own.
+    app_name = get_commands()["makemigrations"]
+    command = load_command_class(app_name, "makemigrations")
+    autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
+    # Like makemigrations, turn translation off, so that a lazy text isn't a change.
+    with translation.override(None):
+        from_state = loader.project_state()
+        to_state = ProjectState.from_apps(apps)
+        autodetector = autodetector_class(from_state, to_state)
+        return autodetector.changes(graph=loader.graph)
+
+
+def _report(operation: Operation, app_config: AppConfig) -> Iterator[Finding]:
+    source = _find_source(operation, app_config)
+    if FINDING_CODE in find_ignored_codes(source.lines):
+        return
+    command = f"manage.py makemigrations {app_config.label}"
+    yield Finding(
+        reason="This change to the models isn't in any migration.",
+        fix=f'Run "{command}", and commit the result.',
+        is_error=True,
+        code=FINDING_CODE,
+        operation=operation.describe(),
+        migration=app_config.label,
+        path=source.path,
+        line=source.first_line,
+    )
+
+
+def _find_source(operation: Operation, app_config: AppConfig) -> _ModelSource:
+    """Return the source of the operation's model."""
+    model_name = _get_model_name(operation, app_config.label)
+    try:
+        model = app_config.get_model(model_name)
+        lines, first_line = inspect.getsourcelines(model)
+    except (LookupError, OSError):
+        # The model was deleted, or it is created at run time.
+        path = getattr(app_config.models_module, "__file__", None)
+        return _ModelSource(path or app_config.path, first_line=1, lines=[])
+    return _ModelSource(inspect.getfile(model), first_line, lines)
+
+
+def _get_model_name(operation: Operation, app_label: str) -> str:
+    """Return the name of the operation's model, or "" if it has no model."""
+    if isinstance(operation, CreateModel):
+        return operation.name_lower
+    model = model_key(operation, app_label)
+    if model is None:
+        return ""
+    _, model_name = model
+    return model_name

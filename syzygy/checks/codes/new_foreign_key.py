@@ -1,0 +1,99 @@
+"""The old release can't delete a row that a new foreign key refers to.
+
+It doesn't know the key, so it can't apply ``on_delete``, and gets an
+``IntegrityError``. No data is lost, so ``check_migrations`` doesn't count this as a
+warning, and prints one note. See "Add a foreign key" in ``docs/changes.rst``.
+
+Bad, if brands are often deleted::
+
+    key = models.ForeignKey("shop.Brand", models.SET_NULL, null=True)
+    operations = [migrations.AddField("product", "brand", key)]
+
+Good, if post-deploy migrations clean up the orphans and add the constraint::
+
+    key = models.ForeignKey(
+        "shop.Brand", models.SET_NULL, null=True, db_constraint=False
+    )
+    operations = [migrations.AddField("product", "brand", key)]
+"""
+
+from collections.abc import Iterator
+
+from django.db.migrations import AddField, AlterField, CreateModel
+from django.db.migrations.state import ProjectState
+from django.db.models import PROTECT, Field
+
+from syzygy.analysis import fields
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.utils.output import format_names
+
+NEW_FOREIGN_KEY = "new-foreign-key"
+
+
+def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
+    """Return the warning for the result of :func:`find_referenced_tables`."""
+    names = format_names(sorted(tables))
+    headline = (
+        f"The old release can't delete rows of {names} that a new foreign key refers "
+        "to."
+    )
+    return Diagnostic(Level.WARNING, headline, code=NEW_FOREIGN_KEY)
+
+
+def find_referenced_tables(schedule: Schedule) -> set[str]:
+    """Return the old release's tables to which a new foreign key refers."""
+    tables: set[str] = set()
+    for judged in schedule.judged:
+        for position in range(len(judged.operations)):
+            referenced = _find_tables(judged, position)
+            if not referenced:
+                continue
+            is_running = schedule.is_running(judged, position)
+            if schedule.is_backward:
+                is_reported = not is_running
+            elif is_ignored(NEW_FOREIGN_KEY, judged.migration, position):
+                break  # The comment also accepts the later keys of its file.
+            else:
+                is_reported = is_running
+            if is_reported:
+                tables |= referenced
+    return tables
+
+
+def _find_tables(judged: JudgedMigration, position: int) -> set[str]:
+    """Return the old release's tables to which an operation adds such a key."""
+    targets = set()
+    for model, field in _find_new_fields(judged, position):
+        if not fields.has_table(fields.get_options(model, judged.models)):
+            continue
+        if not fields.has_constraint(field) or fields.has_through_model(field):
+            continue
+        is_protected = getattr(field.remote_field, "on_delete", None) is PROTECT
+        if is_protected or fields.get_database_on_delete(field):
+            continue  # A deletion has the same outcome in both releases.
+        state = ProjectState(dict(judged.models))
+        targets.add(fields.get_target(field, model, state).model)
+        if field.many_to_many:
+            targets.add(model)
+    old_targets = targets - judged.new_release.models
+    return {fields.get_table(model, judged.models) for model in old_targets}
+
+
+def _find_new_fields(
+    judged: JudgedMigration, position: int
+) -> Iterator[tuple[ModelKey, Field]]:
+    new = judged.new_release
+    for info in judged.operations[position].info.running_operations:
+        operation = info.operation
+        if isinstance(operation, CreateModel):
+            for _, field in operation.fields:
+                yield (info.app_label, operation.name_lower), field
+        elif isinstance(operation, AddField | AlterField):
+            # An AlterField may give a new field its constraint.
+            model = info.app_label, operation.model_name_lower
+            if model in new.models or (*model, operation.name) in new.fields:
+                yield model, operation.field

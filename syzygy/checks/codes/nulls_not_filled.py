@@ -1,0 +1,68 @@
+"""A new field becomes NOT NULL, but the old release inserts rows with NULL in it.
+
+Give the field a default, or add a migration with a ``Backfill`` between the two.
+
+Bad::
+
+    operations = [
+        migrations.AddField("product", "size", models.IntegerField(null=True)),
+    ]
+
+and in the next migration::
+
+    operations = [migrations.AlterField("product", "size", models.IntegerField())]
+
+Good::
+
+    operations = [
+        migrations.AddField("product", "size", models.IntegerField(default=0)),
+    ]
+"""
+
+from collections.abc import Iterator
+
+from django.db.migrations import AlterField
+
+from syzygy.analysis.operation_info import FieldOrModel
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.stages.recipes import EXPLAIN
+from syzygy.stages.rules.verdicts import Trait
+
+
+def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield an error if a new field becomes required without a backfill."""
+    operation = get_alteration_without_backfill(subject)
+    if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
+        return
+    reason = (
+        f"{operation.name} becomes NOT NULL. The old release doesn't know the field, "
+        "so the rows that it inserts have NULL there."
+    )
+    fix = suggest_backfill(operation, goal="Backfill the field")
+    yield Finding(reason, fix, is_error=True)
+
+
+def get_alteration_without_backfill(subject: LintedOperation) -> AlterField | None:
+    """Return an ``AlterField`` on a table in use, unless a backfill precedes it."""
+    if not isinstance(subject.operation, AlterField) or not subject.table:
+        return None
+    model = subject.migration.app_label, subject.operation.model_name_lower
+    life = subject.find_life(FieldOrModel(model, subject.operation.name))
+    for other in subject.earlier:
+        stages = {other.verdict.stage, other.judged.verdict.stage}
+        if Stage.POST_DEPLOY in stages and other.may_backfill(life):
+            return None
+    return subject.operation
+
+
+def suggest_backfill(operation: AlterField, goal: str) -> str:
+    """Return the advice to precede an operation with a ``Backfill``."""
+    return (
+        f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
+        "syzygy.operations:\n"
+        f'  Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
+        f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '
+        'other fields, see "--explain derive".'
+    )

@@ -1,0 +1,185 @@
+"""A required foreign key is removed, so it is NULL in the new release's rows.
+
+If the old release follows the key of such a row, it gets ``DoesNotExist``, and
+``select_related()`` omits the row. First deploy a release that only writes the key.
+Nothing enforces that order, unless you add a ``RequiredStop``.
+
+If a foreign key or its model is removed from the state only, the constraint stays.
+The new release then can't delete the rows that the key refers to. First set
+``db_constraint=False``.
+
+Bad, while the old release follows the key::
+
+    operations = [migrations.RemoveField("product", "brand")]
+
+Good::
+
+    # syzygy: ignore[removed-foreign-key] The old release only writes it.
+    operations = [migrations.RemoveField("product", "brand")]
+"""
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+from django.db.models import Field, ForeignKey
+
+from syzygy import conf
+from syzygy.analysis.columns import ColumnOrTable
+from syzygy.analysis.fields import (
+    get_database_on_delete,
+    get_table,
+    get_target,
+    has_constraint,
+)
+from syzygy.analysis.graph import get_ancestry, get_migration
+from syzygy.analysis.operation_info import OperationInfo, analyze
+from syzygy.analysis.states import ModelKey
+from syzygy.analysis.usage import (
+    Use,
+    find_uses,
+    is_among,
+    is_key_left_to_sql,
+    lacks_foreign_key,
+)
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import add_locations
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.stages.data_migrations.mentions import Models
+from syzygy.stages.recipes import IMPORT_STAGE, KEEP_RELEASES_APART
+
+REMOVED_FOREIGN_KEY = "removed-foreign-key"
+_DROP_CONSTRAINT = (
+    "Add an earlier migration with an AlterField that gives the field "
+    "db_constraint=False."
+)
+_DROP_EARLIER = (
+    "Move the operation that drops the constraint to an earlier migration with stage = "
+    f"Stage.PRE_DEPLOY.\n{IMPORT_STAGE}"
+)
+
+
+def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield a warning for each required foreign key that is dropped."""
+    judged = subject.judged
+    for drop in subject.drops:
+        field = drop.field
+        if not isinstance(field, ForeignKey) or field.null or field.has_db_default():
+            continue
+        is_deleted = get_table(drop.model, judged.models) in judged.new_release.tables
+        if subject.stage is Stage.POST_DEPLOY and not is_deleted:
+            yield Finding(
+                reason=(
+                    f"The new release inserts rows with NULL in {drop}. If the old "
+                    "release follows the key of such a row, it gets DoesNotExist."
+                ),
+                fix=(
+                    "If the old release reads the key, first deploy a release that "
+                    "writes the key but doesn't read it.\n"
+                    f"{KEEP_RELEASES_APART}"
+                ),
+            )
+
+
+def report_forgotten_keys(
+    subjects: Sequence[LintedOperation], loader: MigrationLoader
+) -> Iterator[Finding]:
+    """Warn of each foreign key that leaves only the state, and keeps its constraint."""
+    if not subjects:
+        return
+    rollout = _Rollout(subjects, loader)
+    for use, cause in rollout.usage.forgotten:
+        subject = rollout.subjects.get(cause)
+        if subject is None or not rollout.prevents_deletions(use, subject):
+            continue
+        migration = subject.migration
+        if conf.is_third_party(migration.app_label):
+            fix = ""
+        elif lacks_foreign_key(use, rollout.subjects):
+            fix = _DROP_EARLIER
+        else:
+            fix = _DROP_CONSTRAINT
+        reason = (
+            f"The constraint of {use.user} stays in the database. Until a migration "
+            "drops it, the new release can't delete the rows that the key refers to."
+        )
+        finding = Finding(reason, fix, code=REMOVED_FOREIGN_KEY)
+        yield from add_locations([finding], migration, subject.position)
+
+
+class _Rollout:
+    """The operations of a rollout, and what the two releases have."""
+
+    def __init__(
+        self, subjects: Sequence[LintedOperation], loader: MigrationLoader
+    ) -> None:
+        self.loader = loader
+        self.usage = subjects[0].judged.new_release.usage
+        # By the operation as its file has it.
+        self.subjects = {
+            subject.judged.operations[subject.position].info: subject
+            for subject in subjects
+        }
+
+    def prevents_deletions(self, use: Use, subject: LintedOperation) -> bool:
+        """Return whether a field that ``subject`` forgets keeps its foreign key."""
+        field = use.field
+        if field is None or not has_constraint(field) or get_database_on_delete(field):
+            return False
+        # A model that moves to another app may take its table along under a new name.
+        if subject.verdict.renamed_tables or self._goes_with_column(use, subject):
+            return False
+        if self._is_taken_over(use):
+            return False
+        if not self._has_target(field, use.user.model, subject.judged.models):
+            return False
+        return not lacks_foreign_key(use, self._get_earlier_operations(subject))
+
+    def _goes_with_column(self, use: Use, subject: LintedOperation) -> bool:
+        """Return whether the constraint is gone before the rollout, due to a drop.
+
+        If the field is still in the state then, a temporary change drops the
+        constraint, unless that would make the SQL fail.
+        """
+        drop = self.usage.find_drop(use.name)
+        if drop is None:
+            return False
+        dropping = self.subjects.get(drop)
+        is_early = dropping is not None and dropping.stage is Stage.PRE_DEPLOY
+        is_relaxed = subject.stage is Stage.POST_DEPLOY
+        return is_early or (is_relaxed and not is_key_left_to_sql(use, self.subjects))
+
+    def _is_taken_over(self, use: Use) -> bool:
+        """Return whether the new release knows the key, as another field or model."""
+        return any(
+            new.name == use.name and (new.field is None or new.field.is_relation)
+            for new in self._new_uses
+        )
+
+    def _has_target(self, field: Field, model: ModelKey, models: Models) -> bool:
+        """Return whether the new release uses a table that a relation refers to."""
+        targets = [get_target(field, model, ProjectState(dict(models))).model]
+        if field.many_to_many:
+            targets.append(model)
+        tables = [ColumnOrTable(get_table(target, models)) for target in targets]
+        return any(is_among(new.name, tables) for new in self._new_uses)
+
+    @cached_property
+    def _new_uses(self) -> list[Use]:
+        return list(find_uses(self.loader.project_state()))
+
+    def _get_earlier_operations(
+        self, subject: LintedOperation
+    ) -> Iterator[OperationInfo]:
+        """Yield what has run when the new release starts, as far as it can matter."""
+        graph = self.loader.graph
+        pending = {each.judged.key for each in self.subjects.values()}
+        for key in get_ancestry(graph, [subject.judged.key]):
+            if key not in pending:
+                migration = get_migration(graph, key)
+                yield from analyze(migration.operations, migration.app_label)
+        for info, other in self.subjects.items():
+            if other.stage is Stage.PRE_DEPLOY:
+                yield info

@@ -1,0 +1,61 @@
+"""Django renames the model's content type, which the old release looks up by name.
+
+For the rest of the rollout, the old release can't follow generic relations to the
+model. The generic relations that it creates meanwhile stay broken for good.
+
+Django 6.1 also renames the model's permissions, so users lose them in the old
+release. Earlier versions create new permissions instead. The new release checks
+those, and users don't have them until you grant them, even after ``migrate``.
+
+Bad, even if the table keeps its name::
+
+    operations = [migrations.RenameModel("Brand", "Label")]
+
+Good::
+
+    operations = [migrations.AlterModelOptions("Brand", {"verbose_name": "label"})]
+"""
+
+from collections.abc import Iterator
+
+import django
+from django.apps import apps
+from django.db.migrations import RenameModel
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+
+RENAME_CONTENT_TYPE = "rename-content-type"
+
+
+def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield a warning if a rename changes a content type that is in use."""
+    if not isinstance(subject.operation, RenameModel):
+        return
+    if subject.operation not in subject.migration.operations:
+        return  # Django doesn't rename content types inside SeparateDatabaseAndState.
+    if not subject.verdict.safe or not subject.table:
+        return
+    if not apps.is_installed("django.contrib.contenttypes"):
+        return
+    if django.VERSION >= (6, 1):
+        permissions = (
+            "Django renames the model's permissions, so users lose them in the old "
+            "release."
+        )
+    else:
+        permissions = (
+            "Django doesn't rename the model's permissions, so users lose them in the "
+            'new release, also after "migrate".'
+        )
+    yield Finding(
+        reason=(
+            f"{permissions}\n"
+            "The old release can't follow generic relations to the model, and those "
+            "that it creates during the rollout stay broken for good."
+        ),
+        fix=(
+            "If you use the model's permissions or generic relations, keep the class "
+            "name, and set verbose_name."
+        ),
+    )

@@ -1,0 +1,58 @@
+"""A new or newly required field has a random default, which its rows will share.
+
+The default is called once, for the existing rows and for those that the old release
+inserts. The check doesn't call it, but looks for names such as ``uuid4``,
+``secrets`` and ``random`` in its code.
+
+Bad::
+
+    token = models.UUIDField(default=uuid.uuid4)
+    operations = [migrations.AddField("product", "token", token)]
+
+Good::
+
+    token = models.UUIDField(default=uuid.uuid4, unique=True)
+    operations = [migrations.AddField("product", "token", token)]
+"""
+
+import re
+from collections.abc import Iterator
+
+from django.db.migrations import AddField
+
+from syzygy.analysis.code_text import read_names
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.checks.codes.nulls_not_filled import (
+    get_alteration_without_backfill,
+    suggest_backfill,
+)
+
+# The names of functions and modules that generate random values.
+_RANDOM = re.compile(
+    r"random|^rand(int|range|bytes)|^secrets$|^token_(hex|bytes|urlsafe)"
+    r"|uuid[14678]|shortuuid|ulid|nanoid|(generate|make|new)_?(\w+_)?(key|secret|token)",
+    re.IGNORECASE,
+)
+
+
+def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield a warning if the rows share a default that seems to be random."""
+    operation = subject.operation
+    alteration = get_alteration_without_backfill(subject)
+    columns = subject.altered_columns
+    if alteration and any(each.old.null and not each.new.null for each in columns):
+        field = alteration.field
+        fix = suggest_backfill(alteration, goal="Give each row its own value")
+    elif isinstance(operation, AddField) and subject.has_effect:
+        field = operation.field
+        fix = (
+            "Set unique=True here and in the model. For a new unique field, Syzygy "
+            "calls the default once for each row."
+        )
+    else:
+        return
+    if not subject.table or field.unique or field.has_db_default():
+        return
+    if callable(field.default) and any(map(_RANDOM.search, read_names(field.default))):
+        yield Finding("The default is called once, so rows share a random value.", fix)

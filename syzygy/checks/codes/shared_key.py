@@ -1,0 +1,224 @@
+"""A unique constraint has only new fields, in which all rows get the same value.
+
+Django evaluates a default once, even if it is a callable such as ``uuid4``. The
+existing rows get that value, and so do the rows that the old release inserts. The
+new release would start on these duplicates, and ``migrate`` would then fail. If the
+constraint never applies to more than one of these rows, ignore the finding.
+
+Bad::
+
+    operations = [
+        migrations.AddField("product", "code", models.IntegerField(default=0)),
+    ]
+
+and in the next migration::
+
+    operations = [migrations.AlterUniqueTogether("product", {("code",)})]
+
+Good::
+
+    operations = [
+        migrations.AddField("product", "code", models.IntegerField(null=True)),
+    ]
+
+and in the next migration::
+
+    atomic = False
+    operations = [Backfill("product", "code", value=models.F("id"))]
+
+and in the next migration::
+
+    operations = [
+        migrations.AlterField("product", "code", models.IntegerField()),
+        migrations.AlterUniqueTogether("product", {("code",)}),
+    ]
+"""
+
+from collections.abc import Iterator
+
+from django.db.migrations import (
+    AddConstraint,
+    AddField,
+    AlterField,
+    AlterUniqueTogether,
+)
+from django.db.migrations.state import ProjectState
+from django.db.models import Case, Field, Q, UniqueConstraint, Value
+from django.db.models.functions import NullIf
+
+from syzygy.analysis.constraints import Constraint, Declaration, read_constraint
+from syzygy.analysis.fields import (
+    has_column,
+    has_computed_default,
+    has_one_default_for_all_rows,
+)
+from syzygy.analysis.lineage import Life
+from syzygy.analysis.operation_info import FieldOrModel
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.stages.recipes import EXPLAIN
+from syzygy.utils import internals
+
+# Stands for the result of a function, which a check doesn't call.
+_COMPUTED = object()
+
+
+def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield an error for each unique constraint that all rows violate."""
+    for constraint in find_shared_keys(subject):
+        _, model_name = constraint.model
+        names = list(constraint.columns)
+        name = names[0]
+        fields = [f"{model_name}.{each}" for each in names]
+        reason = (
+            "The existing rows and those that the old release inserts get the same "
+            f"value in {' and '.join(fields)}, so they violate {constraint}."
+        )
+        exception = "the table has at most one such row"
+        if constraint.terms:
+            exception = "its condition selects at most one of these rows"
+        fix = (
+            "Give each row its own value:\n"
+            f"  1. Give {name} null=True and no default in its AddField.\n"
+            "  2. Fill it in the next migration, with atomic = False. Import Backfill "
+            "from syzygy.operations:\n"
+            f'       Backfill("{model_name}", "{name}", from_row=...)\n'
+            f"  3. In a third migration, give {name} its final options with an "
+            "AlterField, and add the constraint.\n"
+            f'"{EXPLAIN} initialize" says what your code must do.\n'
+            f'If {exception}, add "# syzygy: ignore[shared-key]".'
+        )
+        yield Finding(reason, fix, is_error=True)
+
+
+def find_shared_keys(subject: LintedOperation) -> Iterator[Constraint]:
+    """Yield an operation's unique constraints whose key is the same in all old rows."""
+    model = subject.model
+    if model is None or not subject.table or not subject.has_effect:
+        return
+    reversals = subject.judged.new_release.restrictions.reversals
+    reversal = reversals.get(subject.info)
+    if reversal and reversal.is_complete:
+        return  # The same rollout removes the constraint again.
+    for declaration in _get_unique_declarations(subject):
+        state = ProjectState(dict(subject.judged.models))
+        constraint = read_constraint(declaration, model, state)
+        values = _find_shared_values(subject, model)
+        if not _has_shared_key(constraint, values):
+            continue
+        if all(_may_select_rows(term, subject, values) for term in constraint.terms):
+            yield constraint
+
+
+def _get_unique_declarations(subject: LintedOperation) -> list[Declaration]:
+    match subject.operation:
+        case AlterUniqueTogether(option_value=unique_together):
+            return [*sorted(get_unique_sets(unique_together))]
+        case AddConstraint(constraint=UniqueConstraint() as constraint):
+            return [constraint]
+    return []
+
+
+def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, object]:
+    """Return the new fields that have one value in all old rows, with these values."""
+    model_life = subject.find_life(FieldOrModel(model))
+    values: dict[Life, object] = {}
+    for other in subject.earlier:
+        operation = other.operation
+        own_model = other.get_name(model_life).model
+        if isinstance(operation, AddField | AlterField) and other.model == own_model:
+            life = other.find_life(FieldOrModel(own_model, operation.name))
+            if not _gets_one_value(operation.field):
+                values.pop(life, None)
+            elif isinstance(operation, AddField):
+                if other.has_effect:
+                    values[life] = _get_value(operation.field)
+            elif life in values and _fills_nulls(operation, values[life]):
+                values[life] = _get_value(operation.field)
+        elif not _precedes_old_inserts(other, subject):
+            values = {
+                life: value
+                for life, value in values.items()
+                if not other.may_backfill(life)
+            }
+    shared = {}
+    for life, value in values.items():
+        name = subject.get_name(life).name
+        # Another field may have taken the name of one that is removed.
+        if subject.find_life(FieldOrModel(model, name)) is life:
+            shared[name] = value
+    return shared
+
+
+def _fills_nulls(operation: AlterField, value: object) -> bool:
+    """Return whether Django replaces a field's NULLs with its default."""
+    if value is not None or operation.field.null:
+        return False
+    return has_one_default_for_all_rows(operation.field)
+
+
+def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) -> bool:
+    """Return whether the old release inserts rows between two operations.
+
+    A conversion doesn't count, because its sync triggers cover these rows.
+    """
+    if earlier.info.conversion:
+        return False
+    return earlier.stage is Stage.PRE_DEPLOY and subject.stage is Stage.POST_DEPLOY
+
+
+def _gets_one_value(field: Field) -> bool:
+    """Return whether all rows get the same value in a new field, which may be NULL."""
+    if field.unique or field.generated or not has_column(field):
+        return False
+    return not field.has_db_default() or has_one_default_for_all_rows(field)
+
+
+def _get_value(field: Field) -> object:
+    """Return the value that the rows get in a new field."""
+    if isinstance(field.db_default, Value):
+        return field.db_default.value
+    if field.has_db_default():
+        return field.db_default
+    if has_computed_default(field):
+        return _COMPUTED
+    return internals.get_effective_default(field)
+
+
+def _has_shared_key(constraint: Constraint, values: dict[str, object]) -> bool:
+    """Return whether two rows with these values are duplicates for a constraint."""
+    # Such an expression stands in for a condition: it turns some values into NULL.
+    if any(isinstance(key, Case | NullIf) for key in constraint.keys):
+        return False
+    names = constraint.columns.keys()
+    if not names or not names <= values.keys():
+        return False
+    if constraint.options.get("nulls_distinct") is False:
+        return True
+    return all(values[name] is not None for name in names)
+
+
+def _may_select_rows(
+    term: object, subject: LintedOperation, values: dict[str, object]
+) -> bool:
+    """Return whether a term of a condition is only about old fields, or evidently true.
+
+    Any other term is assumed to exclude the rows that have these values.
+    """
+    names = Q(term).referenced_base_fields
+    # A foreign key can also be named by its column.
+    names = names | {name.removesuffix("_id") for name in names}
+    if all(subject.is_old_field(name) for name in names):
+        return True
+    match term:
+        case Q(negated=True, children=[(name, excluded)]) if name in values:
+            return bool(values[name] != excluded)
+        case (str(path), expected):
+            name, _, lookup = path.partition("__")
+            if name in values and lookup == "isnull":
+                return (values[name] is None) == bool(expected)
+            return path in values and values[path] == expected
+    return False

@@ -1,0 +1,41 @@
+"""A rename that declares a stage breaks one of the two releases.
+
+If it runs before the rollout, the old release fails on the table until that
+release stops. If it runs after the rollout, the new release fails on the table
+until ``migrate`` has run.
+
+Bad::
+
+    operations = [RenameField("product", "stock", "rest", Stage.PRE_DEPLOY)]
+
+Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
+column::
+
+    operations = [
+        migrations.AlterField(
+            "product", "stock", models.IntegerField(db_column="stock")
+        ),
+        migrations.RenameField("product", "stock", "rest"),
+    ]
+"""
+
+from collections.abc import Iterator
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.stages.rules.verdicts import describe_failure
+
+
+def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield a warning for a rename that declares a stage."""
+    verdict = subject.verdict
+    # check_unsafe() reports a rename that declares no stage.
+    if not verdict.safe or not verdict.renamed_tables:
+        return
+    stage = verdict.stage
+    if subject.judged.verdict.is_declared:  # The migration overrules its operations.
+        stage = subject.judged.verdict.stage
+    yield Finding(
+        reason=describe_failure(verdict.renamed_tables, stage),
+        fix="If that release uses the table, keep the name with db_column or db_table.",
+    )

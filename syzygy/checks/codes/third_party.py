@@ -1,0 +1,242 @@
+"""A pending migration of a third-party app may break a release.
+
+By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Two
+cases are errors: ``copy-then-drop``, and a migration that can't be scheduled.
+Only ``check_migrations`` with a database finds these: ``--since`` and ``--all``
+can't see which migrations the upgrade of a dependency brings.
+
+For example, if an upgrade brings this operation, the old release fails on the table
+until that release stops::
+
+    migrations.RenameField("token", "key", "digest")
+"""
+
+from collections.abc import Iterator, Sequence
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.analysis.graph import find_baseline
+from syzygy.checks.base.copies import COPY_THEN_DROP, CopyAndDrop, find_copies_and_drops
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import (
+    add_locations,
+    format_ignoring,
+    format_setting,
+)
+from syzygy.checks.base.operation import (
+    LintedOperation,
+    describe_failing_release,
+    get_subjects,
+)
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.records import Status
+from syzygy.database.journal.tables import Journal
+from syzygy.stages.advice.required_stops import has_stop
+from syzygy.stages.rules.verdicts import FALLBACK
+from syzygy.stages.schedule import Schedule, add_dependencies
+from syzygy.utils.diagnostics import Diagnostic
+from syzygy.utils.output import format_database_options, format_names, is_verbose
+
+THIRD_PARTY = "third-party"
+_UPGRADE_IN_WINDOW = (
+    "If your site uses the tables that the migration changes, upgrade the app in a "
+    "maintenance window."
+)
+
+
+def report_third_party(
+    schedule: Schedule, risks: Sequence[Diagnostic]
+) -> Iterator[Finding]:
+    """Yield a finding for each third-party migration with a risk or a problem."""
+    for judged in schedule.judged:
+        migration = judged.migration
+        if not conf.is_third_party(migration.app_label):
+            continue
+        reasons = []
+        advice = [_UPGRADE_IN_WINDOW]
+        for risk in risks:
+            if risk.location == str(migration):
+                reasons.append(_summarize(risk))
+                advice.append(risk.advice)
+        problems = [each for each in schedule.problems if each.migration == migration]
+        if problems:
+            reasons.append('"migrate --pre-deploy" refuses it.')
+            reasons += [problem.error.reason for problem in problems]
+        if reasons:
+            fix = "\n".join(filter(None, advice))
+            finding = Finding("\n".join(reasons), fix, bool(problems), code=THIRD_PARTY)
+            yield from add_locations([finding], migration, may_ignore=not problems)
+
+
+def _summarize(risk: Diagnostic) -> str:
+    """Return a warning of ``migrate`` as a reason, with the code that ignores it."""
+    text = risk.reason.strip()
+    if risk.operation:
+        text = f"{risk.operation}: {text}"
+    return f"{text} [{risk.code}]" if risk.code else text
+
+
+def report_third_party_copies(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> Iterator[Finding]:
+    """Yield an error for each drop of :func:`find_refused`, all with the same fix."""
+    # The refusal of a required stop has its own way on, and these would lead around it.
+    if any(has_stop(problem.error.migration) for problem in schedule.problems):
+        return
+    pairs = find_refused(loader, schedule, connection)
+    if not pairs:
+        return
+    ways = [
+        _describe_downtime(pairs),
+        _describe_override(pairs, schedule),
+        _describe_ignoring(pairs, schedule),
+    ]
+    fix = "\n".join(filter(None, ways))
+    pairs_by_drop: dict[Migration, list[CopyAndDrop]] = {}
+    for pair in pairs:
+        pairs_by_drop.setdefault(pair.drop.migration, []).append(pair)
+    for migration, related in pairs_by_drop.items():
+        reason = "What is dropped here may be copied by a data migration (see -v 2)."
+        if len(pairs) == 1 or is_verbose():
+            reason = "\n".join(pair.describe() for pair in related)
+        finding = Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
+        yield from add_locations([finding], migration, may_ignore=False)
+
+
+def find_refused(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> list[CopyAndDrop]:
+    """Return the pairs of migrations that would lose data, in third-party apps.
+
+    It is enough that one of the two belongs to such an app. If both run before the
+    rollout, that is no worse than with Django: the old release fails, and can't write.
+    """
+    app_labels = {judged.migration.app_label for judged in schedule.judged}
+    if not any(map(conf.is_third_party, app_labels)):
+        return []
+    baseline = find_baseline(loader)
+    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    postponed = [each for each in subjects if not _is_running(each, schedule)]
+    has_postponed_copy = any(each.is_data_migration for each in postponed)
+    dropping = [
+        subject
+        for subject in subjects
+        if subject.judged.key not in baseline
+        and (has_postponed_copy or _keeps_accepting_writes(subject, schedule))
+    ]
+    return [
+        pair
+        for pair in find_copies_and_drops(dropping)
+        if pair.has_third_party
+        and _may_lose_data(pair, schedule)
+        and not _continues_installation(pair.drop, loader)
+    ]
+
+
+def _continues_installation(drop: LintedOperation, loader: MigrationLoader) -> bool:
+    """Return whether an interrupted command has created the tables of a drop's app."""
+    last = Journal(drop.backend.connection).get_last()
+    if last is None or last.status is not Status.EXPANDING:
+        return False
+    created = {key for key, record in last.migrations.items() if not record.is_faked}
+    return created.issuperset(loader.graph.root_nodes(drop.migration.app_label))
+
+
+def _is_running(subject: LintedOperation, schedule: Schedule) -> bool:
+    return schedule.is_running(subject.judged, subject.position)
+
+
+def _only_leaves_state(drop: LintedOperation) -> bool:
+    """Return whether an operation removes a field or a model, and keeps its data."""
+    # A SeparateDatabaseAndState is a subject only if it has no database operations.
+    return drop.info.is_separate
+
+
+def _keeps_accepting_writes(drop: LintedOperation, schedule: Schedule) -> bool:
+    """Return whether the old release can write to dropped data during the rollout."""
+    return _only_leaves_state(drop) or not _is_running(drop, schedule)
+
+
+def _may_lose_data(pair: CopyAndDrop, schedule: Schedule) -> bool:
+    copy, drop = pair.copy, pair.drop
+    ancestors = schedule.graph.forwards_plan(copy.judged.key)
+    if pair.is_drop_first and drop.judged.key in ancestors:
+        return False  # It depends on the drop, so it wasn't written to read the data.
+    return _keeps_accepting_writes(drop, schedule) or not _is_running(copy, schedule)
+
+
+def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> str:
+    # Without a dependency, a plain "migrate" would run these copies after their drops.
+    late_copies = [pair.copy for pair in pairs if pair.is_drop_first]
+    # In another order, a command would revert what the previous one has applied.
+    late_copies.sort(key=lambda copy: len(copy.earlier))
+    keys = dict.fromkeys(copy.judged.key for copy in late_copies)
+    options = format_database_options(pairs[0].drop.backend.connection.alias)
+    commands = [f"  migrate {app_label} {name}{options}" for app_label, name in keys]
+    advice = (
+        "To lose nothing, accept downtime. Stop the old release, run this without "
+        "--pre-deploy, and start the new release:"
+    )
+    return "\n".join([advice, *commands, f"  migrate{options}"])
+
+
+def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
+    """Return "" if the override would cost more than failing requests."""
+    if any(pair.is_drop_first or _only_leaves_state(pair.drop) for pair in pairs):
+        return ""
+    keys = {pair.drop.judged.key for pair in pairs}
+    for pair in pairs:
+        # The drop needn't depend on the copy, and mustn't overtake it.
+        if not _is_running(pair.copy, schedule):
+            keys.add(pair.copy.judged.key)
+    advanced_keys = add_dependencies(keys, schedule)
+    advanced = [judged for judged in schedule.judged if judged.key in advanced_keys]
+    dependencies = [judged for judged in advanced if judged.key not in keys]
+    if any(info.is_about_rows for judged in dependencies for info in judged.flattened):
+        return ""  # Before the rollout, such a data migration would miss rows.
+    stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
+    failure = describe_failing_release(advanced, Stage.PRE_DEPLOY)
+    setting = format_setting("MIGRATION_STAGES_OVERRIDE", stages)
+    return (
+        f"You can drop the data before the rollout instead, as Django does. {failure} "
+        "What the old release writes between a copy and its drop, while the command "
+        "runs, is lost. To accept that, add to the settings:\n"
+        "  from syzygy import Stage\n"
+        f"{setting}"
+    )
+
+
+def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
+    setting = format_ignoring(COPY_THEN_DROP, [pair.drop.migration for pair in pairs])
+    if any(_misses_source(pair, schedule) for pair in pairs):
+        return (
+            "A real copy would run after its drop, and all its data would be lost. "
+            "Only if nothing is copied, add to the settings:\n"
+            f"{setting}"
+        )
+    price = "What clients write to the copied data during the rollout is lost."
+    breaking = [
+        str(judged.migration)
+        for judged in schedule.judged
+        if schedule.verdicts[judged.key].code == FALLBACK
+        or any(item.verdict.renamed_tables for item in judged.operations)
+    ]
+    if breaking:
+        price += f" Requests may still fail because of {format_names(breaking)}."
+    return (
+        "If the data migration doesn't copy the dropped data, or if no client changes "
+        "that data during the rollout, you can ignore the error. "
+        f"{price} To accept that, add to the settings:\n"
+        f"{setting}"
+    )
+
+
+def _misses_source(pair: CopyAndDrop, schedule: Schedule) -> bool:
+    """Return whether the schedule runs a copy after the drop of its source."""
+    if _is_running(pair.copy, schedule):
+        return pair.is_drop_first and _is_running(pair.drop, schedule)
+    return pair.is_drop_first or _is_running(pair.drop, schedule)

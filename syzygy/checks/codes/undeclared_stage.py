@@ -1,0 +1,176 @@
+"""The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
+
+By default, it runs before the rollout, and misses the old release's later writes.
+After the rollout, it can overwrite what the new release has written. Choose the
+recipe for its purpose from ``check_migrations --explain recipes``.
+
+The finding is an error if the next migration is post-deploy, and changes a model or
+drops a field that the Python code or SQL mentions.
+
+Bad::
+
+    operations = [
+        migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+    ]
+
+Good, as in the recipe "Clean up", if the new release writes no negative stock::
+
+    stage = Stage.POST_DEPLOY
+    operations = [
+        migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
+    ]
+"""
+
+import re
+from collections.abc import Iterator
+
+from django.db.migrations import CreateModel, Migration
+
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.base.copies import find_lost_copies
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.stages.data_migrations.mentions import read_mentions
+from syzygy.stages.recipes import CHOOSE_RECIPE, IMPORT_STAGE
+from syzygy.stages.rules.verdicts import AMBIGUOUS, OPAQUE, PREPARE, UNKNOWN
+
+UNDECLARED_STAGE = "undeclared-stage"
+_CHOOSE_BY_PURPOSE = (
+    "What does the data migration do?\n"
+    "  - It copies, fills or rewrites rows that clients write. Then no stage is "
+    "enough: after the rollout, it can overwrite the new release's values. "
+    f"{CHOOSE_RECIPE}\n"
+    "  - It creates fixed rows, or a view. Add to its class: stage = Stage.PRE_DEPLOY\n"
+    "  - It drops something, or prepares rows for a constraint. Add to its class: "
+    "stage = Stage.POST_DEPLOY\n"
+    f"{IMPORT_STAGE}"
+)
+CONSEQUENCES = {
+    Stage.PRE_DEPLOY: (
+        "It runs before the rollout, so it misses the rows that the old release writes "
+        "later."
+    ),
+    Stage.POST_DEPLOY: (
+        "It runs after the rollout, so the new release starts on uncorrected rows."
+    ),
+}
+_VIEW = re.compile(r"\b(create|replace|alter|drop|materialized)\s+view\b")
+
+
+def check_undeclared_stage(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield the findings about a data migration that declares no stage."""
+    yield from _check_own_stage(subject)
+    yield from _check_stage_of_previous_migration(subject)
+
+
+def lacks_stage(subject: LintedOperation) -> bool:
+    """Return whether Python code or SQL runs in a stage that Syzygy has to assume."""
+    if subject.judged.verdict.is_declared or not subject.runs_python_or_sql:
+        return False
+    return subject.verdict.code in {OPAQUE.code, PREPARE.code, UNKNOWN.code}
+
+
+def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
+    judged = subject.judged
+    if not lacks_stage(subject):
+        return
+    if any(other.runs_python_or_sql for other in subject.earlier_in_migration):
+        return  # One finding is enough for a migration.
+    old_models = judged.models.keys() - judged.new_release.models
+    old_app_labels = {app_label for app_label, _ in old_models}
+    if subject.migration.app_label not in old_app_labels:
+        return  # The old release uses none of the app's tables.
+    if judged.verdict.code == AMBIGUOUS:
+        return  # That error names the recipes.
+    if _only_seeds_new_models(subject, old_models):
+        return
+    if _is_reported_later(subject):
+        return
+    yield Finding(CONSEQUENCES[subject.stage], _CHOOSE_BY_PURPOSE)
+
+
+def _is_reported_later(subject: LintedOperation) -> bool:
+    """Return whether the next migration gets an error about the same missing stage."""
+    return any(
+        _find_undeclared_preparation(later) is subject.migration
+        and not is_ignored(UNDECLARED_STAGE, later.migration, later.position)
+        for later in subject.rollout[len(subject.earlier) :]
+    )
+
+
+def _only_seeds_new_models(subject: LintedOperation, old_models: set[ModelKey]) -> bool:
+    """Return whether a migration creates a model, and its code uses no old one."""
+    judged = subject.judged
+    if not any(isinstance(info.operation, CreateModel) for info in judged.flattened):
+        return False
+    for info in judged.flattened:
+        if info.may_write_rows:
+            mentions = read_mentions(info, judged)
+            uses_old = any(
+                mentions.has_model(each, judged.models) for each in old_models
+            )
+            if uses_old or mentions.why_unreadable:
+                return False
+    return True
+
+
+def _check_stage_of_previous_migration(subject: LintedOperation) -> Iterator[Finding]:
+    if previous := _find_undeclared_preparation(subject):
+        reason = (
+            f"The data migration {previous} declares no stage, so it runs before the "
+            "rollout. If it prepares rows for this operation, it misses the rows that "
+            "the old release writes later."
+        )
+        yield Finding(reason, _CHOOSE_BY_PURPOSE, is_error=True)
+
+
+def _find_undeclared_preparation(subject: LintedOperation) -> Migration | None:
+    """Return the previous migration if it is a data migration without a stage.
+
+    It only counts if it may prepare rows for this post-deploy operation.
+    """
+    if subject.model is None or not subject.table:
+        return None
+    if subject.verdict.required_stage is not Stage.POST_DEPLOY:
+        return None
+    previous = _find_last_operation_of_previous_migration(subject)
+    if previous is None:
+        return None
+    is_data_migration = previous.verdict.code == OPAQUE.code
+    if not is_data_migration or previous.judged.verdict.is_declared:
+        return None
+    if not _may_prepare_for(previous, subject, subject.model):
+        return None
+    if any(find_lost_copies(subject, drop) for drop in subject.drops):
+        return None  # No stage would help, as report_copies() says.
+    return previous.migration
+
+
+def _may_prepare_for(
+    previous: LintedOperation, subject: LintedOperation, model: ModelKey
+) -> bool:
+    """Return whether a data migration mentions what a later operation changes."""
+    models = subject.judged.models
+    for other in [*previous.earlier_in_migration, previous]:
+        if not other.is_data_migration:
+            continue
+        mentions = read_mentions(other.info, other.judged)
+        # SQL that mentions a view may depend on any table.
+        if any(_VIEW.search(text) for text in mentions.strings):
+            return True
+        if any(mentions.has_drop(drop, models) for drop in subject.drops):
+            return True
+        if not subject.drops and mentions.has_model(model, models):
+            return True
+    return False
+
+
+def _find_last_operation_of_previous_migration(
+    subject: LintedOperation,
+) -> LintedOperation | None:
+    for other in reversed(subject.earlier):
+        if other.migration is not subject.migration:
+            return other
+    return None

@@ -1,0 +1,81 @@
+"""The operation breaks the old or the new release, whichever stage it runs in.
+
+The finding says what to write instead. It has the code of the rule that refuses the
+operation, such as ``rename-table``, and each rule has an explanation of its own.
+
+Bad::
+
+    operations = [migrations.AlterModelTable("brand", "label")]
+"""
+
+from collections.abc import Iterator
+
+from syzygy.analysis.column_types import find_common, get_kind, may_round
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.constants import Stage
+from syzygy.stages.advice.existing_files import advise_on_file
+from syzygy.stages.rules.verdicts import ALTER_TYPE, Trait, Verdict
+from syzygy.utils.output import format_database_options
+
+
+def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield the finding of the rule that refuses an operation."""
+    verdict = subject.verdict
+    roundings = list(_check_rounding(subject))
+    yield from roundings
+    if verdict.safe or (roundings and verdict.code == ALTER_TYPE):
+        return
+    migration_verdict = subject.judged.verdict
+    if Trait.MIXED in verdict.traits and migration_verdict.is_declared:
+        return  # The project knows whether a release needs what its SQL changes.
+    # Only a fallback setting gives a stage to a migration that is unsafe and declares
+    # none.
+    has_fallback = migration_verdict.safe and not migration_verdict.is_declared
+    options = format_database_options(subject.backend.connection.alias)
+    yield Finding(
+        reason=verdict.reason,
+        fix=advise_on_file(verdict, subject.migration, _find_similar(subject), options),
+        is_error=not has_fallback,
+        code=verdict.code,
+    )
+
+
+def _find_similar(subject: LintedOperation) -> list[Verdict]:
+    """Return the verdicts on a file's operations that are reported with one code."""
+    code = subject.verdict.code
+    similar = []
+    for position, item in enumerate(subject.judged.operations):
+        is_similar = item.verdict.code == code and not item.verdict.safe
+        if is_similar and not is_ignored(code, subject.migration, position):
+            similar.append(item.verdict)
+    return similar
+
+
+def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
+    """Report a declared stage in which a column is too coarse for one release."""
+    if not (subject.verdict.is_declared or subject.judged.verdict.is_declared):
+        return
+    for column in subject.altered_columns:
+        old, new = column.old, column.new
+        if subject.verdict.is_declared and "text" in {get_kind(old), get_kind(new)}:
+            continue  # With Syzygy's AlterField, the project vouches for its texts.
+        if subject.stage is Stage.POST_DEPLOY:
+            release = "new"
+            # A temporary change gives the column the common type.
+            is_rounded = may_round(old, new) and find_common(old, new) is None
+        else:
+            release = "old"
+            is_rounded = may_round(new, old) and subject.is_old_field(column.name)
+        if is_rounded:
+            yield Finding(
+                reason=(
+                    f"{column.table}.{column.name} may round or truncate what the "
+                    f"{release} release writes, without an error."
+                ),
+                fix='Remove the declared stage, and run "check_migrations" for advice.',
+                is_error=True,
+                code=ALTER_TYPE,
+                rounds_values=True,
+            )

@@ -1,0 +1,111 @@
+"""The migration runs in a stage in which the operation breaks a release.
+
+This includes pre-deploy SQL that adds a restriction which the old release may
+violate.
+
+Syzygy uses a declared stage anyway, so ``check`` and ``migrate --pre-deploy`` only
+warn. To silence the warning, add ``# syzygy: ignore[wrong-stage]`` to the file.
+
+Bad::
+
+    stage = Stage.PRE_DEPLOY
+    operations = [migrations.RemoveField("product", "name")]
+
+Good::
+
+    stage = Stage.POST_DEPLOY
+    operations = [migrations.RemoveField("product", "name")]
+"""
+
+from collections.abc import Iterator
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.checks.codes import constraint_gap
+from syzygy.constants import Stage
+from syzygy.stages.recipes import IMPORT_STAGE
+from syzygy.stages.rules.verdicts import DECLARED, OPAQUE, UNIQUE_BY_SQL, Trait
+
+# The kinds of DDLAction that can make the database reject writes of the old release.
+RESTRICTING_SQL = {
+    "add_constraint",
+    "add_not_null_column",
+    "add_unique",
+    "drop_default",
+    "set_not_null",
+}
+
+
+def check_wrong_stage(subject: LintedOperation) -> Iterator[Finding]:
+    """Yield the findings about the stage in which an operation runs."""
+    yield from _check_declared_stage(subject)
+    if subject.judged.verdict.stage is Stage.PRE_DEPLOY:
+        yield from _check_pre_deploy_sql(subject)
+
+
+def _check_declared_stage(subject: LintedOperation) -> Iterator[Finding]:
+    verdict = subject.verdict
+    migration_verdict = subject.judged.verdict
+    if not migration_verdict.is_declared:
+        return
+    if verdict.code in {OPAQUE.code, DECLARED}:
+        return
+    declared_stage = migration_verdict.stage
+    if Trait.MIXED in verdict.traits:
+        yield from _check_stage_of_mixture(subject)
+        return
+    required_stage = verdict.required_stage
+    if required_stage is None or required_stage is declared_stage:
+        return
+    if constraint_gap.is_decided_by_stage(
+        subject.judged, subject.position, declared_stage
+    ):
+        return
+    yield Finding(
+        reason=f"The migration is declared {declared_stage}. {verdict.reason}",
+        fix=_suggest_stage(required_stage),
+        is_error=not verdict.traits & (Trait.TOLERABLE | Trait.RESTRICTS),
+    )
+
+
+def _check_stage_of_mixture(subject: LintedOperation) -> Iterator[Finding]:
+    """Report an operation that adds and drops, if the models show a release to fail."""
+    judged = subject.judged
+    infos = judged.operations[subject.position].info.flattened
+    stage = judged.verdict.stage
+    if stage is Stage.PRE_DEPLOY:
+        drops = judged.operations[subject.position].drops
+        missing_names = [str(drop) for drop in drops]
+        failure = "The old release uses"
+    else:
+        missing_names = [str(info.added) for info in infos if info.added]
+        failure = "The new release needs"
+    if missing_names:
+        names = ", ".join(dict.fromkeys(missing_names))  # Without duplicates.
+        yield Finding(
+            reason=f"The migration is declared {stage}. {failure} {names}.",
+            fix=(
+                "Move the addition to a pre-deploy migration, and the drop to a "
+                "post-deploy migration."
+            ),
+            is_error=stage is Stage.PRE_DEPLOY,
+        )
+
+
+def _check_pre_deploy_sql(subject: LintedOperation) -> Iterator[Finding]:
+    if subject.verdict.code == UNIQUE_BY_SQL.code:
+        return  # The rule knows whether the old release may violate the index.
+    for action in subject.ddl_actions:
+        if action.kind not in RESTRICTING_SQL:
+            continue
+        reason = f"After this SQL, {action.table} may reject writes of the old release."
+        yield Finding(
+            reason=reason,
+            fix=_suggest_stage(Stage.POST_DEPLOY),
+            is_error=action.kind == "add_not_null_column",
+        )
+
+
+def _suggest_stage(stage: Stage) -> str:
+    declaration = f"stage = Stage.{stage.name}"
+    return f"Move the operation to a migration with {declaration}.\n{IMPORT_STAGE}"

@@ -1,0 +1,187 @@
+"""What ``migrate --pre-deploy`` refuses and warns of, before its first step.
+
+It refuses a rollout with all its problems at once. These are the errors of the checks,
+and whatever ``migrate/planning/guards/refusals.py`` and
+``migrate/preview/long_locks.py`` would refuse after those are corrected.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from django.core.management import CommandError
+from django.core.management.base import OutputWrapper
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.exceptions import InconsistentMigrationHistory
+
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.codes.lossy_conversion import refuse_losses
+from syzygy.checks.codes.missed_rows import KeyRecorder
+from syzygy.checks.codes.new_foreign_key import diagnose_failing_deletions
+from syzygy.checks.rollout.accepting import (
+    describe_offers,
+    find_acceptances,
+    find_stage_offers,
+)
+from syzygy.checks.rollout.examination import RolloutFindings, examine
+from syzygy.checks.rollout.stage_problems import describe_errors
+from syzygy.exceptions import StageError
+from syzygy.migrate.executor import Executor
+from syzygy.migrate.planning.guards import refusals
+from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
+from syzygy.migrate.planning.request import Request
+from syzygy.migrate.preview.dry_run import make_plan
+from syzygy.migrate.preview.long_locks import describe_refused_locks
+from syzygy.migrate.steps.step import Step
+from syzygy.stages.schedule import MigrationPlan
+from syzygy.utils import memo
+from syzygy.utils.diagnostics import Diagnostic, Level
+
+
+class PreDeployExecutor(Executor):
+    """The executor of ``migrate --pre-deploy``, which runs the checks on its schedule.
+
+    Without ``refuses_errors``, it only warns, as ``rehearse`` and ``--check`` need it.
+    """
+
+    planner: PreDeployPlanner
+
+    def __init__(
+        self,
+        planner: PreDeployPlanner,
+        progress_callback: Callable[..., None],
+        stdout: OutputWrapper | None,
+        *,
+        refuses_errors: bool,
+    ) -> None:
+        super().__init__(planner, progress_callback, stdout)
+        self.refuses_errors = refuses_errors
+        self.key_recorder = KeyRecorder(planner)
+
+    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
+        """Return the migrations that run, unless the checks refuse the command."""
+        if self.refuses_errors and not clean_start:
+            return _select_or_refuse(self.planner, targets)
+        return super().migration_plan(targets, clean_start)
+
+    def find_warnings(self) -> Iterator[Diagnostic]:
+        """Yield the warnings of the planner, and then those of the checks."""
+        yield from super().find_warnings()
+        planner = self.planner
+        if planner.schedule.judged and not planner.selection.only_records:
+            yield from _find_warnings(planner)
+
+    def _run_step(self, step: Step) -> None:
+        with self.key_recorder.recording(step):
+            super()._run_step(step)
+
+
+def _find_errors(found: RolloutFindings) -> list[Finding]:
+    """Return the errors of the checks for which the command is refused.
+
+    The problems of the schedule are refused as well. An error that a declared stage
+    overrules is printed, as a risk in :func:`_find_warnings`. Left out are the
+    warnings of the checks, and the errors that the planner's guards raise anyway.
+    """
+    errors = [
+        finding
+        for finding in [*found.of_operations, *found.gaps]
+        if finding.is_error and not found.is_overruled(finding)
+    ]
+    return [*errors, *found.third_party_copies]
+
+
+def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
+    """Yield the findings that the command prints."""
+    schedule = planner.schedule
+    found = examine(planner.loader, schedule, planner.connection)
+    yield from found.find_risks(planner.history)
+    yield from (finding.diagnose() for finding in found.gap_warnings)
+    yield from (finding.diagnose() for finding in found.forgotten_keys)
+    yield from found.exempt_copies
+    yield from found.rows_at_stake
+    yield from found.possible_copies
+    if found.referenced_tables:
+        reason = (
+            "That lasts until the undo is finished." if schedule.is_backward else ""
+        )
+        yield replace(
+            diagnose_failing_deletions(found.referenced_tables), reason=reason
+        )
+
+
+def _select_or_refuse(
+    planner: PreDeployPlanner, targets: Iterable[Any]
+) -> MigrationPlan:
+    """Call ``planner.select()``, and raise ``CommandError`` if there are problems."""
+    try:
+        migration_plan = planner.select(targets)
+    except StageError:
+        _refuse_all_problems(planner)
+        raise
+    _refuse_all_problems(planner)
+    return migration_plan
+
+
+def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
+    """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
+
+    The refusal of a guard is one finding, without a code or a location. This makes the
+    plan, and runs no step. So it doesn't try to convert any row.
+    """
+    planner = PreDeployPlanner(connection, Request(), refuse_losses)
+    try:
+        planner.loader.check_consistent_history(connection)
+        _select_or_refuse(planner, planner.loader.graph.leaf_nodes())
+        if planner.database.is_in_use:
+            make_plan(planner)
+    except (CommandError, InconsistentMigrationHistory, StageError) as error:
+        return _find_all_errors(planner) or [Finding(str(error), "", is_error=True)]
+    return []
+
+
+def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
+    """Return the errors of the checks, and the problems of the schedule."""
+    schedule = planner.schedule
+    if planner.request.is_fake or schedule.is_backward or not schedule.judged:
+        return []
+    loader = planner.loader
+    applied = frozenset(loader.applied_migrations)
+    key = "findings", memo.identify(planner.selection.migrations), applied
+    found = examine(loader, schedule, planner.connection)
+    findings = memo.recall(key, partial(_find_errors, found))
+    return [*findings, *found.find_problems(findings)]
+
+
+def _refuse_all_problems(planner: PreDeployPlanner) -> None:
+    """Raise one ``CommandError`` with all problems, if the migrations have any."""
+    errors = _find_all_errors(planner)
+    if not errors:
+        return
+    paragraphs = [describe_errors(errors), *_preview_refusals(planner)]
+    rollout = planner.loader, planner.schedule, planner.connection
+    stage_offers = find_stage_offers(*rollout)
+    paragraphs += describe_offers(stage_offers, find_acceptances(*rollout))
+    paragraphs.append("Nothing was applied.")
+    refusal = CommandError("\n\n".join(paragraphs))
+    refusals.note_forgotten_migrate(refusal, planner.journal, planner.selection)
+    raise refusal from None
+
+
+def _preview_refusals(planner: PreDeployPlanner) -> Iterator[str]:
+    """Yield the problems that only the steps of a refused schedule show."""
+    try:
+        plan = make_plan(planner).steps
+    except CommandError as error:
+        yield f"{Level.ERROR}: {error}"
+    except Exception as error:  # noqa: BLE001 - the known problems matter more
+        reason = f"{type(error).__name__}: {error}"
+        yield str(
+            Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason)
+        )
+    else:
+        # The remedy for a lock may be another split. The new files will show that.
+        mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
+        steps = [planned for planned in plan if planned.step.owner not in mixed]
+        yield from describe_refused_locks(steps)

@@ -1,0 +1,1 @@
+"""``check_migrations``. Begin with ``selection.py``, which builds the report."""

@@ -1,0 +1,52 @@
+"""The documentation of each code, for ``--explain`` and for the manual."""
+
+import inspect
+import re
+from importlib import import_module
+from importlib.resources import files
+
+from django.core.checks.registry import registry
+
+from syzygy.utils.codes import CHECK_CODES
+
+REHEARSAL = """\
+In the scratch database of ``rehearse``, a query of a release has failed, or ``migrate``
+itself has. The finding has the error, and names the operation if the error shows it.
+The rows are generated, so a data migration can also fail on values that no real row
+has.
+
+Bad, because the old release still selects the column::
+
+    stage = Stage.PRE_DEPLOY
+    operations = [migrations.RemoveField("product", "sku")]"""
+
+
+def read_checks() -> dict[str, str]:
+    """Return the documentation of every check, in reStructuredText, by finding code."""
+    texts = {}
+    for code in CHECK_CODES:
+        module = import_module(f"syzygy.checks.codes.{code.replace('-', '_')}")
+        texts[code] = inspect.getdoc(module) or ""
+    return texts
+
+
+def read_rules() -> dict[str, str]:
+    """Return the documentation of every rule, in reStructuredText, by finding code."""
+    text = files(__package__).joinpath("rules.rst").read_text(encoding="utf-8")
+    return _split_sections(text, r"^(.+)\n~+$")
+
+
+def read_system_checks() -> dict[str, str]:
+    """Return the documentation of every system check, by an ID such as "E001"."""
+    sections: dict[str, str] = {}
+    for function in registry.get_checks(include_deployment_checks=True):
+        if function.__module__.startswith("syzygy."):
+            docstring = inspect.getdoc(function) or ""
+            sections |= _split_sections(docstring, r"^([EW]\d{3}): ")
+    return sections
+
+
+def _split_sections(text: str, title_pattern: str) -> dict[str, str]:
+    _, *pieces = re.split(title_pattern, text, flags=re.MULTILINE)
+    titles, bodies = pieces[::2], pieces[1::2]
+    return {title: body.strip() for title, body in zip(titles, bodies, strict=True)}

@@ -1,0 +1,158 @@
+"""The formats in which ``check_migrations`` prints its report."""
+
+import html
+import json
+import os
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+
+from syzygy.checks.base.findings import Finding, describe_by_cause
+from syzygy.checks.codes.new_foreign_key import diagnose_failing_deletions
+from syzygy.checks.review.report import MigrationSummary, Report
+from syzygy.checks.rollout.accepting import describe_offers
+from syzygy.utils.codes import get_headline
+from syzygy.utils.diagnostics import Diagnostic, Level, render
+from syzygy.utils.layout import MAX_WIDTH, wrap
+from syzygy.utils.output import pluralize
+
+
+def as_text(report: Report) -> str:
+    """Return the findings by cause, how to accept the errors, and the totals."""
+    paragraphs = [*render(_get_notes(report)), *describe_by_cause(report.findings)]
+    paragraphs += describe_offers(report.stage_offers, report.acceptances)
+    count = len(report.summaries) + len(report.third_party_migrations)
+    migrations = pluralize(count, "migration")
+    errors = pluralize(len(describe_by_cause(report.errors)), "error")
+    warnings = pluralize(len(describe_by_cause(report.warnings)), "warning")
+    totals = f"{migrations} checked. {errors}, {warnings}."
+    ending = "\n".join([*render(_explain_silencing(report.warnings)), totals])
+    return "\n\n".join([*paragraphs, ending])
+
+
+def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
+    if any(warning.position is not None for warning in warnings):
+        way = 'add "# syzygy: ignore[CODE]" above its operation'
+    elif any(os.path.exists(warning.path) for warning in warnings):
+        way = "list its code in MIGRATION_IGNORED_CHECKS"
+    else:
+        return
+    yield Diagnostic(Level.NOTE, f"To silence a warning, {way}.")
+
+
+def _get_notes(report: Report) -> list[Diagnostic]:
+    """Return what belongs to no operation, and so doesn't count as a finding."""
+    notes = list(report.possible_copies)
+    if report.referenced_tables:
+        notes.append(diagnose_failing_deletions(report.referenced_tables))
+    return [replace(note, level=Level.NOTE) for note in notes]
+
+
+def as_markdown(report: Report) -> str:
+    """Return a table of the migrations, followed by the text report."""
+    rows = [_format_table_row(summary) for summary in report.summaries]
+    lines = [
+        "| Migration | Stage | Operations | Locks |",
+        "|-|-|-|-|",
+        *rows,
+        "",
+        "```text",
+        wrap(as_text(report), MAX_WIDTH),  # A code block would scroll.
+        "```",
+    ]
+    return "\n".join(lines)
+
+
+def _format_table_row(summary: MigrationSummary) -> str:
+    cells = [
+        summary.migration,
+        summary.stage,
+        "\n".join(summary.operations),
+        "\n".join(summary.locks) or "none",
+    ]
+    row = " | ".join(_escape_cell(cell) for cell in cells)
+    return f"| {row} |"
+
+
+def as_github(report: Report) -> str:
+    """Return GitHub workflow commands that annotate the lines of a pull request."""
+    notes = [replace(each, level=Level.NOTE) for each in report.possible_copies]
+    return annotate_for_github(report.findings, notes)
+
+
+def annotate_for_github(
+    findings: Sequence[Finding], others: Sequence[Diagnostic]
+) -> str:
+    """Return a workflow command for each finding, and for ``others`` without a file."""
+    commands = []
+    for finding in findings:
+        title = f"{finding.code}: {get_headline(finding.code)}"
+        properties = f"title={_escape_property(title)}"
+        if finding.path:
+            path = _escape_property(_get_repository_path(finding))
+            properties = f"file={path},line={finding.line},{properties}"
+        message = _escape_message(finding.details)
+        commands.append(f"::{finding.level} {properties}::{message}")
+    for diagnostic in others:
+        level = "notice" if diagnostic.level is Level.NOTE else diagnostic.level
+        message = str(diagnostic).removeprefix(f"{diagnostic.level}: ")
+        commands.append(f"::{level}::{_escape_message(message)}")
+    return "\n".join(commands)
+
+
+def as_gitlab(report: Report) -> str:
+    """Return a GitLab Code Quality report."""
+    issues = [_make_gitlab_issue(finding) for finding in report.findings]
+    return json.dumps(issues, indent=2)
+
+
+def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
+    # Leave out the line, so that GitLab recognizes the finding in an edited file.
+    fingerprint = (
+        f"{finding.migration} {finding.code} {finding.position} {finding.operation}"
+    )
+    return {
+        "description": f"{get_headline(finding.code)} {finding.details}",
+        "check_name": finding.code,
+        "fingerprint": fingerprint,
+        "severity": "critical" if finding.is_error else "minor",
+        "location": {
+            "path": _get_repository_path(finding),
+            "lines": {"begin": finding.line},
+        },
+    }
+
+
+FORMATS: dict[str, Callable[[Report], str]] = {
+    "text": as_text,
+    "markdown": as_markdown,
+    "github": as_github,
+    "gitlab": as_gitlab,
+}
+
+
+def _get_repository_path(finding: Finding) -> str:
+    """Return the path of a finding, relative to the checkout of the CI job."""
+    root = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR")
+    path = os.path.relpath(finding.path, root or os.curdir)
+    return path.replace(os.sep, "/")
+
+
+def _escape_cell(text: str) -> str:
+    text = html.escape(text, quote=False)
+    text = text.replace("|", "\\|")
+    return text.replace("\n", "<br>")
+
+
+# These two functions escape the same characters as GitHub's toolkit, @actions/core.
+
+
+def _escape_message(text: str) -> str:
+    text = text.replace("%", "%25")
+    text = text.replace("\r", "%0D")
+    return text.replace("\n", "%0A")
+
+
+def _escape_property(text: str) -> str:
+    text = _escape_message(text)
+    text = text.replace(":", "%3A")
+    return text.replace(",", "%2C")

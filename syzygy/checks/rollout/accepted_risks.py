@@ -1,0 +1,319 @@
+"""What may break a release, although ``migrate --pre-deploy`` doesn't refuse it.
+
+The project has declared the stage, or can't edit the migration, or is rolling back. The
+command warns of these risks before its first step.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache, partial
+from typing import cast
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import AlterField, Migration
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.fields import get_table
+from syzygy.analysis.graph import find_baseline, find_exempt_migrations
+from syzygy.analysis.naming import name_operation
+from syzygy.checks.base.copies import (
+    COPY_THEN_DROP,
+    find_copies_and_drops,
+    find_preparation,
+)
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import (
+    LintedOperation,
+    describe_failing_release,
+    get_subjects,
+)
+from syzygy.checks.codes.constraint_gap import find_gaps
+from syzygy.checks.rollout.linter import is_overruled, run_checks
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History
+from syzygy.database.rows.violations import find_queries
+from syzygy.stages.classifier import JudgedMigration, JudgedOperation
+from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
+from syzygy.stages.drops import Drop
+from syzygy.stages.ordering.replaced_constraints import CONSTRAINT_GAP
+from syzygy.stages.recipes import ROWS_ARE_MISSED
+from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
+from syzygy.stages.schedule import Schedule
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code
+from syzygy.utils.output import cut_off, format_database_options, format_names
+
+_STOP_OLD_RELEASE = (
+    'If clients change this data, stop the old release, and run "migrate{options}" '
+    "before you start the new release."
+)
+
+
+def find_exempt_copies(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> Iterator[Diagnostic]:
+    """Yield the copies that aren't refused, because the checks skip a file."""
+    exempt = find_exempt_migrations(loader)
+    if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
+        return
+    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    baseline = find_baseline(loader)
+    for pair in find_copies_and_drops(subjects):
+        if pair.has_third_party:
+            is_skipped = pair.drop.judged.key in baseline
+        else:
+            is_skipped = not exempt.isdisjoint(
+                [pair.copy.judged.key, pair.drop.judged.key]
+            )
+        if is_skipped:
+            options = format_database_options(connection.alias)
+            yield Diagnostic(
+                Level.WARNING,
+                code=COPY_THEN_DROP,
+                location=str(pair.drop.migration),
+                reason=pair.describe(),
+                advice=_STOP_OLD_RELEASE.format(options=options),
+            )
+
+
+def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
+    """Yield the risks of a schedule of ``migrate --pre-deploy``. Sends no query.
+
+    Operations of one migration that have the same cause share a risk.
+    """
+    for judged in schedule.judged:
+        yield from _find_risks_of_stage(schedule, judged)
+        yield from _find_reinstated(judged)
+        if schedule.is_backward:
+            yield from _find_risks_of_reversal(schedule, judged)
+    verdicts = schedule.verdicts
+    if schedule.is_backward:
+        # A rollback passes through the schema of its rollout, so the same checks apply.
+        verdicts = {key: verdict.reverse() for key, verdict in verdicts.items()}
+    subjects = get_subjects(schedule.judged, verdicts, get_backend(history.connection))
+    if not schedule.is_backward:
+        for replacement in find_gaps(schedule):
+            yield replacement.diagnose_gap()
+        get_state = cache(partial(history.get_state, schedule.migration_plan))
+        yield from _find_missed_rows(subjects, get_state)
+    yield from _find_breaks(subjects, is_backward=schedule.is_backward)
+
+
+def _find_risks_of_stage(
+    schedule: Schedule, judged: JudgedMigration
+) -> Iterator[Diagnostic]:
+    """Yield which release fails because of a fallback or a rename, and on what."""
+    verdict = schedule.verdicts[judged.key]
+    if verdict.code != FALLBACK:
+        yield from _find_renames(schedule, judged)
+        return
+    reason = f"It runs {verdict.stage}, which is the fallback for such a migration."
+    if not schedule.is_backward:
+        failure = describe_failing_release([judged], cast("Stage", verdict.stage))
+        reason = f"{reason} {failure}".strip()
+    yield Diagnostic(
+        Level.WARNING,
+        "A migration that has no safe stage may break a release.",
+        location=str(judged.migration),
+        reason=f"{reason}\n{verdict.reason}",
+    )
+    if schedule.is_backward:
+        yield from _find_renames(schedule, judged)
+
+
+def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagnostic]:
+    """Yield which release fails on the tables of renames, and for how long."""
+    # The two parts of a split migration run at different times.
+    renames: dict[bool, list[JudgedOperation]] = defaultdict(list)
+    for position, item in enumerate(judged.operations):
+        if item.verdict.renamed_tables:
+            renames[schedule.is_running(judged, position)].append(item)
+    for is_running, items in renames.items():
+        tables = [table for item in items for table in item.verdict.renamed_tables]
+        names = format_names(tables)
+        if not schedule.is_backward:
+            stage = Stage.PRE_DEPLOY if is_running else Stage.POST_DEPLOY
+            failure = describe_failure(tables, stage)
+        elif is_running:
+            failure = f"The new release fails on {names} until that release stops."
+        else:
+            failure = f"The old release fails on {names} until the undo is finished."
+        yield Diagnostic(
+            Level.WARNING,
+            "A rename breaks one of the releases.",
+            location=str(judged.migration),
+            operation=format_names(name_operation(item.operation) for item in items),
+            reason=failure,
+        )
+
+
+def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
+    """Yield the gap of columns that a rollout relaxes, and then restricts again."""
+    new_release = judged.new_release
+    names = []
+    tables = []
+    for position, item in enumerate(judged.operations):
+        lifting = new_release.restrictions.reinstated.get(item.info)
+        model = item.info.model
+        if lifting is None or model is None or model in new_release.models:
+            continue
+        name = cast("AlterField", item.operation).name
+        runs_at_once = (
+            lifting in judged.flattened and judged.verdict.stage is Stage.PRE_DEPLOY
+        )
+        if runs_at_once or (*model, name) in new_release.fields:
+            continue
+        if not is_ignored(CONSTRAINT_GAP, judged.migration, position):
+            names.append(name)
+            tables.append(get_table(model, judged.models))
+    if names:
+        yield Diagnostic(
+            Level.WARNING,
+            code=CONSTRAINT_GAP,
+            location=str(judged.migration),
+            reason=(
+                f"An earlier operation removes a restriction of {format_names(names)}, "
+                "and this migration restores it. In between, "
+                f"{format_names(tables)} may accept rows that both releases forbid."
+            ),
+        )
+
+
+def _find_risks_of_reversal(
+    schedule: Schedule, judged: JudgedMigration
+) -> Iterator[Diagnostic]:
+    """Yield a risk if a release may miss rows because a data migration is reverted."""
+    if judged.verdict.stage is not Stage.PRE_DEPLOY:
+        return
+    verdict = schedule.verdicts[judged.key]
+    if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
+        reason = "A migration that it depends on has to be reverted now."
+        if verdict.code == UNDO_CODE:
+            reason = verdict.reason
+        yield Diagnostic(
+            Level.WARNING,
+            "The rollback may lose what the new release writes.",
+            location=str(judged.migration),
+            reason=(
+                "This data migration is reverted before the old release starts, while "
+                f"the new release is still running. {reason}\n"
+                "The reverse may delete what the new release reads, and that release's "
+                "later writes aren't copied back."
+            ),
+            advice="To avoid both problems, stop the new release first.",
+        )
+
+
+def _find_missed_rows(
+    subjects: Sequence[LintedOperation], get_state: Callable[[], ProjectState]
+) -> Iterator[Diagnostic]:
+    """Yield a risk for each data migration that precedes a third party's restrictions.
+
+    ``get_state`` returns the models as their tables are during the rollout.
+    """
+    pairs: dict[tuple[Migration, Migration], dict[LintedOperation, Drop]] = {}
+    for subject in subjects:
+        if not conf.is_third_party(subject.migration.app_label):
+            continue
+        if preparation := find_preparation(subject):
+            preparing, target = preparation
+            pairs.setdefault((preparing, subject.migration), {})[subject] = target
+    for (preparing, restricting), targets in pairs.items():
+        yield Diagnostic(
+            Level.WARNING,
+            'Rows that the old release writes may stop "migrate".',
+            location=str(restricting),
+            reason=_describe_missed_rows(preparing, list(targets.values())),
+            advice=_advise_on_rows(list(targets), get_state()),
+        )
+
+
+def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
+    """Return which rows violate the fields that become required, and the models."""
+    sentences = []
+    if fields := format_names(str(each) for each in targets if each.field):
+        sentences.append(
+            f"After the rollout, NULL is no longer allowed in {fields}. Rows that the "
+            "old release inserts may have NULL there."
+        )
+    if models := format_names(str(each) for each in targets if not each.field):
+        sentences.append(
+            f"After the rollout, a stricter constraint or type applies to {models}. "
+            "Rows that the old release writes may violate it."
+        )
+    sentences.append(
+        f"{preparing} runs before the rollout, so it can't correct those rows."
+    )
+    return " ".join(sentences)
+
+
+def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> str:
+    """Return how to find the rows on which "migrate" would fail."""
+    queries = []
+    for subject in restrictions:
+        app_label = subject.migration.app_label
+        connection = subject.backend.connection
+        queries += find_queries(app_label, subject.operation, state, connection)
+    if not queries:
+        return 'If "migrate" fails on a row, correct that row, and run it again.'
+    shown, omitted_count = cut_off(queries)
+    lines = ['Before "migrate", correct these rows:', *map(as_code, shown)]
+    if omitted_count:
+        lines.append(
+            f"There are {omitted_count} more queries (see -v 2). If you repeat "
+            '"migrate --pre-deploy", it prints those that find rows.'
+        )
+    return "\n".join(lines)
+
+
+def _find_breaks(
+    subjects: Sequence[LintedOperation], *, is_backward: bool
+) -> Iterator[Diagnostic]:
+    """Yield what breaks in the stage that a migration or the settings declare."""
+    causes: dict[tuple[Migration, str], list[tuple[LintedOperation, Finding]]] = {}
+    for subject in subjects:
+        for finding in _find_accepted_errors(subject, is_backward=is_backward):
+            key = subject.migration, finding.code
+            causes.setdefault(key, []).append((subject, finding))
+    for (migration, code), places in causes.items():
+        paragraphs = [finding.reason for _, finding in places]
+        for subject, finding in places:
+            if is_overruled(finding, subject.judged):
+                paragraphs.append(_describe_failure(subject, is_backward=is_backward))
+        operations = [name_operation(subject.operation) for subject, _ in places]
+        yield Diagnostic(
+            Level.WARNING,
+            code=code,
+            location=str(migration),
+            operation=format_names(operations),
+            reason="\n".join(dict.fromkeys(paragraphs)),  # Without duplicates.
+        )
+
+
+def _find_accepted_errors(
+    subject: LintedOperation, *, is_backward: bool
+) -> Iterator[Finding]:
+    """Yield the findings of an operation that a declared stage has accepted."""
+    if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
+        return
+    for finding in run_checks(subject):
+        if is_ignored(finding.code, subject.migration, subject.position):
+            continue
+        # In a rollback, the other errors are about applying the migration.
+        is_relevant = finding.rounds_values or not is_backward
+        if is_overruled(finding, subject.judged) or (finding.is_error and is_relevant):
+            yield finding
+
+
+def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
+    """Return what happens to a release if an operation runs in the wrong stage."""
+    if subject.stage is Stage.POST_DEPLOY:
+        end = "that release stops" if is_backward else '"migrate" has run'
+        return f"The new release may fail until {end}."
+    if subject.info.is_python and not is_backward:
+        return ROWS_ARE_MISSED
+    end = "the undo is finished" if is_backward else "that release stops"
+    return f"The old release may fail until {end}."

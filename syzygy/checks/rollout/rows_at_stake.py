@@ -1,0 +1,110 @@
+"""The warnings that can cost rows, so that a deployment's log has to repeat them."""
+
+from collections.abc import Iterator, Sequence
+
+from syzygy import conf
+from syzygy.analysis.naming import name_operation
+from syzygy.checks.base.copies import is_being_installed
+from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.checks.codes.rename_content_type import (
+    RENAME_CONTENT_TYPE,
+    check_rename_content_type,
+)
+from syzygy.checks.codes.undeclared_stage import (
+    CONSEQUENCES,
+    UNDECLARED_STAGE,
+    lacks_stage,
+)
+from syzygy.stages.data_migrations.mentions import read_mentions
+from syzygy.stages.recipes import CHOOSE_RECIPE
+from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.utils.output import format_names
+
+
+def diagnose_own_data_migrations(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[Diagnostic]:
+    """Yield a warning for each data migration of the project that declares no stage."""
+    for name, subject in _find_undeclared(subjects, of_third_party=False).items():
+        yield Diagnostic(
+            Level.WARNING,
+            code=UNDECLARED_STAGE,
+            location=name,
+            operation=name_operation(subject.operation),
+            reason=CONSEQUENCES[subject.stage],
+            advice=CHOOSE_RECIPE,
+        )
+
+
+def diagnose_third_party_data_migrations(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[Diagnostic]:
+    """Yield one note for those of third-party apps, which the project can't edit."""
+    undeclared = _find_undeclared(subjects, of_third_party=True)
+    if undeclared:
+        reason = (
+            "Data migrations of third-party apps may miss or overwrite what clients "
+            f"write during the rollout: {format_names(undeclared)}."
+        )
+        yield Diagnostic(Level.NOTE, code=UNDECLARED_STAGE, reason=reason)
+
+
+def _find_undeclared(
+    subjects: Sequence[LintedOperation], *, of_third_party: bool
+) -> dict[str, LintedOperation]:
+    """Return the first such operation of each migration, by the migration's name."""
+    undeclared: dict[str, LintedOperation] = {}
+    for subject in subjects:
+        migration = subject.migration
+        if not subject.info.is_about_rows or not lacks_stage(subject):
+            continue
+        if conf.is_third_party(migration.app_label) != of_third_party:
+            continue
+        # "check_migrations" reports a file once, at its first Python code or SQL.
+        places = [*subject.earlier_in_migration, subject]
+        if any(
+            is_ignored(UNDECLARED_STAGE, migration, each.position) for each in places
+        ):
+            continue
+        if _may_use_old_tables(subject):
+            undeclared.setdefault(str(migration), subject)
+    return undeclared
+
+
+def _may_use_old_tables(subject: LintedOperation) -> bool:
+    judged = subject.judged
+    mentions = read_mentions(subject.info, judged)
+    used = {
+        model for model in judged.models if mentions.has_model(model, judged.models)
+    }
+    old_models = judged.models.keys() - judged.new_release.models
+    if is_being_installed(subject) and conf.is_third_party(subject.migration.app_label):
+        # Its own tables are empty, so their relations lead to no existing row.
+        is_named = any(
+            mentions.has_full_name(each, judged.models) for each in old_models
+        )
+        return is_named and not mentions.why_unreadable
+    if used & old_models:
+        return True
+    # Code that Syzygy can't read may use any table of its app.
+    is_unknown = bool(mentions.why_unreadable) or not used
+    return is_unknown and not is_being_installed(subject)
+
+
+def diagnose_renamed_models(
+    subjects: Sequence[LintedOperation],
+) -> Iterator[Diagnostic]:
+    """Yield a warning for each model whose content type is renamed."""
+    for subject in subjects:
+        for finding in check_rename_content_type(subject):
+            if not is_ignored(RENAME_CONTENT_TYPE, subject.migration, subject.position):
+                is_own = not conf.is_third_party(subject.migration.app_label)
+                yield Diagnostic(
+                    Level.WARNING,
+                    code=RENAME_CONTENT_TYPE,
+                    location=str(subject.migration),
+                    operation=name_operation(subject.operation),
+                    reason=finding.reason,
+                    advice=finding.fix if is_own else "",
+                )

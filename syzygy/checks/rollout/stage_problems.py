@@ -1,0 +1,88 @@
+"""Turns the errors of the stage classifier into findings, and words a refusal."""
+
+from collections.abc import Iterable, Iterator, Sequence
+
+from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
+
+from syzygy import conf
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
+from syzygy.checks.base.findings import Finding, describe_by_cause, group_by_migration
+from syzygy.checks.base.ignore_comments import add_locations
+from syzygy.operations import find_conversions
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.refusals.kept_fields import find_kept_fields
+from syzygy.stages.rules.verdicts import CONVERT
+from syzygy.stages.schedule import Problem
+from syzygy.utils.diagnostics import diagnose_stage_error
+from syzygy.utils.output import format_database_options
+
+_UPGRADE_WITH_DOWNTIME = (
+    'Stop the old release, run "migrate{options}" without --pre-deploy, and start the '
+    "new release. You can't edit the file of a third-party app."
+)
+
+
+def report_kept_fields(
+    graph: MigrationGraph, rollout: Iterable[JudgedMigration]
+) -> Iterator[Finding]:
+    """Yield an error for each conversion that would overwrite a field which stays."""
+    for judged in rollout:
+        kept = [
+            Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
+            for error in find_kept_fields(graph, judged.migration)
+        ]
+        yield from add_locations(kept, judged.migration, may_ignore=False)
+
+
+def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
+    """Yield an error for each conversion to a field that the rollout doesn't add."""
+    added = {info.added for each in rollout for info in analyze_migration(each)}
+    for migration in rollout:
+        for located in find_conversions([migration]):
+            operation = located.operation
+            targets = {FieldOrModel(located.model, name) for name in operation.forwards}
+            if FieldOrModel(located.model) in added or added.issuperset(targets):
+                continue
+            finding = Finding(
+                f"The old release also has {', '.join(operation.forwards)}, so "
+                '"migrate --pre-deploy" refuses the conversion.',
+                "Convert to a field that the same rollout adds.\n"
+                "If the AddField isn't deployed yet, add \"# syzygy: "
+                f'ignore[{CONVERT.code}]".',
+                is_error=True,
+                code=CONVERT.code,
+            )
+            position = list(migration.operations).index(operation)
+            yield from add_locations([finding], migration, position)
+
+
+def report_problems(
+    problems: Iterable[Problem], findings: Sequence[Finding], alias: str
+) -> Iterator[Finding]:
+    """Yield the problems of a schedule that aren't among the findings already.
+
+    No comment ignores them, because no comment can give a migration a stage.
+    """
+    reported = {(each.code, each.migration, each.position) for each in findings}
+    for problem in problems:
+        error, refusal = problem.error, problem.refusal
+        name = str(problem.migration)
+        if refusal and (refusal.verdict.code, name, refusal.position) in reported:
+            continue
+        code = diagnose_stage_error(error).code
+        fix = error.fix
+        if refusal and conf.is_third_party(problem.migration.app_label):
+            fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
+        finding = Finding(error.reason, fix, is_error=True, code=code)
+        yield from add_locations([finding], problem.migration, may_ignore=False)
+
+
+def describe_errors(errors: Sequence[Finding]) -> str:
+    """Return the first line of a refusal, followed by the errors by cause."""
+    names = list(group_by_migration(errors))
+    if len(names) == 1:
+        summary = f"{names[0]} is refused."
+    else:
+        summary = f"{len(names)} migrations are refused."
+    return "\n\n".join([summary, *describe_by_cause(errors)])

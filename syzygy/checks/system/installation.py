@@ -1,0 +1,174 @@
+"""The system checks of what is installed beside Syzygy."""
+
+from collections.abc import Sequence
+from importlib import import_module, metadata
+from pathlib import Path
+
+import django
+from django.apps import AppConfig, apps
+from django.conf import settings
+from django.core import checks
+from django.core.checks import CheckMessage, register
+from django.core.management import find_commands, get_commands, load_command_class
+
+from syzygy import conf
+from syzygy.checks.system.messages import TAGS
+
+
+@register(*TAGS)
+def check_commands(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W001: another app has a command with the same name as one of Syzygy's.
+
+    Django runs only one of the two commands.
+    """
+    warnings: list[CheckMessage] = []
+    management_path = Path(apps.get_app_config("syzygy").path, "management")
+    for name in find_commands(str(management_path)):
+        # Django runs the command of the app that comes first in INSTALLED_APPS.
+        active_app, *hidden_apps = _find_apps_with_command(name)
+        if _are_commands_combined(name, active_app, hidden_apps):
+            continue
+        hidden_names = ", ".join(hidden_apps)
+        warning = checks.Warning(
+            f'The "{name}" command of {active_app} hides that of {hidden_names}.',
+            hint=(
+                "If the commands have nothing to do with each other, rename yours. To "
+                'combine them, see "With other packages" in the documentation.'
+            ),
+            obj=active_app,
+            id="syzygy.W001",
+        )
+        warnings.append(warning)
+    return warnings
+
+
+def _find_apps_with_command(name: str) -> list[str]:
+    return [
+        app_config.name
+        for app_config in apps.get_app_configs()
+        if Path(app_config.path, "management", "commands", f"{name}.py").exists()
+    ]
+
+
+def _are_commands_combined(name: str, active_app: str, hidden_apps: list[str]) -> bool:
+    """Return whether the active command also runs the commands that it hides."""
+    has_tenants = active_app == "django_tenants" or "django_tenants" in hidden_apps
+    if name == "migrate" and has_tenants:
+        # The command of syzygy.tenants runs these two. check_tenants() says if it is
+        # missing.
+        hidden_apps = [
+            app for app in hidden_apps if app not in {"django_tenants", "syzygy"}
+        ]
+    for hidden_app in hidden_apps:
+        active_command = load_command_class(active_app, name)
+        try:
+            hidden_command = load_command_class(hidden_app, name)
+        except ImportError:  # Django never imports a command that is hidden.
+            return False
+        if not isinstance(active_command, type(hidden_command)):
+            return False
+    return True
+
+
+@register(*TAGS, deploy=True)
+def check_other_migrate_commands(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W008: a command with another name extends Django's ``migrate``, and not Syzygy's.
+
+    This check imports all commands, so only ``check --deploy`` runs it.
+    """
+    django_command = type(load_command_class("django.core", "migrate"))
+    own_command = type(load_command_class("syzygy", "migrate"))
+    warnings: list[CheckMessage] = []
+    for name, app_name in get_commands().items():
+        if name == "migrate":
+            continue  # W001 reports that.
+        try:
+            command = import_module(f"{app_name}.management.commands.{name}").Command
+        except Exception:  # noqa: BLE001, S112 - such a command can't migrate either
+            continue
+        if issubclass(command, django_command) and not issubclass(command, own_command):
+            warning = checks.Warning(
+                f'The "{name}" command runs Django\'s "migrate" without Syzygy. It '
+                "fails after a migration has overtaken another, and doesn't end "
+                "temporary changes.",
+                hint=(
+                    "Make the command a subclass of "
+                    'syzygy.management.commands.migrate.Command, or run "migrate".'
+                ),
+                obj=app_name,
+                id="syzygy.W008",
+            )
+            warnings.append(warning)
+    return warnings
+
+
+@register(*TAGS)
+def check_tenants(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W007: django-tenants is installed, and Syzygy wouldn't migrate its schemas."""
+    installed_apps = [app_config.name for app_config in apps.get_app_configs()]
+    if "django_tenants" not in installed_apps:
+        return []
+    # Django runs the "migrate" of whichever of these apps is installed first.
+    providers = {"django_tenants", "syzygy", "syzygy.tenants"}
+    installed_providers = [name for name in installed_apps if name in providers]
+    hints = []
+    if installed_providers[0] != "syzygy.tenants":
+        hints.append(
+            'Put "syzygy.tenants" before "syzygy" and "django_tenants" in '
+            "INSTALLED_APPS."
+        )
+    if not hasattr(settings, "TENANT_BASE_MIGRATE_COMMAND"):
+        hints.append(
+            'Set TENANT_BASE_MIGRATE_COMMAND = "syzygy.tenants.schema.Command".'
+        )
+    message = '"migrate" can\'t migrate the tenants in two stages.'
+    return [
+        checks.Warning(message, hint=hint, obj="settings", id="syzygy.W007")
+        for hint in hints
+    ]
+
+
+@register(*TAGS)
+def check_distributions(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W015: the distribution ``django-syzygy`` is installed in the same environment.
+
+    It also owns the folder ``syzygy``, so the files of the two may be mixed.
+    """
+    try:
+        version = metadata.version("django-syzygy")
+    except metadata.PackageNotFoundError:
+        return []
+    message = (
+        f'django-syzygy {version} is installed too, and also owns the folder "syzygy". '
+        "The files of the two distributions may be mixed."
+    )
+    hint = (
+        "Remove django-syzygy from your requirements, and run "
+        '"pip uninstall django-syzygy syzygy-migrations". Then install your '
+        "requirements again."
+    )
+    return [checks.Warning(message, hint=hint, obj="syzygy", id="syzygy.W015")]
+
+
+@register(*TAGS)
+def check_django(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """W003: this version of Django is newer than those that Syzygy was tested with."""
+    if django.VERSION[:2] <= conf.NEWEST_TESTED_DJANGO:
+        return []
+    version = django.get_version()
+    message = f"This version of Syzygy wasn't tested with Django {version}."
+    hint = (
+        "Upgrade Syzygy. If you have its newest version already, try each deployment "
+        'with "manage.py rehearse".'
+    )
+    return [checks.Warning(message, hint=hint, obj="Django", id="syzygy.W003")]

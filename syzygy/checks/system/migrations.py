@@ -1,0 +1,62 @@
+"""The system check of the migrations. ``stages.py`` judges them."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from django.apps import AppConfig, apps
+from django.core.checks import CheckMessage, register
+from django.core.checks.registry import registry
+
+from syzygy import conf
+from syzygy.checks.system.loader import find_migrations
+from syzygy.checks.system.messages import TAGS
+
+
+@contextmanager
+def without_stages() -> Iterator[None]:
+    """Disable ``check_stages``, for commands that judge the migrations themselves."""
+    registry.registered_checks.discard(check_stages)
+    try:
+        yield
+    finally:
+        register(check_stages, *TAGS)
+
+
+@register(*TAGS)
+def check_stages(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """E001: a migration is mixed, or has an operation that is safe in no stage.
+
+    A mixed migration has both pre-deploy and post-deploy operations.
+    This check skips third-party apps, and the migrations up to the baseline.
+
+    W014: a migration declares a stage in which it breaks a release. Syzygy uses the
+    declared stage anyway. To silence the warning, add a comment with its code to the
+    file, such as ``# syzygy: ignore[wrong-stage]``.
+
+    E004: a migration has a ``Backfill``, and doesn't set ``atomic = False``.
+
+    E005: a ``Backfill`` can select no row. See ``empty-backfill``.
+    """
+    if any(conf.find_malformed()):
+        return []  # E002 reports that.
+    # Imported here, because each process of the project imports this module.
+    from syzygy.checks.system.stages import check_apps
+
+    checked_apps = app_configs or apps.get_app_configs()
+    app_labels = {
+        app_config.label
+        for app_config in checked_apps
+        if _needs_stage_check(app_config.label)
+    }
+    return check_apps(app_labels)
+
+
+def _needs_stage_check(app_label: str) -> bool:
+    """Return whether an app is the project's, and has more than its baseline."""
+    if conf.is_third_party(app_label):
+        return False
+    baselines: Mapping[str, str] = conf.get("MIGRATION_STAGES_BASELINE")
+    # Only the graph knows the order of the migrations. Their names don't.
+    return any(name != baselines.get(app_label) for name in find_migrations(app_label))

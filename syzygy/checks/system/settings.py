@@ -1,0 +1,135 @@
+"""The system checks of Syzygy's settings."""
+
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from difflib import get_close_matches
+
+from django.apps import AppConfig, apps
+from django.conf import settings
+from django.core import checks
+from django.core.checks import CheckMessage, Error, register
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError
+
+from syzygy import conf
+from syzygy.checks.system.loader import PartialLoader, find_migrations
+from syzygy.checks.system.messages import TAGS
+from syzygy.utils.codes import CODES
+
+
+@register(*TAGS)
+def check_settings(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """E002: a setting is malformed.
+
+    W002: a setting is misspelled, or names an unknown app, migration or code.
+    """
+    malformed = list(conf.find_malformed())
+    if malformed:
+        return [
+            Error(message, obj="settings", id="syzygy.E002") for message in malformed
+        ]
+    unknown = [
+        *_find_misspelled_settings(),
+        *_find_unknown_migrations(),
+        *_find_ineffective_ignores(),
+    ]
+    return [
+        checks.Warning(message, obj="settings", id="syzygy.W002") for message in unknown
+    ]
+
+
+def _find_misspelled_settings() -> Iterator[str]:
+    """Yield a message for each unknown setting that resembles one of Syzygy's."""
+    for name in dir(settings):
+        if not name.startswith("MIGRAT") or name in conf.SETTINGS:
+            continue
+        # Without a close match, the setting probably belongs to Django or to another
+        # app.
+        suggestion = _suggest(name, conf.SETTINGS, cutoff=0.8)
+        if suggestion:
+            yield f"Unknown setting {name}.{suggestion}"
+
+
+def _find_unknown_migrations() -> Iterator[str]:
+    """Yield a message for each unknown app or migration that a setting names."""
+    for setting, app_label, name in conf.get_named_migrations():
+        if app_label not in apps.app_configs:
+            yield f'{setting}: no app "{app_label}" is installed.'
+        elif name:
+            existing_names = find_migrations(app_label)
+            if name in existing_names:
+                continue
+            is_baseline = setting == "MIGRATION_STAGES_BASELINE"
+            if not (is_baseline and _is_replaced(app_label, name)):
+                problem = f'the app "{app_label}" has no migration "{name}"'
+                suggestion = _suggest_migration(name, existing_names)
+                yield f"{setting}: {problem}.{suggestion}"
+
+
+def _find_ineffective_ignores() -> Iterator[str]:
+    """Yield a message for each entry of the setting that can ignore no finding."""
+    setting = "MIGRATION_IGNORED_CHECKS"
+    for key, codes in conf.get(setting).items():
+        _, _, name = key.partition(".")
+        if not name:
+            yield f'{setting}: "{key}" has to name a migration, as "APP.NAME".'
+        for code in sorted(set(codes).difference(CODES)):
+            suggestion = _suggest(code, CODES, cutoff=0.6)
+            yield f'{setting}: no finding has the code "{code}".{suggestion}'
+
+
+def _is_replaced(app_label: str, name: str) -> bool:
+    """Return whether a squashed migration replaces a migration."""
+    from syzygy.analysis.graph import find_squashes
+    from syzygy.utils.error_messages import explained
+
+    try:
+        with explained():
+            loader = PartialLoader({app_label})
+    except CommandError:  # E001 reports that.
+        return False
+    return bool(find_squashes(loader, (app_label, name)))
+
+
+def _suggest_migration(name: str, existing_names: Collection[str]) -> str:
+    """Like :func:`_suggest`, but only with a migration of the same number, if any.
+
+    A later migration as the baseline would leave the migrations before it unchecked.
+    """
+    number, _, _ = name.partition("_")
+    if not number.isdecimal():
+        return _suggest(name, existing_names, cutoff=0)
+    prefix = f"{number.zfill(4)}_"
+    candidates = [each for each in existing_names if each.startswith(prefix)]
+    return _suggest(name, candidates, cutoff=0)
+
+
+def _suggest(name: str, candidates: Iterable[str], cutoff: float) -> str:
+    """Return " Did you mean ...?" with the candidate that is most similar to a name.
+
+    Return "" if no similarity, on a scale from 0 to 1, reaches ``cutoff``.
+    """
+    matches = get_close_matches(name, candidates, n=1, cutoff=cutoff)
+    if not matches:
+        return ""
+    return f" Did you mean {matches[0]}?"
+
+
+@register(*TAGS)
+def check_quorum(
+    app_configs: Sequence[AppConfig] | None, **kwargs: object
+) -> list[CheckMessage]:
+    """E003: the quorum backend can't be created.
+
+    W004: the cache of the quorum backend isn't shared between processes.
+    """
+    try:
+        backend = conf.get_quorum_backend()
+    except ImproperlyConfigured as error:
+        return [Error(str(error), obj="settings", id="syzygy.E003")]
+    warning = getattr(backend, "warning", "")
+    if not warning:
+        return []
+    hint = "MIGRATION_QUORUM_BACKEND needs a cache that all clusters share."
+    return [checks.Warning(warning, hint=hint, obj="settings", id="syzygy.W004")]

@@ -1,0 +1,67 @@
+"""Judges each migration of the project by itself, for ``manage.py check``."""
+
+import sys
+from collections.abc import Collection
+
+from django.core.checks import CheckMessage, Error
+from django.core.management import CommandError
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy.analysis.graph import find_exempt_migrations
+from syzygy.checks.system.loader import PartialLoader
+from syzygy.stages.classifier import judge_rollouts
+from syzygy.utils import internals
+from syzygy.utils.error_messages import explained
+
+
+def check_apps(app_labels: Collection[str]) -> list[CheckMessage]:
+    """Return the messages about the migrations of some apps."""
+    try:
+        with explained(), internals.watching_broken_files():
+            loader = PartialLoader(app_labels)
+            return [*_check_stages(loader), *_check_backfills(loader)]
+    except CommandError as error:
+        return [Error(str(error), obj="migrations", id="syzygy.E001")]
+
+
+def _check_stages(loader: MigrationLoader) -> list[CheckMessage]:
+    """Return the messages about each migration, as if it were deployed alone.
+
+    An error is a file for which no stage is safe, and a warning is an error that a
+    declared stage overrules. All other findings are left to ``check_migrations``,
+    because nearly every command runs this check.
+    """
+    graph = loader.graph
+    checked = graph.nodes.keys() - find_exempt_migrations(loader)
+    if not checked:
+        return []
+    # Without a database it is unknown which migrations are deployed together.
+    rollouts = judge_rollouts(graph, checked, each_alone=True)
+    # Keep only the migrations that may get a message. Each judged migration refers to
+    # all models, so thousands of them would slow down the garbage collector.
+    migrations = [
+        judged
+        for rollout in rollouts
+        for judged in rollout
+        if judged.refusals or judged.verdict.is_declared
+    ]
+    if not migrations:
+        return []
+    # Imported here, because the checks take long to import.
+    from syzygy.checks.system.unsafe_stages import report_unsafe, warn_of_declared_stage
+
+    unsafe = [judged for judged in migrations if judged.refusals]
+    messages: list[CheckMessage] = [*report_unsafe(loader, unsafe)]
+    for judged in migrations:
+        if judged.verdict.is_declared:
+            messages += warn_of_declared_stage(loader, judged)
+    return messages
+
+
+def _check_backfills(loader: MigrationLoader) -> list[Error]:
+    # The module takes long to import, and a migration with a Backfill has done that.
+    if "syzygy.operations" not in sys.modules:
+        return []
+    from syzygy.checks.system.backfills import check_backfills
+
+    return list(check_backfills(loader))

@@ -1,0 +1,94 @@
+"""The messages E001 and W014. Most projects have no migration that needs them."""
+
+import json
+from collections.abc import Iterable, Iterator
+
+from django.core import checks
+from django.core.checks import CheckMessage, Error
+from django.db import DEFAULT_DB_ALIAS, connections
+from django.db.migrations.loader import MigrationLoader
+
+from syzygy import conf
+from syzygy.checks.base.copies import COPY_THEN_DROP, find_copies_and_drops
+from syzygy.checks.base.operation import get_subjects
+from syzygy.checks.codes.copy_then_drop import SAFE_WAYS_TO_MOVE
+from syzygy.checks.rollout.examination import examine
+from syzygy.checks.rollout.mixed_migrations import advise_on_refusal
+from syzygy.checks.system.messages import align, format_message
+from syzygy.database.backends import get_backend
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.schedule import Schedule
+
+
+def warn_of_declared_stage(
+    loader: MigrationLoader, judged: JudgedMigration
+) -> Iterator[CheckMessage]:
+    """Yield a warning for each error that the declared stage of a file overrules."""
+    # A migration that is deployed alone keeps its stage, so nothing has to be ordered.
+    schedule = Schedule(loader.graph, [], [], {}, is_backward=False, judged=[judged])
+    found = examine(loader, schedule, connections[DEFAULT_DB_ALIAS], checked=[judged])
+    for finding in found.of_operations:
+        if finding.is_error and found.is_overruled(finding):
+            comment = f"# syzygy: ignore[{finding.code}]"
+            hint = f'{finding.fix}\nTo accept the risk, add "{comment}" to the file.'
+            yield checks.Warning(
+                format_message(finding.code, f"{finding.operation}: {finding.reason}"),
+                hint=align(hint),
+                obj=finding.migration,
+                id="syzygy.W014",
+            )
+
+
+def report_unsafe(
+    loader: MigrationLoader, unsafe: list[JudgedMigration]
+) -> list[Error]:
+    """Return the errors of the migrations for which no stage is safe."""
+    leaves = loader.graph.leaf_nodes()
+    errors = []
+    if not conf.is_set("MIGRATION_STAGES_BASELINE"):
+        if len(unsafe) > 1:
+            return [_suggest_baseline(leaves), *map(_report_briefly, unsafe)]
+        # The latest migration of an app has to be corrected. An earlier one may already
+        # be deployed.
+        if any(judged.key not in leaves for judged in unsafe):
+            errors.append(_suggest_baseline(leaves))
+    for judged in unsafe:
+        errors += _report_refusals(judged)
+    return errors
+
+
+def _suggest_baseline(leaves: Iterable[tuple[str, str]]) -> Error:
+    # Django sorts the messages as text, and one without an object begins with "?".
+    return Error(
+        "The project has unsafe migrations, and no baseline.\n"
+        "If all migrations up to these are deployed, add to the settings:\n"
+        f"MIGRATION_STAGES_BASELINE = {json.dumps(dict(leaves))}\n"
+        "The checks then skip them. A migration that isn't deployed has to be fixed:\n"
+        '"check_migrations --all" says how.',
+        id="syzygy.E001",
+    )
+
+
+def _report_briefly(judged: JudgedMigration) -> Error:
+    codes = ", ".join(sorted({each.verdict.code for each in judged.refusals}))
+    message = f"No stage is safe: {codes}."
+    return Error(message, obj=str(judged.migration), id="syzygy.E001")
+
+
+def _report_refusals(judged: JudgedMigration) -> Iterator[Error]:
+    """Yield the errors of a migration, without an offer to accept them."""
+    subjects = get_subjects([judged], {}, get_backend(connections[DEFAULT_DB_ALIAS]))
+    copies = find_copies_and_drops(subjects)
+    for refusal in judged.refusals:
+        if copies and refusal.position is None:
+            # The other commands would refuse the files of a split.
+            message = format_message(COPY_THEN_DROP, copies[0].describe())
+            fix = SAFE_WAYS_TO_MOVE
+        else:
+            message = format_message(refusal.verdict.code, refusal.verdict.reason)
+            fix = advise_on_refusal(judged, refusal)
+        hint = align(
+            f"{fix}\n"
+            '"check_migrations --all" shows whether you can accept the risk instead.'
+        )
+        yield Error(message, hint, str(judged.migration), "syzygy.E001")

@@ -1,0 +1,1 @@
+"""What Syzygy says about a migration that it refuses."""

@@ -1,0 +1,1 @@
+"""What a data migration mentions, and what its reverse writes."""

@@ -1,0 +1,120 @@
+"""Find what the reverse of a data migration writes to the old release's tables.
+
+A rollback inverts the stages, so it reverts a pre-deploy data migration last, when the
+new release has stopped. That is too late for a reverse that copies values back into the
+old release's columns: it would overwrite what that release has written since it began.
+"""
+
+from collections.abc import Iterator, Sequence
+
+from django.db.migrations import Migration
+
+from syzygy.analysis.dynamic_code import explain_sql
+from syzygy.analysis.fields import get_column, get_related_model, get_table
+from syzygy.analysis.operation_info import Effect, OperationInfo, analyze
+from syzygy.analysis.sql.text import parse
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.data_migrations.mentions import Mentions, Models, read_mentions
+from syzygy.stages.drops import Drop
+from syzygy.utils.provenance import runs_project_code
+
+_WRITING_SQL = r"^(DELETE|INSERT|MERGE|REPLACE|TRUNCATE|UPDATE|WITH)\b"
+# Python code that calls none of these only reads or deletes rows.
+_WRITING_METHODS = {
+    "bulk_create",
+    "create",
+    "get_or_create",
+    "bulk_update",
+    "save",
+    "update",
+    "update_or_create",
+    "add",
+    "set",
+    "execute",
+    "executemany",
+}
+
+
+def find_reversed_code(migration: Migration) -> list[OperationInfo]:
+    """Return the operations of a migration that may write rows when reverted."""
+    infos = []
+    for info in analyze(migration.operations, migration.app_label):
+        infos += info.running_operations
+    return [nested for nested in infos if _may_write_in_reverse(nested)]
+
+
+def _may_write_in_reverse(info: OperationInfo) -> bool:
+    if info.conversion or not info.operation.reversible:
+        return False
+    if info.is_sql:
+        writes = any(each.search(_WRITING_SQL) for each in parse(info.reverse_sql))
+        return writes or bool(explain_sql(info.reverse_sql))
+    if info.effect is not Effect.DATA_ONLY:
+        return False
+    return runs_project_code(info.operation, is_backward=True)
+
+
+def find_refills(
+    judged: JudgedMigration, rollout: Sequence[JudgedMigration]
+) -> Iterator[Drop]:
+    """Yield the old fields and models into which a reverse evidently copies values.
+
+    ``rollout`` has the reverted migrations, in the order in which they were applied.
+    """
+    keys = [other.key for other in rollout]
+    restored: list[Drop] = []
+    for later in rollout[keys.index(judged.key) + 1 :]:
+        for item in later.operations:
+            restored += item.drops
+    for info in find_reversed_code(judged.migration):
+        mentions = read_mentions(info, judged, only_copies=True, is_backward=True)
+        if not info.is_sql and mentions.names.isdisjoint(_WRITING_METHODS):
+            continue
+        for drop in restored:
+            if mentions.has_source(drop, judged.models, judged.new_release.old_release):
+                yield drop
+        yield from _find_copied_fields(mentions, judged)
+
+
+def _find_copied_fields(mentions: Mentions, judged: JudgedMigration) -> list[Drop]:
+    """Return the old fields that code assigns to, if it also uses a new field."""
+    new = judged.new_release
+    assigned = mentions.find_assigned()
+    uses_new_model = any(mentions.has_model(each, judged.models) for each in new.models)
+    if "delete" in mentions.names and not uses_new_model:
+        return []  # It detaches and deletes a seed, which the new release still needs.
+    uses_new_field = False
+    copied = []
+    for model, model_state in judged.models.items():
+        for name, field in model_state.fields.items():
+            if not mentions.has_drop(Drop(model, name, field), judged.models):
+                continue
+            if model in new.models or (*model, name) in new.fields:
+                uses_new_field = True
+            elif assigned & {name.lower(), get_column(name, field).lower()}:
+                copied.append(Drop(model, name, field))
+    return copied if uses_new_field else []
+
+
+def find_written_tables(judged: JudgedMigration, applied: Models) -> Iterator[str]:
+    """Yield the old release's tables to which reverting a migration may write.
+
+    ``applied`` has the models before the rollback. Yields "any table" if in doubt.
+    """
+    models = {**applied, **judged.models}
+    for info in find_reversed_code(judged.migration):
+        mentions = read_mentions(info, judged, is_backward=True)
+        used = {model for model in models if mentions.has_model(model, models)}
+        is_empty = not info.is_sql and not mentions.names
+        if mentions.why_unreadable or not (used or is_empty):
+            yield "any table"
+        if "delete" in mentions.words:
+            # The deletion may cascade.
+            used |= {
+                model
+                for model, model_state in [*applied.items(), *judged.models.items()]
+                for field in model_state.fields.values()
+                if field.remote_field and get_related_model(field, model) in used
+            }
+        for model in used - judged.new_release.models:
+            yield get_table(model, models)

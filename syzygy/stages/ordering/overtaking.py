@@ -1,0 +1,379 @@
+"""Decide whether a migration may overtake, that is, run before its own dependency.
+
+The migrations of an app form a chain, so each depends on all earlier ones, even if they
+are unrelated. A migration may overtake one that only removes, restricts or alters
+something, unless both concern the same field, index or constraint: a later migration
+can't need what was removed.
+"""
+
+import re
+from collections.abc import Collection, Container, Iterable
+from typing import Any, NamedTuple, cast
+
+from django.db import connection
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.graph import MigrationGraph
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.operations.fields import FieldOperation
+from django.db.migrations.operations.models import IndexOperation, ModelOptionOperation
+from django.db.models import DecimalField, Field
+
+from syzygy.analysis.code_text import may_change_schema
+from syzygy.analysis.dynamic_code import explain_sql
+from syzygy.analysis.fields import get_column, get_default_table, is_automatic_timestamp
+from syzygy.analysis.graph import MigrationKey, get_migration
+from syzygy.analysis.operation_info import (
+    Effect,
+    FieldOrModel,
+    OperationInfo,
+    analyze,
+    analyze_migration,
+    flatten_infos,
+)
+from syzygy.analysis.sql.actions import find_reserved_names, get_plain_name, only_drops
+from syzygy.analysis.sql.text import get_scripts
+from syzygy.stages.ordering.deletions import find_unrelated_fields, renames_parent
+
+ADDITIONS = (ops.CreateModel, ops.AddField, ops.AddIndex)
+# Later operations don't rely on these, unless their scopes overlap.
+# IndexOperation includes the operations on constraints, and the operations on triggers
+# that third-party apps define.
+POSTPONABLE = (
+    ops.RemoveField,
+    ops.DeleteModel,
+    ops.AlterField,
+    IndexOperation,
+    ModelOptionOperation,
+)
+
+
+def may_overtake(
+    later: Migration, earlier: Migration, graph: MigrationGraph | None = None
+) -> bool:
+    """Return whether the migration ``later`` may run before its dependency.
+
+    Without their ``graph``, any removed field may refer to a deleted model.
+    """
+    unrelated_fields: Container[FieldOrModel] = ()
+    if graph is not None:
+        if renames_parent(graph, later, earlier):
+            return False
+        unrelated_fields = find_unrelated_fields(graph, later, earlier)
+    return can_swap(
+        later=analyze(later.operations, later.app_label),
+        earlier=analyze(earlier.operations, earlier.app_label),
+        unrelated_fields=unrelated_fields,
+    )
+
+
+def find_blockers(
+    graph: MigrationGraph, key: MigrationKey, candidates: Collection[MigrationKey]
+) -> list[MigrationKey]:
+    """Return the dependencies of the migration ``key`` that it may not overtake.
+
+    Only the migrations in ``candidates`` are considered. The result is in the order in
+    which Django applies them.
+    """
+    if not candidates:
+        return []
+    migration = get_migration(graph, key)
+    blockers = []
+    for ancestor in graph.forwards_plan(key):
+        if ancestor == key or ancestor not in candidates:
+            continue
+        dependency = get_migration(graph, ancestor)
+        if not may_overtake(migration, dependency, graph):
+            blockers.append(ancestor)
+    return blockers
+
+
+def overtakes_dropped_column(
+    graph: MigrationGraph, key: MigrationKey, applied: Container[MigrationKey]
+) -> bool:
+    """Return whether the SQL of a pending dependency of a migration drops a column."""
+    for ancestor in graph.forwards_plan(key):
+        if ancestor == key or ancestor in applied:
+            continue
+        for info in analyze_migration(get_migration(graph, ancestor)):
+            if any(drop.column for drop in info.sql_drops):
+                return True
+    return False
+
+
+def can_swap(
+    later: Iterable[OperationInfo],
+    earlier: Iterable[OperationInfo],
+    unrelated_fields: Container[FieldOrModel] = (),
+) -> bool:
+    """Return whether all ``later`` operations may run before all ``earlier`` ones.
+
+    ``unrelated_fields`` are known not to refer to a model that ``later`` deletes.
+    """
+    earlier_infos = flatten_infos(earlier)
+    later_infos = flatten_infos(later)
+    added = {info.added for info in later_infos}
+    for overtaking in later_infos:
+        is_on_new_model = overtaking.model and FieldOrModel(overtaking.model) in added
+        for overtaken in earlier_infos:
+            if is_on_new_model and _follows_its_table(overtaking, overtaken):
+                continue
+            if not _can_swap_pair(overtaking, overtaken, unrelated_fields):
+                return False
+    return True
+
+
+def _follows_its_table(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether a new model's constraint may overtake code, if its table may."""
+    operation = later.operation
+    if later.is_custom or not earlier.may_write_rows:
+        return False
+    if isinstance(operation, ops.AddConstraint):
+        reserved_names = find_reserved_names(earlier.sql) or ()
+        return operation.constraint.name.lower() not in reserved_names
+    return isinstance(operation, ops.AlterUniqueTogether)
+
+
+def _can_swap_pair(
+    later: OperationInfo,
+    earlier: OperationInfo,
+    unrelated_fields: Container[FieldOrModel],
+) -> bool:
+    optimizer_swaps = False
+    if later.app_label == earlier.app_label:
+        # reduce() returns True if Django's optimizer may swap the two operations.
+        reduced = earlier.operation.reduce(later.operation, later.app_label)
+        optimizer_swaps = reduced is True
+
+    if earlier.conversion and later.model != earlier.model and not later.is_custom:
+        # The optimizer assumes that a constraint refers to the fields of all models.
+        optimizer_swaps |= isinstance(later.operation, IndexOperation)
+    if _is_unrelated_to_drop(later, earlier):
+        return True
+    if earlier.effect is Effect.DATA_ONLY or earlier.state_operations:
+        # Additional tables, columns and indexes don't affect Python code or SQL.
+        return optimizer_swaps or isinstance(later.operation, ADDITIONS)
+    if earlier.is_sql and not earlier.is_custom:
+        return optimizer_swaps or _can_precede_sql(later, earlier)
+    if _may_reuse_column(later, earlier) or _stops_managing(later, earlier):
+        return False
+    if _may_delete_target(later, earlier) and earlier.dropped not in unrelated_fields:
+        return False
+    if optimizer_swaps:
+        return True
+    return _is_independent(later, earlier)
+
+
+def _is_unrelated_to_drop(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether SQL only drops tables and columns that ``later`` can't need.
+
+    As after a ``RemoveField`` or a ``DeleteModel``, the models of ``later`` lack them.
+    """
+    if later.is_custom or earlier.is_custom:
+        return False
+    if not earlier.sql_drops or not only_drops(earlier.sql):
+        return False
+    operation = later.operation
+    if later.is_sql:
+        # An INSERT may rely on the columns of a table without naming them.
+        tables = {drop.table.lower() for drop in earlier.sql_drops}
+        text = " ".join(get_scripts(later.sql)).lower()
+        # It would keep an index of a dropped table, instead of taking over its name.
+        if re.search(r"\bif\s+not\s+exists\b", text):
+            return False
+        words = re.findall(r"\w+", text)
+        return tables.isdisjoint(words) and not explain_sql(later.sql)
+    if isinstance(operation, ops.RunPython):
+        return not may_change_schema(operation.code)
+    if isinstance(operation, ops.AlterField):
+        # A dropped foreign key may refer to a unique field.
+        column = get_column(operation.name, operation.field).lower()
+        is_dropped = any(drop.column.lower() == column for drop in earlier.sql_drops)
+        return not (operation.field.unique or is_dropped)
+    if isinstance(operation, ops.AlterModelTable):
+        return False
+    return isinstance(operation, POSTPONABLE)
+
+
+def _can_precede_sql(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether ``later`` adds something that SQL has nothing to do with."""
+    if not isinstance(later.operation, ADDITIONS):
+        return False
+    reserved_names = find_reserved_names(earlier.sql)
+    if reserved_names is None:
+        return False
+    return not any(
+        _may_take_name(later.operation, later.app_label, name)
+        for name in reserved_names
+    )
+
+
+def _may_take_name(addition: Operation, app_label: str, name: str) -> bool:
+    """Return whether an addition may give a lower-case name to something.
+
+    The operation doesn't tell which table a model has, so a new column counts in any
+    existing table.
+    """
+    if isinstance(addition, ops.AddIndex):
+        return addition.index.name.lower() == name
+    if isinstance(addition, ops.AddField):
+        if addition.field.many_to_many:
+            return _may_be_join_table(name, addition.name, addition.field)
+        return get_column(addition.name, addition.field).lower() == name
+
+    creation = cast("ops.CreateModel", addition)
+    options = creation.options
+    default_table = get_default_table((app_label, creation.name_lower))
+    table = options.get("db_table") or default_table
+    names = [get_plain_name(table)]
+    for option in ("indexes", "constraints"):
+        names += [element.name for element in options.get(option, ())]
+    if name in map(str.lower, names):
+        return True
+    return any(
+        field.many_to_many and _may_be_join_table(name, field_name, field)
+        for field_name, field in creation.fields
+    )
+
+
+def _may_be_join_table(table: str, field_name: str, field: Field) -> bool:
+    """Return whether a lower-case name may be that of a field's join table."""
+    db_table: str | None = getattr(field, "db_table", None)
+    if db_table:
+        return get_plain_name(db_table).lower() == table
+    may_be_truncated = len(table) == connection.ops.max_name_length()
+    return may_be_truncated or table.endswith(f"_{field_name.lower()}")
+
+
+def _is_independent(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether ``later`` has the same result while ``earlier`` is postponed."""
+    overtaking = later.operation
+    overtaken = earlier.operation
+    if _is_validation(overtaken):
+        # Django creates a foreign key again under a name of its own, which the
+        # validation wouldn't find.
+        if isinstance(overtaking, ops.AlterField) and overtaking.field.is_relation:
+            return False
+    elif not isinstance(overtaken, POSTPONABLE):
+        return False
+    if later.is_stop:
+        # The schedule knows what a stop waits for. Here, an objection would move the
+        # removal of an index before the rollout.
+        return True
+    if later.effect is Effect.DATA_ONLY:
+        return not _may_change_values(overtaken)
+    if not isinstance(overtaking, ADDITIONS + POSTPONABLE):
+        return False
+    if later.app_label != earlier.app_label:
+        return True
+    later_scope = _get_scope(overtaking)
+    earlier_scope = _get_scope(overtaken)
+    return not later_scope.overlaps(earlier_scope)
+
+
+def _is_validation(operation: Operation) -> bool:
+    """Return whether an operation is Django's ``ValidateConstraint``."""
+    # The class is identified by its name, because its module needs psycopg.
+    operation_class = type(operation)
+    return (
+        operation_class.__module__ == "django.contrib.postgres.operations"
+        and operation_class.__name__ == "ValidateConstraint"
+    )
+
+
+def _may_reuse_column(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether ``later`` may add the column that ``earlier`` drops."""
+    added = later.added
+    dropped = earlier.dropped
+    if not (added and dropped and added.name) or added.model != dropped.model:
+        return False
+    # A foreign key "brand" and a field "brand_id" have the same column.
+    dropped_name = dropped.name.lower().removesuffix("_id")
+    added_name = added.name.lower().removesuffix("_id")
+    return dropped_name == added_name
+
+
+def _stops_managing(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether Django would skip ``earlier``, because its model is unmanaged."""
+    operation = later.operation
+    if not isinstance(operation, ops.AlterModelOptions) or later.model != earlier.model:
+        return False
+    return not operation.options.get("managed", True)
+
+
+def _may_delete_target(later: OperationInfo, earlier: OperationInfo) -> bool:
+    """Return whether ``later`` may delete a model that is still referenced.
+
+    The reference would be a field that exists until ``earlier`` runs.
+    """
+    # The operations don't tell what a removed field referred to. A proxy or an
+    # unmanaged model has no table, so that nothing else would postpone its deletion.
+    may_remove_relation = earlier.dropped is not None
+    return may_remove_relation and isinstance(later.operation, ops.DeleteModel)
+
+
+def _may_change_values(operation: Operation) -> bool:
+    """Return whether an operation may change the result of a data migration."""
+    if not isinstance(operation, ops.AlterField):
+        return False
+    field = operation.field
+    may_round = isinstance(field, DecimalField)
+    may_compare_differently = bool(getattr(field, "db_collation", None))
+    return (
+        field.has_db_default()
+        or _may_replace_nulls(field)
+        or may_round
+        or may_compare_differently
+    )
+
+
+def _may_replace_nulls(field: Field) -> bool:
+    """Return whether altering a column to this field may replace NULL with a value."""
+    if field.null:
+        return False
+    if field.has_default():
+        return True
+    # On SQLite, Django also uses an implicit default: "" or the current time.
+    defaults_to_empty_string = field.blank and field.empty_strings_allowed
+    return defaults_to_empty_string or is_automatic_timestamp(field)
+
+
+class _OperationScope(NamedTuple):
+    """What an operation changes: a field, index, constraint or option of a model."""
+
+    model_name: str
+    element: str | None  # None stands for the whole model.
+
+    def overlaps(self, other: "_OperationScope") -> bool:
+        if self.model_name != other.model_name:
+            return False
+        if self.element is None or other.element is None:
+            return True
+        return self.element == other.element
+
+
+def _get_scope(operation: Any) -> _OperationScope:
+    """Return the scope of an addition, a postponable operation or a validation."""
+    if _is_validation(operation):
+        return _OperationScope(operation.model_name.lower(), operation.name)
+    if isinstance(operation, FieldOperation):
+        return _OperationScope(operation.model_name_lower, operation.name_lower)
+    if isinstance(operation, IndexOperation):
+        index_name = _find_index_name(operation)
+        return _OperationScope(operation.model_name_lower, index_name)
+    if isinstance(operation, (ops.CreateModel, ops.DeleteModel)):
+        return _OperationScope(operation.name_lower, element=None)
+    # Each option of a model has an operation class of its own.
+    option = type(operation).__name__
+    return _OperationScope(operation.name_lower, option)
+
+
+def _find_index_name(operation: IndexOperation) -> str | None:
+    """Return the name of the index, constraint or trigger of an operation."""
+    # AddIndex has the named object in an attribute. RemoveIndex has the name itself.
+    attributes = vars(operation).values()
+    for candidate in [*attributes, operation]:
+        if hasattr(candidate, "name"):
+            name: str | None = candidate.name
+            return name
+    return None

@@ -1,0 +1,269 @@
+"""Find the constraints that a rollout replaces.
+
+A removal and an addition are a replacement if their constraints share a column or the
+name. There are then rows that both releases forbid, and these get in while the table
+has neither constraint. That time is a *gap*.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.state import ProjectState
+
+from syzygy.analysis.constraints import (
+    Constraint,
+    Declaration,
+    find_constraints,
+    read_constraint,
+)
+from syzygy.analysis.fields import has_table
+from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migration
+from syzygy.analysis.restrictions import get_unique_sets
+from syzygy.analysis.states import copy_models
+from syzygy.constants import Stage
+from syzygy.stages.declarations import find_declared
+from syzygy.stages.ordering.overtaking import may_overtake
+from syzygy.stages.ordering.split import get_graph_key
+from syzygy.utils.diagnostics import Diagnostic, Level
+
+# The code of the finding, and of the warnings of "migrate".
+CONSTRAINT_GAP = "constraint-gap"
+
+
+@dataclass(frozen=True, eq=False)
+class ConstraintChange:
+    """A constraint, and the position of the operation that removes or adds it."""
+
+    constraint: Constraint
+    migration: Migration
+    position: int
+
+
+@dataclass(frozen=True, eq=False)
+class Replacement:
+    """The removal of a constraint, and the addition of one that takes its place."""
+
+    removal: ConstraintChange
+    addition: ConstraintChange
+    # Whether Django runs the addition before the removal.
+    adds_first: bool
+
+    @property
+    def old(self) -> Constraint:
+        """The constraint that is removed."""
+        return self.removal.constraint
+
+    @property
+    def new(self) -> Constraint:
+        """The constraint that is added."""
+        return self.addition.constraint
+
+    @property
+    def migrations(self) -> tuple[Migration, Migration]:
+        """The migration of the removal, and that of the addition."""
+        return self.removal.migration, self.addition.migration
+
+    @property
+    def is_equal(self) -> bool:
+        """Whether both constraints accept the same rows."""
+        return self.old.implies(self.new) and self.new.implies(self.old)
+
+    @property
+    def is_in_one_file(self) -> bool:
+        """Whether one migration has both the removal and the addition."""
+        return self.removal.migration is self.addition.migration
+
+    @property
+    def is_continuous(self) -> bool:
+        """Whether Django leaves no gap, on a server that can roll back DDL."""
+        if self.adds_first:
+            return True
+        return self.is_in_one_file and self.removal.migration.atomic
+
+    @property
+    def is_reordered(self) -> bool:
+        """Whether :func:`put_additions_first` closes a gap between two files."""
+        removing, adding = self.migrations
+        if list(adding.dependencies) != [get_graph_key(removing)]:
+            return False
+        # Another removal would in turn run too early.
+        if not all(type(each) is ops.AddConstraint for each in adding.operations):
+            return False
+        return may_overtake(adding, removing)
+
+    @property
+    def keeps_old(self) -> bool:
+        """Whether the old constraint stays for as long as its removal is postponed."""
+        return self.is_equal or find_declared(self.removal.migration) is not None
+
+    def has_gap(self, removal_stage: Stage, addition_stage: Stage) -> bool:
+        """Return whether these stages leave a gap, in a rollout and in its rollback."""
+        if removal_stage is not addition_stage:
+            return removal_stage is Stage.PRE_DEPLOY
+        if removal_stage is Stage.PRE_DEPLOY:
+            return not (self.is_continuous or self.is_reordered)
+        return not (self.is_continuous and self.keeps_old)
+
+    def describe_gap(self) -> str:
+        """Return a sentence about what a gap lets happen."""
+        constraints = f"neither the old constraint {self.old} nor the new {self.new}"
+        if str(self.old) == str(self.new):
+            constraints = f"neither the old nor the new constraint {self.old}"
+        return (
+            f"For a time, {self.old.table} has {constraints}. It then accepts rows "
+            "that both releases forbid."
+        )
+
+    def diagnose_gap(self, cause: str = "") -> Diagnostic:
+        """Return the warning of ``migrate`` about a gap, with its cause if known."""
+        return Diagnostic(
+            Level.WARNING,
+            code=CONSTRAINT_GAP,
+            location=str(self.addition.migration),
+            reason=f"{self.describe_gap()}\n{cause}",
+        )
+
+
+def find_replacements(
+    migrations: Sequence[Migration], get_state: Callable[[], ProjectState]
+) -> list[Replacement]:
+    """Return the replacements in migrations, which are in Django's order.
+
+    ``get_state`` returns the state before them, which isn't modified. It is only called
+    if a constraint may be added. Removals and additions by SQL count only if their
+    state operations show them.
+    """
+    infos = [info for migration in migrations for info in analyze_migration(migration)]
+    if not any(get_declarations(info) for info in infos):
+        return []
+    additions = ops.AddConstraint, ops.AddField, ops.AddIndex, ops.CreateModel
+    if all(isinstance(info.operation, additions) for info in infos):
+        return []  # That spares a copy of all models.
+    old_state = get_state()
+    pairs = list(_pair_changes(migrations, copy_models(old_state)))
+    replacements = [pair for pair in pairs if not _is_indirect(pair, pairs)]
+    if not replacements:
+        return []
+    existing: list[Constraint] = []
+    for model in old_state.models:
+        existing += find_constraints(model, old_state)
+    return [each for each in replacements if _matters(each, replacements, existing)]
+
+
+def _pair_changes(
+    migrations: Iterable[Migration], state: ProjectState
+) -> Iterator[Replacement]:
+    """Yield each removal with each addition that overlaps it. Modifies ``state``."""
+    removals: list[ConstraintChange] = []
+    additions: list[ConstraintChange] = []
+    for migration in migrations:
+        app_label = migration.app_label
+        infos = analyze(migration.operations, app_label)
+        for position, info in enumerate(infos):
+            removed, added = _read_changes(info, state)
+            for old in removed:
+                removal = ConstraintChange(old, migration, position)
+                removals.append(removal)
+                additions = [
+                    each
+                    for each in additions
+                    if not old.has_identity_of(each.constraint)
+                ]
+                for addition in additions:
+                    if old.overlaps(addition.constraint):
+                        yield Replacement(removal, addition, adds_first=True)
+            for new in added:
+                addition = ConstraintChange(new, migration, position)
+                additions.append(addition)
+                for removal in removals:
+                    if new.overlaps(removal.constraint):
+                        yield Replacement(removal, addition, adds_first=False)
+            info.operation.state_forwards(app_label, state)
+
+
+def _matters(
+    replacement: Replacement, others: list[Replacement], existing: list[Constraint]
+) -> bool:
+    """Return whether a gap would accept rows that the ``existing`` ones reject."""
+    if not any(constraint.overlaps(replacement.old) for constraint in existing):
+        return False
+    for other in others:
+        has_same_removal = other.removal is replacement.removal
+        has_same_addition = other.addition is replacement.addition
+        # One of the two constraints only gets another name, so it is never missing.
+        is_renamed = other.is_equal and (has_same_removal or has_same_addition)
+        if is_renamed and not replacement.is_equal:
+            return False
+    return True
+
+
+def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
+    """Return whether each of two files has a replacement of its own, which decides."""
+    if replacement.is_in_one_file:
+        return False
+    in_one_file = [other for other in others if other.is_in_one_file]
+    has_own_addition = replacement.removal in [other.removal for other in in_one_file]
+    has_own_removal = replacement.addition in [other.addition for other in in_one_file]
+    return has_own_addition and has_own_removal
+
+
+def get_declarations(info: OperationInfo) -> list[Declaration]:
+    """Return the constraints that an operation declares. They may exist already."""
+    operation = info.operation
+    if isinstance(operation, ops.AddConstraint):
+        return [operation.constraint]
+    if isinstance(operation, ops.AlterUniqueTogether):
+        return [*sorted(get_unique_sets(operation.option_value))]
+    if isinstance(operation, ops.AlterField) and operation.field.unique:
+        return [operation.name]
+    return []
+
+
+def _is_superseded(constraint: Constraint, info: OperationInfo) -> bool:
+    """Return whether an operation removes a constraint, or declares it anew."""
+    operation = info.operation
+    if isinstance(operation, ops.RemoveConstraint):
+        return constraint.name == operation.name
+    if isinstance(operation, ops.AlterField):
+        return constraint.declaration == operation.name
+    is_unique_together = isinstance(constraint.declaration, tuple)
+    return is_unique_together and isinstance(operation, ops.AlterUniqueTogether)
+
+
+def _read_changes(
+    info: OperationInfo, state: ProjectState
+) -> tuple[list[Constraint], list[Constraint]]:
+    """Return the constraints that an operation removes, and those that it adds."""
+    removed: list[Constraint] = []
+    added: list[Constraint] = []
+    for nested in info.flattened:
+        model = nested.model
+        if model is None or model not in state.models:
+            continue
+        if not has_table(state.models[model].options):
+            continue
+        constraints = find_constraints(model, state)
+        before = [each for each in constraints if _is_superseded(each, nested)]
+        after = [
+            read_constraint(declaration, model, state)
+            for declaration in get_declarations(nested)
+        ]
+        # The database operations and the state operations may say the same.
+        removed += [each for each in before if each not in after + removed]
+        added += [each for each in after if each not in before + added]
+    return removed, added
+
+
+def put_additions_first(
+    migrations: Iterable[Migration], replacements: Iterable[Replacement]
+) -> list[Migration]:
+    """Return migrations in an order in which an addition overtakes its removal."""
+    ordered = list(migrations)
+    for replacement in replacements:
+        removing, adding = replacement.migrations
+        if replacement.is_reordered and removing in ordered and adding in ordered:
+            overtaking = ordered.pop(ordered.index(adding))
+            ordered.insert(ordered.index(removing), overtaking)
+    return ordered

@@ -1,0 +1,1 @@
+"""Reasons to refuse a schedule, beyond the stages and their order."""

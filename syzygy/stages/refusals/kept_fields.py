@@ -1,0 +1,51 @@
+"""Find the conversions that would overwrite a field which the new release keeps.
+
+``ConvertFields`` computes the old fields from the new ones: whenever the new release
+writes during the rollout, and in all rows when the migration is reverted.
+"""
+
+from collections.abc import Iterator
+
+from django.db.migrations import Migration
+from django.db.migrations.graph import MigrationGraph
+
+from syzygy.analysis.graph import get_migration
+from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
+from syzygy.exceptions import StageError
+from syzygy.stages.ordering.split import get_key
+from syzygy.stages.recipes import EXPLAIN
+
+
+def find_kept_fields(
+    graph: MigrationGraph, migration: Migration
+) -> Iterator[StageError]:
+    """Yield an error for each of a migration's conversions whose old fields stay.
+
+    Any later migration of the ``graph`` may remove them.
+    """
+    for info in analyze_migration(migration):
+        conversion = info.conversion
+        if conversion is None or info.model is None:
+            continue
+        removed: set[FieldOrModel | None] = set()
+        for key in graph.backwards_plan(get_key(migration)):
+            later_infos = analyze_migration(get_migration(graph, key))
+            removed.update(later.dropped for later in later_infos)
+        kept = [
+            name
+            for name in conversion.backwards
+            if FieldOrModel(info.model, name) not in removed
+        ]
+        if not kept or FieldOrModel(info.model) in removed:
+            continue
+        names = ", ".join(kept)
+        reason = (
+            f"{conversion.describe()}: it syncs both ways, so each write to the new "
+            f"fields overwrites {names}. But the new release keeps {names}."
+        )
+        fix = (
+            f"To replace {names}, add a RemoveField after the conversion.\n"
+            "To compute a field from a field that stays, replace the conversion with "
+            f'the Backfill of "{EXPLAIN} derive".'
+        )
+        yield StageError(migration, reason, fix)

@@ -1,0 +1,129 @@
+"""Find the squashed migrations that would run operations too early.
+
+``squashmigrations`` drops the stages that the replaced migrations declare. That only
+matters to a database that is in use, and has applied none of them: Django then applies
+the squashed migration in their place.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+
+from django.db.migrations import Migration
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.exceptions import AmbiguousStage, StageError
+from syzygy.stages.advice.required_stops import has_stop, make_stop_error
+from syzygy.stages.classifier import JudgedMigration, judge_migrations
+from syzygy.stages.declarations import find_declared
+from syzygy.stages.ordering.split import get_key
+from syzygy.stages.rules.verdicts import DECLARED, INSTALLATION, PREPARE
+from syzygy.stages.schedule import Problem, Schedule
+
+
+def find_early_squashes(
+    schedule: Schedule,
+    files: Mapping[MigrationKey, Migration],
+    get_state: Callable[[], ProjectState],
+) -> Iterator[Problem]:
+    """Yield a problem for each squashed migration that runs a postponed operation.
+
+    That is an operation which the replaced migrations would leave until after the
+    rollout. ``files`` has the migrations on the disk, and ``get_state`` returns a new
+    state from before the schedule. A squashed migration is trusted if a stage is
+    declared for it, or if the files that it replaces are gone.
+    """
+    running = {get_key(migration) for migration in schedule.running}
+    squashes = [
+        judged
+        for judged in schedule.judged
+        if judged.migration.replaces
+        and judged.key in running
+        and not find_declared(judged.migration)
+        and judged.verdict != INSTALLATION
+    ]
+    if not squashes:
+        return
+    unsquashed = []
+    for judged in schedule.judged:
+        unsquashed += _unsquash(judged.migration, files)
+    originals = judge_migrations(unsquashed, get_state())
+
+    for squashed in squashes:
+        replaced = _unsquash(squashed.migration, files)
+        descendants = schedule.graph.backwards_plan(squashed.key)
+        dependents = [
+            judged.migration
+            for judged in schedule.judged
+            if judged is not squashed and judged.key in descendants
+        ]
+        for original in originals:
+            if original.key == squashed.key or original.migration not in replaced:
+                continue
+            position = replaced.index(original.migration)
+            later = [*replaced[position + 1 :], *dependents]
+            if error := _find_error(squashed, original, later):
+                yield Problem(squashed.migration, error, cause=None)
+                break
+
+
+def _unsquash(
+    migration: Migration, files: Mapping[MigrationKey, Migration]
+) -> list[Migration]:
+    """Return the replaced migrations if all files are there, or else the migration."""
+    has_files = all(key in files for key in migration.replaces)
+    if not migration.replaces or not has_files:
+        return [migration]
+    replaced = []
+    for key in migration.replaces:
+        replaced += _unsquash(files[key], files)
+    return replaced
+
+
+def _find_error(
+    squashed: JudgedMigration, original: JudgedMigration, later: list[Migration]
+) -> StageError | None:
+    """Return the error for a replaced migration, which the ``later`` ones follow."""
+    # The optimizer may have removed the operation that a stop waits for.
+    stops = [migration for migration in later if has_stop(migration)]
+    if stops and original.verdict.required_stage is Stage.POST_DEPLOY:
+        return make_stop_error(stops[0], original.migration, is_backward=False)
+    if _runs_too_early(squashed, original):
+        return _make_error(squashed.migration, original.migration)
+    return None
+
+
+def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> bool:
+    """Return whether a post-deploy operation of ``original`` may run in pre-deploy."""
+    is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
+    if not is_post_deploy and not original.first_part:
+        return False
+    # The operations of the squashed migration don't show these reasons for a stage.
+    if is_post_deploy and original.has_chosen_stage:
+        return True
+    for item in original.operations:
+        is_by_rule = item.verdict.code not in {DECLARED, PREPARE.code}
+        if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
+            return True
+    if conf.is_third_party(squashed.migration.app_label):
+        return False  # The project can't edit it, so the fallback decides, and warns.
+    # The rules still recognize the other operations, unless the optimizer removed them.
+    positions = squashed.first_part or range(len(squashed.operations))
+    stages = {squashed.operations[position].verdict.stage for position in positions}
+    return Stage.POST_DEPLOY in stages
+
+
+def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
+    reason = (
+        f"It would run before the rollout, but it replaces {original}, which runs "
+        "after the rollout."
+    )
+    fix = (
+        "Delete the squashed migration, and squash again when the migrations that it "
+        "replaces are deployed. A migration that depends on it has to depend on the "
+        "last of those instead."
+    )
+    if conf.is_third_party(squashed.app_label):
+        fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."
+    return AmbiguousStage(squashed, reason, fix)
