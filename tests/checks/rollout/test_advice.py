@@ -15,7 +15,7 @@ from django.db.models import IntegerField
 
 from syzygy import Stage
 from syzygy.utils.codes import CODES
-from tests.checks.test_third_party import paste
+from tests.checks.codes.test_third_party import paste
 from tests.support.books import Books, applied, column, migrate, read_status, roll_out
 from tests.support.diagnostics import find_diagnostics
 from tests.support.sources import check_migrations, refusal, remove, write

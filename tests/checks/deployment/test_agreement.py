@@ -7,7 +7,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db.models import IntegerField
 
-from tests.checks.test_lint import commit, git
+from tests.checks.review.test_check_migrations import commit, git
 from tests.support import ROOT
 from tests.support.books import Books, migrate
 from tests.support.plugin import require_program
