@@ -4,6 +4,9 @@ import enum
 
 __all__ = ["Stage"]
 
+# The value of "--undo" without an argument.
+LAST = "last"
+
 
 class Stage(enum.Enum):
     """When a migration runs: before the new release is rolled out, or after it."""

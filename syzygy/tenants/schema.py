@@ -12,6 +12,8 @@ from django_tenants.utils import get_public_schema_name
 from syzygy.database.backends.errors import get_reason
 from syzygy.database.journal.records import Status
 from syzygy.management.commands import migrate
+from syzygy.management.deployment import Deployment
+from syzygy.management.migrate_options import Options
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.waiting import Removals
 from syzygy.utils.error_messages import explained
@@ -59,9 +61,28 @@ class Command(migrate.Command):
             message = f'The migrations of "{schema_name}" have failed.'
             raise SchemaFailed(message) from None
 
-    def _migrate(self, options: migrate.Options) -> None:
+    def get_deployment_class(self) -> type[Deployment]:
+        """Return the class that carries out the command."""
+        return _SchemaDeployment
+
+    @explained()
+    def find_removals(self, options: Options) -> Removals:
+        """Return the columns that the command drops, and those that lose a default."""
+        deployment = self.make_deployment(options)
+        deployment.select_silently(options)
+        planner = deployment.planner
+        if not isinstance(planner, PostDeployPlanner) or not planner.database.is_in_use:
+            return Removals(set(), set())
+        schema = planner.database.read_schema(planner.history.get_state())
+        return planner.find_removals(schema)
+
+
+class _SchemaDeployment(Deployment):
+    """The deployment of one schema, whose rollout stays open if anything fails."""
+
+    def take_turn(self) -> None:
         try:
-            super()._migrate(options)
+            super().take_turn()
         except BaseException as error:
             try:
                 self._reopen_rollout()
@@ -76,29 +97,19 @@ class Command(migrate.Command):
 
     def _reopen_rollout(self) -> None:
         """Keep the next run from skipping a tenant whose ``post_migrate`` failed."""
-        if not hasattr(self, "_executor"):
+        if not hasattr(self, "executor"):
             # Nothing has changed.
             return
-        if self._executor.connection.in_atomic_block:
+        if self.executor.connection.in_atomic_block:
             # The owner of the transaction rolls it back.
             return
-        tracker = self._executor.rollout_recorder.rollouts
+        tracker = self.executor.rollout_recorder.rollouts
         if tracker.current is None:
             return
         # The tracker's copy of the rollout may be out of date.
         rollouts = tracker.journal.get_since(tracker.current.id)
         if rollouts and rollouts[0].status is Status.COMPLETE:
             tracker.set_status([tracker.current], Status.APPLYING)
-
-    @explained()
-    def find_removals(self, options: migrate.Options) -> Removals:
-        """Return the columns that the command drops, and those that lose a default."""
-        self._select_silently(options)
-        planner = self._planner
-        if not isinstance(planner, PostDeployPlanner) or not planner.database.is_in_use:
-            return Removals(set(), set())
-        schema = planner.database.read_schema(planner.history.get_state())
-        return planner.find_removals(schema)
 
 
 class _NoChanges(MigrationAutodetector):

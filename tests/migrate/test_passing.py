@@ -37,9 +37,9 @@ runpy.run_path({manage!r}, run_name="__main__")
 """
 # Planning fails as it can if a column appears between two queries of the catalog.
 FAILING_PLAN = """
-from syzygy.management.commands.migrate import Command
+from syzygy.management.deployment import Deployment
 
-Command._has_nothing_to_do = lambda self, options: {}["token"]
+Deployment._has_nothing_to_do = lambda self: {}["token"]
 """
 batches: list[None] = []
 

@@ -465,7 +465,7 @@ def test_clusters_with_other_options_do_not_count(
     second: list[str],
 ) -> None:
     # As if each of these commands had something to do.
-    is_done = "syzygy.management.commands.migrate.Command._is_done"
+    is_done = "syzygy.management.deployment.Deployment._is_done"
     monkeypatch.setattr(is_done, lambda *arguments: False)
     join("one", *first)
     assert join("two", *second).endswith("These have other migrations or options: one.")

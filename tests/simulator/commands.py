@@ -64,10 +64,8 @@ PRELOADED_MODULES = [
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
-    "syzygy.management.summary",
+    "syzygy.management.deployment",
     "syzygy.operations",
-    "syzygy.migrate.preview.verdicts",
-    "syzygy.quorum.barrier",
 ]
 
 

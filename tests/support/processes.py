@@ -35,7 +35,7 @@ from syzygy.management.commands import (
 )
 # The commands import these modules only when they run.
 import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
-import syzygy.management.summary, syzygy.migrate.preview.verdicts, syzygy.quorum.barrier
+import syzygy.management.deployment
 # As in tests/settings.py, for the projects that have settings of their own.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])

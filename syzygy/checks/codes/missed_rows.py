@@ -44,18 +44,17 @@ from syzygy.constants import Stage
 from syzygy.database.backends.errors import Declined
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, Rollout
 from syzygy.database.rows.violations import describe_count
-from syzygy.migrate.executor import Executor
 from syzygy.migrate.planning.ownership import find_ownership
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.steps.resume.interrupted import find_point
 from syzygy.migrate.steps.resume.progress import ResumeTarget
-from syzygy.migrate.steps.step import Begin, JournalUpdate, MigrationRun, Step
+from syzygy.migrate.steps.step import MigrationRun, Step
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.data_migrations.mentions import Mentions, Models, read_mentions
 from syzygy.stages.drops import Drop
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.diagnostics import Diagnostic, Level, as_code, render
-from syzygy.utils.output import name_shell, pluralize, say
+from syzygy.utils.diagnostics import Diagnostic, Level, as_code
+from syzygy.utils.output import name_shell, pluralize
 
 MISSED_ROWS = "missed-rows"
 
@@ -126,21 +125,8 @@ class KeyRecorder:
                 self._unsaved[filled.entry_key] = key or 0
 
 
-class PostDeployExecutor(Executor):
-    """The executor of a plain ``migrate``, which warns of missed rows."""
-
-    def _run(self, item: Step | JournalUpdate | Begin) -> None:
-        # The wait for the old release is over, and no default has been dropped yet.
-        if isinstance(item, Begin):
-            for warning in render(diagnose_missed_rows(self.planner)):
-                say(warning)
-        super()._run(item)
-
-
 def diagnose_missed_rows(planner: Planner) -> Iterator[Diagnostic]:
     """Yield what the data migrations of the unfinished rollouts have missed."""
-    if planner.stage is Stage.PRE_DEPLOY:
-        return
     for filled in _find_filled_fields(planner):
         subject = filled.data_migration
         if is_ignored(MISSED_ROWS, subject.migration, subject.position):

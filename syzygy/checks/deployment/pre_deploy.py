@@ -5,13 +5,12 @@ and whatever ``migrate/planning/guards/refusals.py`` and
 ``migrate/preview/long_locks.py`` would refuse after those are corrected.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from functools import partial
-from typing import Any
 
 from django.core.management import CommandError
-from django.core.management.base import OutputWrapper
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
@@ -27,54 +26,52 @@ from syzygy.checks.rollout.accepting import (
 from syzygy.checks.rollout.examination import RolloutFindings, examine
 from syzygy.checks.rollout.stage_problems import describe_errors
 from syzygy.exceptions import StageError
-from syzygy.migrate.executor import Executor
+from syzygy.migrate.executor import Checks
 from syzygy.migrate.planning.guards import refusals
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.planning.request import Request
 from syzygy.migrate.preview.dry_run import make_plan
 from syzygy.migrate.preview.long_locks import describe_refused_locks
 from syzygy.migrate.steps.step import Step
-from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import memo
 from syzygy.utils.diagnostics import Diagnostic, Level
 
 
-class PreDeployExecutor(Executor):
-    """The executor of ``migrate --pre-deploy``, which runs the checks on its schedule.
+def make_planner(
+    connection: BaseDatabaseWrapper, request: Request, *, refuses_losses: bool = True
+) -> PreDeployPlanner:
+    """Return a planner, by default with the guard against lossy conversions."""
+    guard = refuse_losses if refuses_losses else None
+    return PreDeployPlanner(connection, request, guard)
 
-    Without ``refuses_errors``, it only warns, as ``rehearse`` and ``--check`` need it.
+
+class PreDeployChecks(Checks):
+    """The checks of ``migrate --pre-deploy``.
+
+    Without ``refuses_errors``, they only warn, as ``rehearse`` and ``--check`` need it.
     """
 
     planner: PreDeployPlanner
 
-    def __init__(
-        self,
-        planner: PreDeployPlanner,
-        progress_callback: Callable[..., None],
-        stdout: OutputWrapper | None,
-        *,
-        refuses_errors: bool,
-    ) -> None:
-        super().__init__(planner, progress_callback, stdout)
+    def __init__(self, planner: PreDeployPlanner, *, refuses_errors: bool) -> None:
+        super().__init__(planner)
         self.refuses_errors = refuses_errors
-        self.key_recorder = KeyRecorder(planner)
+        self._key_recorder = KeyRecorder(planner)
 
-    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
-        """Return the migrations that run, unless the checks refuse the command."""
-        if self.refuses_errors and not clean_start:
-            return _select_or_refuse(self.planner, targets)
-        return super().migration_plan(targets, clean_start)
+    def refuse_problems(self) -> None:
+        """Raise one ``CommandError`` with all problems, if the migrations have any."""
+        if self.refuses_errors:
+            _refuse_all_problems(self.planner)
 
     def find_warnings(self) -> Iterator[Diagnostic]:
-        """Yield the warnings of the planner, and then those of the checks."""
-        yield from super().find_warnings()
+        """Yield the warnings about the schedule."""
         planner = self.planner
         if planner.schedule.judged and not planner.selection.only_records:
             yield from _find_warnings(planner)
 
-    def _run_step(self, step: Step) -> None:
-        with self.key_recorder.recording(step):
-            super()._run_step(step)
+    def watching(self, step: Step) -> AbstractContextManager[None]:
+        """Record the highest keys before a data migration, for ``missed-rows``."""
+        return self._key_recorder.recording(step)
 
 
 def _find_errors(found: RolloutFindings) -> list[Finding]:
@@ -111,29 +108,17 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         )
 
 
-def _select_or_refuse(
-    planner: PreDeployPlanner, targets: Iterable[Any]
-) -> MigrationPlan:
-    """Call ``planner.select()``, and raise ``CommandError`` if there are problems."""
-    try:
-        migration_plan = planner.select(targets)
-    except StageError:
-        _refuse_all_problems(planner)
-        raise
-    _refuse_all_problems(planner)
-    return migration_plan
-
-
 def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
     """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
 
     The refusal of a guard is one finding, without a code or a location. This makes the
     plan, and runs no step. So it doesn't try to convert any row.
     """
-    planner = PreDeployPlanner(connection, Request(), refuse_losses)
+    planner = make_planner(connection, Request())
     try:
         planner.loader.check_consistent_history(connection)
-        _select_or_refuse(planner, planner.loader.graph.leaf_nodes())
+        planner.select(planner.loader.graph.leaf_nodes())
+        _refuse_all_problems(planner)
         if planner.database.is_in_use:
             make_plan(planner)
     except (CommandError, InconsistentMigrationHistory, StageError) as error:
@@ -155,7 +140,6 @@ def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
 
 
 def _refuse_all_problems(planner: PreDeployPlanner) -> None:
-    """Raise one ``CommandError`` with all problems, if the migrations have any."""
     errors = _find_all_errors(planner)
     if not errors:
         return

@@ -12,15 +12,13 @@ from django.utils import timezone
 
 from syzygy.analysis.graph import MigrationKey, find_squashes, get_ancestry
 from syzygy.analysis.operation_info import Effect, analyze_migration
+from syzygy.constants import LAST
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import Rollout, RolloutMigration, Status
 from syzygy.database.journal.tables import Journal
 from syzygy.stages.ordering.split import get_graph_key, get_key, get_whole_key
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils.output import format_time
-
-# The value of "--undo" without an argument.
-LAST = "last"
 
 # The statuses of a rollout that is only pre-deployed, or whose undo has begun.
 _UNCOMPLETED_STATUSES = {

@@ -20,7 +20,7 @@ from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
 from django_tenants.migration_executors.base import MigrationExecutor
 
-from syzygy.constants import Stage
+from syzygy.constants import LAST, Stage
 from syzygy.database.backends import get_backend, replicas
 from syzygy.database.backends.postgresql.tenant_schemas import try_migration_lock
 from syzygy.database.journal.loader import Loader
@@ -29,9 +29,14 @@ from syzygy.database.journal.tables import Journal
 from syzygy.management import next_commands
 from syzygy.management.base import DropInCommand, InterruptibleCommand
 from syzygy.management.commands import migrate
+from syzygy.management.migrate_options import (
+    Options,
+    confirm_undo,
+    is_preview,
+    needs_confirmation,
+)
 from syzygy.migrate.passing import LockWatcher
 from syzygy.migrate.planning import waiting
-from syzygy.migrate.planning.undo import LAST
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
@@ -105,7 +110,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         _check_settings()
         # This reads --shared, --tenant and --schema.
         SyncCommon.handle(self, *args, **options)
-        self.options = cast("migrate.Options", dict(options))
+        self.options = cast("Options", dict(options))
         if self.schema_name or not self.sync_tenant:
             name = self.schema_name or utils.get_public_schema_name()
             self._handle_one(name)
@@ -119,7 +124,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         if not utils.schema_exists(name, self.connection.alias):
             raise CommandError(f'The schema "{name}" doesn\'t exist.', returncode=2)
         options = self.options
-        if options["status"] or migrate.is_preview(options):
+        if options["status"] or is_preview(options):
             self._run_here(_find_schema(name), self.stdout)
             return
         if self._is_new_copy():
@@ -165,12 +170,12 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             return
         if options["undo"] and not options["app_label"]:
             self._refuse_ambiguous_undo(options["undo"])
-        if migrate.is_preview(options):
+        if is_preview(options):
             self._preview()
             return
-        if migrate.needs_confirmation(options):
+        if needs_confirmation(options):
             self._show_plans(self._survey())
-            migrate.confirm_undo()
+            confirm_undo()
             options["interactive"] = False
         # Waiting for the quorum changes the options.
         next_command = self._format_second_stage()
@@ -229,7 +234,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             return list(survey.records)
         return survey.get_unfinished()
 
-    def _make_executor(self, options: migrate.Options) -> MigrationExecutor:
+    def _make_executor(self, options: Options) -> MigrationExecutor:
         executor_class = migrate_schemas.GET_EXECUTOR_FUNCTION(codename=self.executor)
         return executor_class(as_arguments(options), options)
 

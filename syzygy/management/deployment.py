@@ -1,0 +1,301 @@
+"""The path of a deployment: wait, read, schedule, check and run.
+
+Django's own ``handle()`` still reads the targets, prints the headings and sends the
+signals. It takes a ``Deployment`` for its executor, and so calls the last four steps.
+"""
+
+import json
+import sys
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
+from io import StringIO
+from typing import Any, Self, cast
+
+from django.core.management import CommandError
+from django.core.management.base import OutputWrapper
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ProjectState
+
+from syzygy.checks.deployment.post_deploy import PostDeployChecks
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.backends.timeouts import lock_timeouts
+from syzygy.database.journal.tables import naming_privileges
+from syzygy.exceptions import StageError
+from syzygy.management.base import SyzygyCommand
+from syzygy.management.interrupts import terminable
+from syzygy.management.migrate_options import (
+    Options,
+    confirm_undo,
+    find_conflict,
+    get_shared_options,
+    is_preview,
+    needs_confirmation,
+    read_request,
+)
+from syzygy.management.next_commands import NextCommands
+from syzygy.management.summary import Summary
+from syzygy.migrate.executor import Checks, Executor
+from syzygy.migrate.passing import LockWatcher
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.post_deploy import PostDeployPlanner
+from syzygy.migrate.preview import reports
+from syzygy.migrate.preview.dry_run import has_pending_changes, make_plan
+from syzygy.migrate.preview.verdicts import StageLabels
+from syzygy.quorum.barrier import Quorum, waiting_for_turn
+from syzygy.stages.schedule import MigrationPlan
+from syzygy.utils import internals
+from syzygy.utils.output import printing_to
+
+# What Django's command prints if it has no target.
+_DJANGO_LABEL = "Apply all migrations"
+# What it prints if it has no migration to run, whatever other steps follow.
+_NO_MIGRATIONS = "  No migrations to apply."
+_PASSES = (
+    "This command has nothing to do, and the other process is preparing a newer "
+    "release. Not waiting any longer."
+)
+_OPTIONS_THAT_NEED_THE_LOCK = ("app_label", "fake", "prune", "run_syncdb", "undo")
+
+
+class Deployment(internals.ExecutorHooks):
+    """One run of ``migrate``. ``handle`` is that of Django's command."""
+
+    # read() sets these. A command that waits or previews reads more than once.
+    planner: Planner
+    executor: Executor
+
+    def __init__(
+        self,
+        command: SyzygyCommand,
+        handle: Callable[..., object],
+        options: Mapping[str, Any],
+    ) -> None:
+        self.command = command
+        self.options = cast("Options", options)
+        self.connection = connections[options["database"]]
+        self._handle = handle
+
+    @naming_privileges()
+    def start(self) -> None:
+        """Do what the options say. Raises ``CommandError`` if that is refused."""
+        options = self.options
+        if options["status"]:
+            self._show_status()
+        elif conflict := find_conflict(options):
+            raise CommandError(conflict, returncode=2)
+        elif is_preview(options):
+            self._preview(options)
+        else:
+            if needs_confirmation(options):
+                self._preview({**options, "plan": True})
+                confirm_undo()
+            with self.wait() as has_turn:
+                if has_turn:
+                    self.take_turn()
+                else:
+                    self._say(_PASSES)
+
+    # The five steps.
+
+    def wait(self) -> AbstractContextManager[bool]:
+        """Wait for the quorum, and then hold the migration lock during a block.
+
+        The block gets ``False`` if the command has nothing to do, and needn't wait.
+        """
+        quorum = Quorum(
+            size=self.options["quorum"],
+            timeout=self.options["quorum_timeout"],
+            goal=get_shared_options(self.options),
+            is_own_process=self.command.is_own_process,
+        )
+        watcher = LockWatcher(self.connection, self._has_nothing_to_do)
+        return waiting_for_turn(
+            self.connection, quorum, self._is_done, self._say, watcher.can_pass
+        )
+
+    def read(
+        self,
+        options: Options,
+        connection: BaseDatabaseWrapper,
+        progress_callback: Callable[..., None],
+    ) -> Self:
+        """Read the migration files, ``django_migrations`` and the journal."""
+        checks = _make_checks(connection, options)
+        stdout = self.command.stdout if options["verbosity"] else None
+        self.planner = checks.planner
+        self.executor = Executor(self.planner, checks, progress_callback, stdout)
+        self.loader = self.planner.loader
+        self.recorder = self.planner.history.recorder
+        self._stage_labels = StageLabels(self.planner)
+        return self
+
+    def schedule(self, targets: Any) -> MigrationPlan:
+        """Return the migrations that run now. The others are postponed."""
+        return self.planner.select(targets)
+
+    def check(self) -> None:
+        """Raise ``CommandError`` with all problems of the schedule, if it has any."""
+        self.executor.checks.refuse_problems()
+
+    def run(self, state: ProjectState) -> ProjectState:
+        """Run the steps, and return the state in which they leave the database."""
+        return self.executor.migrate(state)
+
+    # Django's command, which calls these steps through the methods of its executor.
+
+    def take_turn(self) -> None:
+        """Run Django's command under the lock, and print what remains to be done."""
+        options, stdout = self.options, self.command.stdout
+        backend = get_backend(self.connection)
+        with printing_to(stdout):
+            with (
+                lock_timeouts(backend),
+                terminable(backend),
+                self._deferring_no_migrations(),
+            ):
+                self._run_django(options)
+            self._make_summary(options).print_result()
+        if options["verbosity"] and not options["prune"]:
+            for line in NextCommands(self.executor, options).describe():
+                stdout.write(line)
+
+    def _run_django(self, options: Options) -> None:
+        with (
+            internals.using_executor(partial(self.read, options)),
+            internals.rewriting_labels(self.command.style, self._rewrite_label),
+        ):
+            self._handle(**options)
+
+    def migration_plan(self, targets: Any, clean_start: bool = False) -> MigrationPlan:
+        """Schedule and check. Raises ``StageError`` and ``CommandError``."""
+        if clean_start:
+            return self.planner.history.migration_plan(targets, clean_start)
+        try:
+            migration_plan = self.schedule(targets)
+        except StageError:
+            self.check()  # The checks report this problem together with the others.
+            raise
+        self.check()
+        return migration_plan
+
+    def get_applied_state(self) -> ProjectState:
+        """Return the state after the applied migrations, for ``pre_migrate``."""
+        return self.planner.history.get_state()
+
+    def migrate(self, *args: Any, **options: Any) -> ProjectState:
+        """Run the steps, from the ``state`` that Django passes."""
+        return self.run(options["state"])
+
+    # What Django's command prints.
+
+    def describe_stage(self, operation: Operation, *, is_backward: bool) -> str:
+        """Return the stage and the reason for a migration's last operation, or ""."""
+        return self._stage_labels.describe(operation, is_backward=is_backward)
+
+    def _rewrite_label(self, text: str) -> str:
+        undo = self.planner.selection.undo
+        if undo:
+            return text.replace(_DJANGO_LABEL, f"Undo {undo.describe()}")
+        return text
+
+    @contextmanager
+    def _deferring_no_migrations(self) -> Iterator[None]:
+        """Print "No migrations to apply." only if no other step changes the database.
+
+        Scripts conclude from the line that the command has done nothing.
+        """
+        deferred = []
+
+        def is_printed(line: str) -> bool:
+            if line != _NO_MIGRATIONS:
+                return True
+            if self.planner.schedule.postponed or self.planner.journal.get_entries():
+                deferred.append(line)
+                return False
+            return True
+
+        with internals.filtering_lines(self.command.stdout, is_printed):
+            yield
+        if deferred and not self.executor.has_changed_database:
+            self.command.stdout.write(_NO_MIGRATIONS)
+
+    def _make_summary(self, options: Options) -> Summary:
+        command = self.command
+        return Summary(command.stdout, command.style, self.executor, options)
+
+    def _say(self, message: str) -> None:
+        self.command.stdout.write(message)
+        self.command.stdout.flush()
+
+    # What changes nothing, and needs no lock.
+
+    def _show_status(self) -> None:
+        from syzygy.migrate import status  # A deployment doesn't need it.
+
+        report = status.read_status(self.connection)
+        if self.options["format"] == "json":
+            text = json.dumps(status.as_json(report), indent=2)
+        else:
+            text = status.as_text(report)
+        self.command.stdout.write(text)
+
+    def _preview(self, options: Options) -> None:
+        """Carry out ``--plan`` and ``--check``."""
+        if options["plan"] and options["format"] == "text":
+            self._run_django({**options, "check_unapplied": False})
+            self._make_summary(options).print_preview()
+        else:
+            self.select_silently(options)
+        if options["format"] == "json":
+            plan = make_plan(self.planner)
+            document = reports.as_json(plan.steps, self.planner.schedule.postponed)
+            self.command.stdout.write(json.dumps(document, indent=2))
+        if options["check_unapplied"] and has_pending_changes(self.planner):
+            sys.exit(1)
+
+    def select_silently(self, options: Options) -> None:
+        """Run Django's command only so far that the migrations are scheduled."""
+        lints = options["plan"] and options.get("lint", True)
+        stdout = self.command.stdout
+        self.command.stdout = OutputWrapper(StringIO())
+        try:
+            self._run_django(
+                {**options, "plan": True, "check_unapplied": False, "lint": lints}
+            )
+        finally:
+            self.command.stdout = stdout
+
+    def _is_done(self) -> bool:
+        """Return whether no migration is pending, and no column has to be altered."""
+        self.select_silently({**self.options, "prune": False})
+        return not has_pending_changes(self.planner)
+
+    def _has_nothing_to_do(self) -> bool:
+        """Return whether the command would change nothing. Raises its refusals."""
+        if any(self.options.get(name) for name in _OPTIONS_THAT_NEED_THE_LOCK):
+            return False
+        self.select_silently({**self.options, "plan": True})
+        if has_pending_changes(self.planner):
+            return False
+        make_plan(self.planner, waits=False)
+        return True
+
+
+def _make_checks(connection: BaseDatabaseWrapper, options: Options) -> Checks:
+    """Return the checks of the command's stage, which have its planner."""
+    request = read_request(connection, options)
+    if options["stage"] is not Stage.PRE_DEPLOY:
+        return PostDeployChecks(PostDeployPlanner(connection, request))
+    # A plain "migrate" doesn't spend the time to import the other checks.
+    from syzygy.checks.deployment.pre_deploy import PreDeployChecks, make_planner
+
+    # "rehearse" reports the errors and the losses itself.
+    lints = options.get("lint", True)
+    planner = make_planner(connection, request, refuses_losses=lints)
+    return PreDeployChecks(
+        planner, refuses_errors=lints and not options["check_unapplied"]
+    )
