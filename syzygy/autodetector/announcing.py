@@ -13,11 +13,11 @@ from syzygy.checks.rollout.rows_at_stake import diagnose_renamed_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
+from syzygy.diagnostics import Layout, Level, render
 from syzygy.stages.classifier import judge_rollouts
 from syzygy.stages.ordering.split import get_key
 from syzygy.stages.rules.verdicts import ADD_UNIQUE
 from syzygy.stages.schedule import Schedule, make_schedule
-from syzygy.utils.diagnostics import Level, render
 
 _OTHERS_MAY_BE_PENDING = (
     "If other migrations are pending, some of these edits may not work. "
@@ -26,7 +26,7 @@ _OTHERS_MAY_BE_PENDING = (
 
 
 def describe_stages(
-    migrations: Sequence[Migration], *, only_declared: bool
+    migrations: Sequence[Migration], layout: Layout, *, only_declared: bool
 ) -> Iterator[str]:
     """Yield the stage of each migration, or else the decision that it needs.
 
@@ -61,11 +61,11 @@ def describe_stages(
             gap.diagnose(),
             level=Level.WARNING,
             location=gap.migration,
-            advice=f"{gap.fix}\n{_OTHERS_MAY_BE_PENDING}",
+            advice=(gap.fix, _OTHERS_MAY_BE_PENDING),
         )
         for gap in gaps
     ]
-    yield from render([*warnings, *renames])
+    yield from render([*warnings, *renames], layout)
 
 
 def _describe_consequences(subjects: Sequence[LintedOperation]) -> Iterator[str]:

@@ -31,6 +31,7 @@ from syzygy.autodetector.conversions import add_conversions
 from syzygy.autodetector.refusals import diagnose_unsafe, refuse_changes
 from syzygy.autodetector.renames import RenameDetector, keep_tables
 from syzygy.constants import Stage
+from syzygy.diagnostics import Diagnostic, Level, render
 from syzygy.exceptions import Refused
 from syzygy.stages.classifier import (
     JudgedMigration,
@@ -50,7 +51,6 @@ from syzygy.stages.rules.verdicts import (
     describe_failure,
 )
 from syzygy.utils import internals
-from syzygy.utils.diagnostics import Diagnostic, Level
 
 # The variants of Django's operations that take a stage, by the name of the class.
 _STAGED_OPERATIONS: dict[str, type[Operation]] = {
@@ -203,7 +203,7 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         questioner = self.questioner
         is_interactive = isinstance(questioner, InteractiveMigrationQuestioner)
         if is_interactive and class_name in _STAGED_OPERATIONS:
-            question = str(diagnose_unsafe(operation, verdict, info.app_label))
+            [question] = render([diagnose_unsafe(operation, verdict, info.app_label)])
             choices = _get_choices(operation, verdict)
             try:
                 answer = internals.ask_for_choice(questioner, question, choices)
@@ -367,7 +367,7 @@ def _get_choices(operation: Operation, verdict: Verdict) -> list[str]:
 
 def _diagnose_refusal(info: OperationInfo, verdict: Verdict) -> Diagnostic:
     operation = info.operation
-    fix = verdict.fix
+    fix = verdict.advice
     if isinstance(operation, RenameField | RenameModel):
         # Without a terminal, a removal next to a similar addition is taken for a
         # rename.
@@ -375,12 +375,15 @@ def _diagnose_refusal(info: OperationInfo, verdict: Verdict) -> Diagnostic:
         kind, contents = "field", "values"
         if isinstance(operation, RenameModel):
             kind, contents = "model", "rows"
-        fix += (
-            f"\nIf {new} is a new {kind}, put {old} back, and run makemigrations. Then "
-            f"remove {old}, and run makemigrations again. The {contents} of {old} are "
-            "lost."
+        fix = (
+            fix,
+            (
+                f"If {new} is a new {kind}, put {old} back, and run makemigrations. "
+                f"Then remove {old}, and run makemigrations again. The {contents} of "
+                f"{old} are lost."
+            ),
         )
-    return diagnose_unsafe(operation, verdict._replace(fix=fix), info.app_label)
+    return diagnose_unsafe(operation, verdict._replace(advice=fix), info.app_label)
 
 
 def _with_stage(operation: Operation, stage: Stage) -> Operation:

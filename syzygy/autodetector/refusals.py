@@ -4,10 +4,10 @@ from collections.abc import Iterable
 
 from django.db.migrations.operations.base import Operation
 
+from syzygy.diagnostics import Diagnostic, Level
 from syzygy.exceptions import Refused
 from syzygy.stages.advice.existing_files import with_undeployed_case
 from syzygy.stages.rules.verdicts import Verdict
-from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
 def diagnose_unsafe(
@@ -19,11 +19,11 @@ def diagnose_unsafe(
         code=verdict.code,
         operation=operation.describe(),
         reason=verdict.reason,
-        advice=with_undeployed_case(verdict.fix, verdict.code, app_label),
+        advice=with_undeployed_case(verdict.advice, verdict.code, app_label),
     )
 
 
 def refuse_changes(errors: Iterable[Diagnostic]) -> Refused:
     """Return the exception that ends the command."""
     summary = "No migration was written. After a fix, run makemigrations again."
-    return Refused("\n\n".join([summary, *render(errors)]))
+    return Refused(summary, errors)

@@ -18,12 +18,12 @@ from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.checks.base.ignore_comments import find_ignored_codes, read_lines
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
+from syzygy.diagnostics import make_error
 from syzygy.exceptions import Refused
 from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering.split import get_first_part_key, get_graph_key
 from syzygy.stages.rules.verdicts import FALLBACK, Verdict
-from syzygy.utils.diagnostics import make_error
 
 _CLASS_LINE = "\n\nclass Migration(migrations.Migration):\n"
 _IMPORTS = re.compile(r"(?:^(?:from|import) .*\n)+", re.MULTILINE)
@@ -50,11 +50,12 @@ def refuse_optimization(original: Migration, optimized: Migration) -> None:
     loss = _find_loss(original, optimized)
     if loss:
         error = make_error(
+            "lossy-optimization",
             f"Can't optimize {original}. No file was changed.",
             "Leave the migration as it is, or edit it by hand.",
             reason=loss,
         )
-        raise Refused(str(error))
+        raise Refused("", error.diagnostics)
 
 
 def refuse_updates(
@@ -80,11 +81,12 @@ def refuse_updates(
             problem = _find_conflict(_judge(original, state), _judge(updated, state))
         if problem:
             error = make_error(
+                "unsafe-update",
                 f"Can't update {original}. No file was changed.",
                 "Run makemigrations without --update.",
                 reason=problem,
             )
-            raise Refused(str(error))
+            raise Refused("", error.diagnostics)
 
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:

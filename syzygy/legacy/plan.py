@@ -38,7 +38,7 @@ def get_migration_stage(migration: Migration) -> Stage | None:
     """Return the stage of a migration, or ``None`` if the database doesn't change."""
     verdict = _judge_alone(migration).verdict
     if not verdict.safe:
-        raise AmbiguousStage(migration, verdict.reason, verdict.fix)
+        raise AmbiguousStage(migration, verdict.reason, verdict.advice)
     return verdict.stage
 
 

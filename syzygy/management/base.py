@@ -3,33 +3,46 @@
 import os
 import shutil
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TextIO
 
-from django.core.management import BaseCommand, CommandParser
+from django.core.management import BaseCommand, CommandError, CommandParser
 from django.core.management.base import OutputWrapper
 
 from syzygy.checks.system.migrations import without_stages
+from syzygy.diagnostics import DiagnosedError, Layout
+from syzygy.diagnostics.layout import DETAILS_INDENT, MAX_WIDTH
 from syzygy.management.interrupts import handling_signals
 from syzygy.management.options import clean
 from syzygy.utils.error_messages import explained, explained_in_notes, find_origin
-from syzygy.utils.layout import MAX_WIDTH, highlight, wrap
-from syzygy.utils.output import at_verbosity, escaping_characters
+from syzygy.utils.output import at_verbosity, escaping_characters, get_layout
 
 
 class _Screen(OutputWrapper):
-    """A stream for people: labels have colors, and at a terminal, prose is wrapped.
+    """A stream for people, which has a layout, and wraps plain messages at a terminal.
 
     Of an error, only the first line is red. A message that has a style or an ending of
     its own, such as the open line of a step, is written as it is.
     """
 
-    def __init__(self, stream: OutputWrapper, command: BaseCommand) -> None:
+    def __init__(
+        self, stream: OutputWrapper, command: BaseCommand, hanging: int = 0
+    ) -> None:
         super().__init__(stream)  # type: ignore[arg-type]
         self.style_func = stream.style_func
         self.stream = stream
         # Django sets its style later, from --no-color and --force-color.
         self._command = command
+        # The indentation of the rest of a long first line.
+        self._hanging = hanging
+
+    @property
+    def layout(self) -> Layout:
+        if not self.isatty():
+            return Layout(style=self._command.style)
+        width = min(shutil.get_terminal_size().columns, MAX_WIDTH)
+        return Layout(width, self._command.style)
 
     def write(  # type: ignore[override]
         self,
@@ -37,17 +50,16 @@ class _Screen(OutputWrapper):
         style_func: Callable[[str], str] | None = None,
         ending: str | None = None,
     ) -> None:
-        if style_func is None and ending is None:
-            first_line, _, _ = msg.partition("\n")
-            headline = self._wrap(first_line)
-            details = self._wrap(msg).removeprefix(headline)
-            msg = highlight(self.style_func(headline) + details, self._command.style)
+        # An indented message belongs to a step, and may be a script with any content.
+        if style_func is None and ending is None and not msg.startswith(" "):
+            first, *others = msg.split("\n")
+            headline = self.style_func(self._wrap(first, self._hanging))
+            msg = "\n".join([headline, *map(self._wrap, others)])
         self.stream.write(msg, style_func or str, ending)
 
-    def _wrap(self, text: str) -> str:
-        if not self.isatty():
-            return text
-        return wrap(text, min(shutil.get_terminal_size().columns, MAX_WIDTH))
+    def _wrap(self, line: str, hanging: int = 0) -> str:
+        has_colors = "\x1b" in line  # Then it is laid out already.
+        return line if has_colors else self.layout.wrap(line, hanging=hanging)
 
 
 class SyzygyCommand(BaseCommand):
@@ -79,7 +91,7 @@ class SyzygyCommand(BaseCommand):
         stderr = _get_stream(options.get("stderr"), default=self.stderr)
         forces_color = options.get("force_color")
         if stderr.isatty() or forces_color:
-            self.stderr = _Screen(stderr, self)
+            self.stderr = _Screen(stderr, self, DETAILS_INDENT)
             # Django would replace a stream that is still among the options.
             options["stderr"] = None
         is_text = options.get("format") in {None, "text"}
@@ -87,11 +99,31 @@ class SyzygyCommand(BaseCommand):
             self.stdout = _Screen(stdout, self)
             options["stdout"] = None
         with (
+            self._laying_out_error(options),
+            self.explaining(options),
             escaping_characters(stdout),
             escaping_characters(stderr),
             at_verbosity(options.get("verbosity", 1)),
         ):
             return super().execute(*args, **options)
+
+    def explaining(self, options: Mapping[str, Any]) -> AbstractContextManager[None]:
+        """Enclose the command, to turn its error into a better one."""
+        return nullcontext()
+
+    @contextmanager
+    def _laying_out_error(self, options: Mapping[str, Any]) -> Iterator[None]:
+        """At the command line, raise an error with the text that Django is to print."""
+        try:
+            yield
+        except DiagnosedError as error:
+            if not self.is_own_process or options.get("traceback"):
+                raise
+            # Django prints the name of the class.
+            kind = CommandError if type(error) is DiagnosedError else type(error)
+            printed = kind(error.format(get_layout(self.stderr)))
+            printed.returncode = error.returncode
+            raise printed from error
 
 
 def _unwrap(stream: OutputWrapper) -> OutputWrapper:
@@ -147,11 +179,9 @@ class DropInCommand(ValidatingCommand):
         parser.set_defaults(short_errors=bool(parser.called_from_command_line))
         return parser
 
-    def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command, and explain its error."""
-        explaining = explained if options.get("short_errors") else explained_in_notes
-        with explaining():
-            return super().execute(*args, **options)
+    def explaining(self, options: Mapping[str, Any]) -> AbstractContextManager[None]:
+        """Enclose the command, to explain its error."""
+        return explained() if options.get("short_errors") else explained_in_notes()
 
     def check(self, *args: Any, **options: Any) -> None:
         """Run the system checks, except that of the stages.

@@ -48,7 +48,7 @@ from syzygy.migrate.preview.verdicts import StageLabels
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import internals
-from syzygy.utils.output import printing_to
+from syzygy.utils.output import get_layout, printing_to
 
 # What Django's command prints if it has no target.
 _DJANGO_LABEL = "Apply all migrations"
@@ -240,7 +240,7 @@ class Deployment(internals.ExecutorHooks):
         if self.options["format"] == "json":
             text = json.dumps(status.as_json(report), indent=2)
         else:
-            text = status.as_text(report)
+            text = status.as_text(report, get_layout(self.command.stdout))
         self.command.stdout.write(text)
 
     def _preview(self, options: Options) -> None:

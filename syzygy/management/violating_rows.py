@@ -20,9 +20,9 @@ from syzygy.database.rows.violations import (
     count_violations,
     find_restricted_fields,
 )
+from syzygy.diagnostics import Diagnostic, Level
 from syzygy.migrate.planning.planner import Planner
 from syzygy.operations import Backfill, is_backfill_of
-from syzygy.utils.diagnostics import Diagnostic, Level
 
 
 def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diagnostic]:
@@ -106,7 +106,7 @@ def _diagnose(
         level = Level.WARNING
         headline = f"Existing rows will stop {migration}."
         advice = 'Correct these rows before you run "migrate".'
-    return Diagnostic(level, headline, reason=counted.text, advice=advice)
+    return Diagnostic(level, headline, reason=counted.paragraph, advice=advice)
 
 
 def _validates_rows(migration: Migration, info: OperationInfo) -> bool:

@@ -10,8 +10,9 @@ from contextlib import contextmanager
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.signals import post_migrate
 
+from syzygy.diagnostics import Diagnostic, Level, Paragraph
+from syzygy.diagnostics.errors import DiagnosedNote
 from syzygy.migrate.steps.step import Step
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.internals import get_receivers
 
 
@@ -51,12 +52,12 @@ class ReceiverWatcher:
             yield
         except BaseException as error:
             lost = [
-                f"- {_get_name(receiver)}, from {self._origins[key]}"
+                f"{_get_name(receiver)}, from {self._origins[key]}"
                 for key, receiver in get_receivers(post_migrate).items()
                 if key in self._origins
             ]
             if lost:
-                error.add_note(str(_diagnose(lost)))
+                error.add_note(DiagnosedNote.of(_diagnose(lost)))
             raise
 
 
@@ -75,7 +76,7 @@ def _diagnose(lost: list[str]) -> Diagnostic:
     return Diagnostic(
         Level.WARNING,
         "A migration has connected a receiver to post_migrate that hasn't run.",
-        reason="\n".join([explanation, *lost]),
+        reason=Paragraph(explanation, items=tuple(lost)),
         advice="When the command has succeeded, do the work of each receiver by hand, "
         "or add a migration that connects the receiver again.",
     )

@@ -21,6 +21,7 @@ from syzygy.analysis.operation_info import (
 from syzygy.analysis.sql.locks import ROW_LOCKS
 from syzygy.database.backends import errors, timeouts
 from syzygy.database.rows.violations import count_violations
+from syzygy.diagnostics.parts import join_prose
 from syzygy.migrate import progress
 from syzygy.migrate.planning.guards import invalid_indexes
 from syzygy.migrate.planning.planner import Planner
@@ -264,7 +265,7 @@ class Reporter:
         except Error:  # The connection may be lost. The next command looks again.
             return
         if indexes:
-            yield invalid_indexes.advise_on_invalid(indexes)
+            yield join_prose(invalid_indexes.advise_on_invalid(indexes))
 
     def _advise_on_backfills(self, migration: Migration) -> Iterator[str]:
         """Yield how to repeat the backfill of each field that a migration requires."""
@@ -312,7 +313,7 @@ class Reporter:
             for counted in count_violations(
                 migration.app_label, migration.operations, state, self.connection
             ):
-                yield counted.text
+                yield join_prose(counted.paragraph)
         except Exception as error:  # noqa: BLE001 - the step's error matters more
             yield f"Syzygy can't name the rows: {type(error).__name__}: {error}"
 

@@ -16,7 +16,7 @@ from syzygy.database.backends import get_backend
 from syzygy.database.journal.lock import LockUnavailable, migration_lock
 from syzygy.quorum.backends.cache import CacheQuorum
 from syzygy.quorum.membership import Party, QuorumFailed
-from syzygy.utils.error_messages import summarize
+from syzygy.utils.error_messages import get_short_message
 
 POLL_INTERVAL = 0.2  # Seconds.
 _ADVISE_ON_CACHE = """\
@@ -92,7 +92,7 @@ def waiting_for_turn(
         try:
             yield has_turn
         except Exception as error:
-            one_line = " ".join(summarize(error).split())
+            one_line = " ".join(get_short_message(error).split())
             reason = f"{type(error).__name__}: {one_line}"
             party.notify(reason)
             raise QuorumFailed(reason, returncode=4) from error

@@ -1,13 +1,14 @@
 """The formats in which ``rehearse`` reports its result."""
 
-from syzygy.checks.base.findings import describe_by_cause
+from syzygy.checks.base.findings import diagnose_findings
 from syzygy.checks.review.formats import annotate_for_github
+from syzygy.diagnostics import PLAIN, Layout, Level, render
+from syzygy.diagnostics.layout import count_diagnostics
 from syzygy.rehearsal.releases import NOT_TESTED
 from syzygy.rehearsal.run import Rehearsal, count_problems
-from syzygy.utils.diagnostics import Diagnostic, Level, render
 
 
-def as_text(rehearsal: Rehearsal) -> str:
+def as_text(rehearsal: Rehearsal, layout: Layout = PLAIN) -> str:
     """Return the log, the findings, the notes and the number of problems."""
     if not rehearsal.log and not rehearsal.findings:
         return "There is nothing to rehearse: no migration is pending."
@@ -16,15 +17,14 @@ def as_text(rehearsal: Rehearsal) -> str:
         lines.append("Rehearsal:")
         lines += [f"  {line}" for line in rehearsal.log]
         lines.append("")
-    for error in describe_by_cause(rehearsal.findings):
+    for error in render(diagnose_findings(rehearsal.findings), layout):
         lines += [error, ""]
-    lines += render(_diagnose_notes(rehearsal))
-    problems = count_problems(
-        len(rehearsal.findings), len(rehearsal.warnings)
-    ).capitalize()
+    lines += render(rehearsal.notes, layout)
+    warning_count = count_diagnostics(rehearsal.notes, Level.WARNING)
+    problems = count_problems(len(rehearsal.findings), warning_count).capitalize()
     if rehearsal.has_stopped:
         lines.append(f"{problems} found. The rest of the deployment was not rehearsed.")
-    elif any(note.startswith(NOT_TESTED) for note in rehearsal.notes):
+    elif any(note.name == NOT_TESTED for note in rehearsal.notes):
         lines.append(f"{problems} found in the models that were tested.")
     else:
         lines.append(f"{problems} found.")
@@ -33,14 +33,4 @@ def as_text(rehearsal: Rehearsal) -> str:
 
 def as_github(rehearsal: Rehearsal) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    return annotate_for_github(rehearsal.findings, _diagnose_notes(rehearsal))
-
-
-def _diagnose_notes(rehearsal: Rehearsal) -> list[Diagnostic]:
-    return [
-        Diagnostic(Level.WARNING if note in rehearsal.warnings else Level.NOTE, note)
-        for note in rehearsal.notes
-    ]
-
-
-FORMATS = {"text": as_text, "github": as_github}
+    return annotate_for_github(rehearsal.findings, rehearsal.notes)

@@ -3,7 +3,5 @@
 ``internals.py`` has the uses of Django's private API. ``provenance.py`` tells whose
 code an operation runs. ``memo.py`` keeps results from one tenant to the next.
 
-The other modules are for messages. Begin with ``diagnostics.py``, which has their
-shape. ``codes.py`` has the headlines, ``layout.py`` wraps and colors them,
 ``output.py`` prints during a step, and ``error_messages.py`` replaces tracebacks.
 """

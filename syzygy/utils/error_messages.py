@@ -18,8 +18,8 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from django.db.transaction import TransactionManagementError
 
+from syzygy.diagnostics import DiagnosedError, Diagnostic, Level, make_refusal
 from syzygy.exceptions import QuorumDissolved, StageError
-from syzygy.utils.diagnostics import diagnose_stage_error
 
 # A frame in any other top-level package counts as the project's code.
 _FRAMEWORK_PACKAGES = {
@@ -68,10 +68,10 @@ def explained() -> Iterator[None]:
         _move_notes_into_message(error)
         raise
     except Exception as error:
-        lines = _explain(error)
-        if lines is None:
+        explanation = _explain(error)
+        if explanation is None:
             raise
-        raise CommandError("\n".join(lines)) from error
+        raise explanation from error
 
 
 @contextmanager
@@ -83,7 +83,7 @@ def explained_in_notes() -> Iterator[None]:
     try:
         yield
     except StageError as error:
-        raise CommandError(summarize(error)) from error
+        raise _refuse_stage(error) from error
     except CommandError as error:
         _move_notes_into_message(error)
         original = _find_original(error)
@@ -92,23 +92,36 @@ def explained_in_notes() -> Iterator[None]:
         _add_notes(original, str(error).splitlines())
         raise original from original.__cause__
     except Exception as error:
-        _add_notes(error, _explain(error) or [])
+        if explanation := _explain(error):
+            _add_notes(error, [explanation.summary, *explanation.notes])
         raise
 
 
-def summarize(error: Exception) -> str:
+def get_short_message(error: Exception) -> str:
     """Return the short message for an error, or else its own message and notes."""
-    lines = _explain(error) or [str(error), *_get_notes(error)]
-    return "\n".join(lines)
+    if explanation := _explain(error):
+        return str(explanation)
+    return "\n".join([str(error), *_get_notes(error)])
+
+
+def diagnose_error(error: Exception) -> list[Diagnostic]:
+    """Return the diagnostics of an error. A plain message becomes a headline."""
+    for each in (error, error.__cause__):
+        if isinstance(each, DiagnosedError) and each.diagnostics:
+            return each.diagnostics
+    return [Diagnostic(Level.ERROR, str(error))]
 
 
 def _move_notes_into_message(error: CommandError) -> None:
     # Django prints only the message of a CommandError.
     notes = _get_notes(error)
-    if notes:
-        del error.__notes__
-        message = "\n".join([str(error), *notes])
-        error.args = (message,)
+    if not notes:
+        return
+    del error.__notes__
+    if isinstance(error, DiagnosedError):
+        error.append_notes(notes)
+    else:
+        error.args = ("\n".join([str(error), *notes]),)
 
 
 def _find_original(error: CommandError) -> BaseException | None:
@@ -150,6 +163,8 @@ def find_origin(error: Exception) -> Origin:
                 origin.location = ""
         if _is_project_code(frame):
             origin.location = f"{frame.f_code.co_filename}:{line}"
+    if isinstance(error, DiagnosedError) and error.migration:
+        origin.migration, origin.operation = error.migration, error.operation
     return origin
 
 
@@ -163,31 +178,42 @@ def _get_notes(error: BaseException) -> list[str]:
     return getattr(error, "__notes__", [])
 
 
-def _explain(error: Exception) -> list[str] | None:
-    """Return the lines of a message, or ``None`` if the error needs its traceback."""
+def _explain(error: Exception) -> DiagnosedError | None:
+    """Return a short error, or ``None`` if the error needs its traceback."""
     # For a lost connection, psycopg2 may raise an error that isn't a DatabaseError.
     if isinstance(error, Error):
         return _explain_database_error(error)
-    message = _explain_known_error(error) or _explain_by_origin(error)
-    if not message:
-        return None
-    return [message, *_get_notes(error)]
+    if isinstance(error, StageError):
+        return _refuse_stage(error)
+    cause = error.__cause__
+    if _is_migration_error(error) and isinstance(cause, DiagnosedError):
+        # A guard has raised the class that Django's command would raise.
+        return _with_notes(DiagnosedError("", cause.diagnostics), _get_notes(error))
+    if message := _explain_known_error(error) or _explain_by_origin(error):
+        return _with_notes(DiagnosedError(message), _get_notes(error))
+    return None
 
 
-def _explain_database_error(error: Error) -> list[str]:
+def _with_notes(explanation: DiagnosedError, notes: list[str]) -> DiagnosedError:
+    explanation.append_notes(notes)
+    return explanation
+
+
+def _refuse_stage(error: StageError) -> DiagnosedError:
+    return _with_notes(make_refusal(error.diagnostic), _get_notes(error))
+
+
+def _explain_database_error(error: Error) -> DiagnosedError:
     reason = describe_first_error(error) + _get_server_message(error)
     origin = find_origin(error)
+    notes = _get_notes(error)
     if not origin.label:
-        return [f"The database refused: {reason}", *_get_notes(error)]
+        return _with_notes(DiagnosedError(f"The database refused: {reason}"), notes)
     heading = origin.label
     if origin.location:
         heading += f" ({origin.location})"
-    return [
-        heading,
-        reason,
-        *_get_notes(error),
-        "Correct the cause, and run the command again.",
-    ]
+    advice = "Correct the cause, and run the command again."
+    return _with_notes(DiagnosedError(heading), [reason, *notes, advice])
 
 
 def describe_first_error(error: BaseException) -> str:
@@ -208,6 +234,10 @@ def _get_server_message(error: Error) -> str:
     return str(error.args[-1]).strip()
 
 
+def _is_migration_error(error: Exception) -> bool:
+    return type(error).__module__ == exceptions.__name__
+
+
 def _explain_known_error(error: Exception) -> str | None:
     """Return the message for an exception that itself says where the problem is."""
     if isinstance(error, SyntaxError):
@@ -215,10 +245,7 @@ def _explain_known_error(error: Exception) -> str | None:
         return f"{location}: {type(error).__name__}: {error.msg}"
     if isinstance(error, exceptions.CircularDependencyError):
         return f"These migrations depend on each other: {error}"
-    if isinstance(error, StageError):
-        return f"{error.migration} is refused.\n\n{diagnose_stage_error(error)}"
-    is_migration_error = type(error).__module__ == exceptions.__name__
-    if is_migration_error or isinstance(error, ImproperlyConfigured):
+    if _is_migration_error(error) or isinstance(error, ImproperlyConfigured):
         return str(error)
     return None
 

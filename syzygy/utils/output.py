@@ -13,7 +13,7 @@ from textwrap import indent
 from django.core.management.base import OutputWrapper
 from django.db import DEFAULT_DB_ALIAS, connections
 
-from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.diagnostics import PLAIN, Diagnostic, Layout, Level, Prose, render
 
 # Seconds between two reports of a step's progress: at a terminal, and in a log.
 SHOW_PROGRESS_EVERY = 0.5
@@ -24,6 +24,7 @@ _BYTES_PER_UNIT = {
     "MB": 10**6,
 }
 _BAR_WIDTH = 20
+_STEP_INDENT = 4
 # A long list in a message is cut off after this many items.
 _FIRST_ITEMS = 3
 _ERASE_LINE = "\r\x1b[K"
@@ -69,6 +70,11 @@ class _Output:
 
 _current: ContextVar[_Output | None] = ContextVar("output", default=None)
 _is_verbose: ContextVar[bool] = ContextVar("is_verbose", default=False)
+
+
+def get_layout(stream: OutputWrapper) -> Layout:
+    """Return the layout of a command's stream. Only one for people has its own."""
+    return getattr(stream, "layout", PLAIN)
 
 
 @contextmanager
@@ -153,14 +159,26 @@ def say(message: str) -> None:
         return
     output.begin_line()
     if output.is_in_step:
-        message = indent(message, "    ")
+        message = indent(message, " " * _STEP_INDENT)
     output.stream.write(message)
     output.stream.flush()
 
 
-def warn(headline: str, *, reason: str = "", advice: str = "") -> None:
+def report(diagnostics: Iterable[Diagnostic]) -> None:
+    """Print diagnostics at once, at any verbosity."""
+    output = _current.get()
+    if output is None:
+        return
+    margin = _STEP_INDENT if output.is_in_step else 0
+    for text in render(diagnostics, get_layout(output.stream), margin=margin):
+        output.begin_line()
+        output.stream.write(text)
+        output.stream.flush()
+
+
+def warn(headline: str, *, reason: Prose = (), advice: Prose = ()) -> None:
     """Print a warning that has no code and no place. See :class:`Diagnostic`."""
-    say(str(Diagnostic(Level.WARNING, headline, reason=reason, advice=advice)))
+    report([Diagnostic(Level.WARNING, headline, reason=reason, advice=advice)])
 
 
 def say_once(topic: str, message: str) -> None:

@@ -85,7 +85,7 @@ def test_commands_of_a_page_print_what_it_shows(
 def test_settings_that_a_page_names_exist(page: Path) -> None:
     text = page.read_text()
     names = set(re.findall(r"\b(?:MIGRAT[A-Z]+|SYZYGY)_[A-Z_]+\b", text))
-    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB"}
+    assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
 
 
 def test_sections_that_messages_name_exist() -> None:

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from syzygy.utils.codes import RULE_CODES
+from syzygy.diagnostics.codes import RULE_CODES
 from tests.enumeration.actions import DELETIONS, Action, Trial, Trials
 from tests.enumeration.results import Kind, Objections
 from tests.support.diagnostics import find_warnings

@@ -10,7 +10,7 @@ import pytest
 from django.core.management import call_command, load_command_class
 from django.db.models import IntegerField
 
-from syzygy.utils.layout import wrap
+from syzygy.diagnostics import Layout
 from tests.management.test_terminal import RENAME, Screen
 from tests.support.books import Books, migrate
 from tests.support.diagnostics import (
@@ -94,7 +94,7 @@ def test_code_and_short_commands_stay_whole(shop: Books) -> None:
 
 @pytest.mark.parametrize("width", range(20, 32))
 def test_option_stays_with_its_value(width: int) -> None:
-    assert "-v 2" in wrap("note: There are 7 more (see -v 2).", width)
+    assert "-v 2" in Layout(width).wrap("note: There are 7 more (see -v 2).")
 
 
 def test_script_in_a_plan_stays_whole(shop: Books) -> None:

@@ -6,8 +6,8 @@
 import re
 from textwrap import dedent, indent
 
-from syzygy.utils.codes import CODES
-from syzygy.utils.diagnostics import Level
+from syzygy.diagnostics import Level
+from syzygy.diagnostics.codes import CODES
 
 # A heading, and the lines that are indented below it.
 _DIAGNOSTIC = r"^( *)({levels})(?:\[([\w-]+)\])?: .*(?:\n\1(?:  --> |    ).*)*"

@@ -22,6 +22,7 @@ from syzygy.analysis.graph import get_ancestry, get_migration
 from syzygy.analysis.states import State
 from syzygy.checks.codes.constraint_gap import report_gaps
 from syzygy.checks.rollout.linter import lint
+from syzygy.diagnostics.parts import join_prose
 from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.schedule import make_schedule
 
@@ -81,7 +82,7 @@ def try_splits() -> Iterator[tuple[Migration, str]]:
             continue
         findings = lint([judged], {}, connection)
         [advice] = [each.fix for each in findings if each.code == "ambiguous-stage"]
-        files = list(make_advised_files(migration, advice))
+        files = list(make_advised_files(migration, join_prose(advice)))
         if not files:
             yield migration, f"no split: {advice}"
         elif refusals := find_refusals(files, before):

@@ -16,6 +16,7 @@ from syzygy.checks.base.ignore_comments import is_ignored
 from syzygy.checks.base.operation import LintedOperation, get_subjects
 from syzygy.constants import Stage
 from syzygy.database.backends.base import Backend
+from syzygy.diagnostics import Diagnostic, Level
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.data_migrations.mentions import Mentions, read_mentions
 from syzygy.stages.data_migrations.reverse_copies import (
@@ -25,7 +26,6 @@ from syzygy.stages.data_migrations.reverse_copies import (
 from syzygy.stages.drops import Drop
 from syzygy.stages.rules.verdicts import Trait
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 COPY_THEN_DROP = "copy-then-drop"
@@ -156,9 +156,11 @@ def diagnose_unreversed_copies(
             "The rollback may drop the only copy of some values.",
             location=str(migration),
             reason=(
-                f"It may have copied {format_names(names)}, and has no reverse that "
-                "copies the values back.\n"
-                "The rollback drops the new release's columns and tables."
+                (
+                    f"It may have copied {format_names(names)}, and has no reverse "
+                    "that copies the values back.",
+                    "The rollback drops the new release's columns and tables.",
+                )
             ),
             advice="Back up the values before you finish the rollback.",
         )

@@ -4,10 +4,12 @@ import os
 from collections.abc import Iterable
 from dataclasses import dataclass
 from operator import attrgetter
+from typing import Self
 
 from syzygy import conf
 from syzygy.database.backends.statements import Obstacle
-from syzygy.utils.diagnostics import Diagnostic, Level, render
+from syzygy.diagnostics import Diagnostic, Level, Prose
+from syzygy.diagnostics.parts import join_prose
 
 
 @dataclass(frozen=True)
@@ -17,8 +19,8 @@ class Finding:
     ``reason`` and ``fix`` have the form of a diagnostic's reason and advice.
     """
 
-    reason: str
-    fix: str
+    reason: Prose
+    fix: Prose
     is_error: bool = False
     # The table, if the problem is a lock. Such a finding is dropped if the table is
     # small, unless Python code runs under the lock.
@@ -38,6 +40,12 @@ class Finding:
     path: str = ""  # An absolute path, or "" if the cause is unknown.
     line: int = 0
 
+    @classmethod
+    def of(cls, diagnostic: Diagnostic) -> Self:
+        """Return an error or a warning as a finding, which has no place yet."""
+        is_error = diagnostic.level is Level.ERROR
+        return cls(diagnostic.reason, diagnostic.advice, is_error, code=diagnostic.code)
+
     @property
     def level(self) -> Level:
         """``error`` or ``warning``. GitHub's workflow commands have the same names."""
@@ -46,8 +54,8 @@ class Finding:
     @property
     def details(self) -> str:
         """The operation, the reason and the fix, for a format with its own frame."""
-        reason = ": ".join(filter(None, [self.operation, self.reason]))
-        return f"{reason}\n{self.fix}".strip()
+        reason = ": ".join(filter(None, [self.operation, join_prose(self.reason)]))
+        return join_prose((reason, self.fix))
 
     def diagnose(self) -> Diagnostic:
         """Return the finding as it is printed."""
@@ -74,13 +82,13 @@ def shorten_path(path: str) -> str:
     return relative_path
 
 
-def describe_by_cause(findings: Iterable[Finding]) -> list[str]:
-    """Return the text of a diagnostic for each cause.
+def diagnose_findings(findings: Iterable[Finding]) -> list[Diagnostic]:
+    """Return findings as they are printed.
 
     The errors come last, where a terminal leaves them in sight.
     """
     in_order = sorted(findings, key=attrgetter("is_error", "path", "line"))
-    return render(finding.diagnose() for finding in in_order)
+    return [finding.diagnose() for finding in in_order]
 
 
 def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:

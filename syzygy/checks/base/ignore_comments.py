@@ -13,7 +13,6 @@ from django.db.migrations import Migration
 from syzygy import conf
 from syzygy.analysis.naming import name_operation
 from syzygy.checks.base.findings import Finding
-from syzygy.utils.diagnostics import as_code
 
 _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
 
@@ -154,4 +153,4 @@ def format_setting(name: str, entries: Mapping[str, str]) -> str:
     """
     operator = "|=" if conf.get(name) else "="
     lines = [f'    "{key}": {code},' for key, code in entries.items()]
-    return as_code("\n".join([f"{name} {operator} {{", *lines, "}"]))
+    return "\n".join([f"{name} {operator} {{", *lines, "}"])

@@ -92,7 +92,7 @@ def report_gaps(
         if addition.migration in migrations:
             finding = Finding(
                 reason=replacement.describe_gap(),
-                fix="\n".join(_offer_choices(schedule, replacement)),
+                fix=tuple(_offer_choices(schedule, replacement)),
                 is_error=_needs_decision(schedule, replacement),
                 code=CONSTRAINT_GAP,
             )

@@ -58,20 +58,28 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import is_ignored
 from syzygy.checks.base.operation import LintedOperation, get_subjects
 from syzygy.database.backends.base import Backend
+from syzygy.diagnostics import Diagnostic, Level, Paragraph, Prose
 from syzygy.operations import Backfill
 from syzygy.stages.recipes import CHOOSE_RECIPE, EXPLAIN
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 from syzygy.utils.provenance import get_package
 
 SAFE_WAYS_TO_MOVE = (
-    "Move the values with a recipe, which says what your code must do:\n"
-    "  - In one rollout with ConvertFields, if SQL can compute each field from the "
-    f'other, and neither is a relation: "{EXPLAIN} move".\n'
-    f'  - In any other case: "{EXPLAIN} move-in-three-releases".\n'
+    Paragraph(
+        "Move the values with a recipe, which says what your code must do:",
+        items=(
+            "In one rollout with ConvertFields, if SQL can compute each field from the "
+            f'other, and neither is a relation: "{EXPLAIN} move".',
+            f'In any other case: "{EXPLAIN} move-in-three-releases".',
+        ),
+    ),
     'To lose nothing, you can also stop the old release, and run "migrate" before you '
-    "start the new release. A later drop alone doesn't help."
+    "start the new release. A later drop alone doesn't help.",
+)
+_NO_STAGE_FITS = (
+    "A copy before the rollout misses what the old release writes later. A copy after "
+    "the rollout overwrites what the new release has written."
 )
 
 
@@ -87,28 +95,26 @@ def report_copies(
                 " Even with downtime, the drop would come first, so make it depend on "
                 "the copy."
             )
-        reason += (
-            "\nA copy before the rollout misses what the old release writes later. A "
-            "copy after the rollout overwrites what the new release has written."
-        )
         fix = advise_on_copies(pairs)
-        yield pair.drop, Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
+        yield (
+            pair.drop,
+            Finding((reason, _NO_STAGE_FITS), fix, is_error=True, code=COPY_THEN_DROP),
+        )
 
 
-def advise_on_copies(pairs: Sequence[CopyAndDrop]) -> str:
+def advise_on_copies(pairs: Sequence[CopyAndDrop]) -> Prose:
     """Return the ways to move values, and how to accept a loss, once for all pairs."""
     copying, dropped = "the data migration", "the dropped data"
     if len(pairs) == 1:
         [pair] = pairs
         copying = str(pair.copy.migration)
         dropped = format_names(map(str, [*pair.mentioned, *pair.possible]))
-    return (
-        f"{SAFE_WAYS_TO_MOVE}\n"
+    return SAFE_WAYS_TO_MOVE, Paragraph(
         f"If {copying} doesn't copy {dropped}, or if no client changes {dropped} "
         "during the rollout, you can ignore this error. Run any copy before the "
         "rollout. If a client does change the copied data, that write is lost. To "
-        "accept that, add this comment above the operation:\n"
-        f"  # syzygy: ignore[{COPY_THEN_DROP}]"
+        "accept that, add this comment above the operation:",
+        code=f"# syzygy: ignore[{COPY_THEN_DROP}]",
     )
 
 
@@ -141,9 +147,9 @@ def diagnose_possible_copies(
             f"dropped, writes during the rollout are lost."
         )
         advice = (
-            f"If it copies those values, don't deploy it as it is. {CHOOSE_RECIPE}\n"
+            f"If it copies those values, don't deploy it as it is. {CHOOSE_RECIPE}",
             f'If it doesn\'t, add "# syzygy: ignore[{COPY_THEN_DROP}]" above its '
-            "operation, or list that code in MIGRATION_IGNORED_CHECKS."
+            "operation, or list that code in MIGRATION_IGNORED_CHECKS.",
         )
         yield Diagnostic(
             Level.WARNING, code=COPY_THEN_DROP, reason=reason, advice=advice

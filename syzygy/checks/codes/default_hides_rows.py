@@ -79,10 +79,12 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
                     "can miss them."
                 ),
                 fix=(
-                    f"Remove the db_default of {name} from this operation and from the "
-                    "model, and add it in a later release.\n"
-                    "To make that release wait for this one, begin it with a "
-                    f'RequiredStop: see "{EXPLAIN} required-stops".'
+                    (
+                        f"Remove the db_default of {name} from this operation and from "
+                        "the model, and add it in a later release.",
+                        "To make that release wait for this one, begin it with a "
+                        f'RequiredStop: see "{EXPLAIN} required-stops".',
+                    )
                 ),
                 is_error=True,
             )

@@ -26,6 +26,7 @@ from syzygy.analysis.graph import MigrationKey
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.git import ChangedFile, find_changed
 from syzygy.checks.base.ignore_comments import add_locations
+from syzygy.diagnostics import Paragraph
 
 FINDING_CODE = "edited-migration"
 
@@ -81,12 +82,8 @@ def _report_edits(
     differences = list(_describe_differences(old_outline, new_outline))
     if not differences:
         return []
-    lines = [
-        "Its operations were edited:",
-        *differences,
-    ]
     finding = Finding(
-        reason="\n".join(lines),
+        reason=Paragraph("Its operations were edited:", code="\n".join(differences)),
         fix="Restore the migration, and make the change in a new one.",
         code=FINDING_CODE,
     )
@@ -223,9 +220,9 @@ def _describe_differences(
             first_difference = _find_first_difference(old_source, new_source)
             start = max(first_difference - EXCERPT_CONTEXT, 0)
             if old_source:
-                yield f"  -  {_excerpt(old_source, start)}"
+                yield f"-  {_excerpt(old_source, start)}"
             if new_source:
-                yield f"  +  {_excerpt(new_source, start)}"
+                yield f"+  {_excerpt(new_source, start)}"
 
 
 def _find_first_difference(old_source: str, new_source: str) -> int:

@@ -34,5 +34,5 @@ def report_empty_backfills(
 ) -> Iterator[Finding]:
     """Yield an error for each ``Backfill`` that can select no row."""
     for error in find_empty_backfills(graph, [judged.key for judged in rollout]):
-        finding = Finding(error.reason, error.fix, is_error=True, code=EMPTY_BACKFILL)
+        finding = Finding.of(error.diagnostic)
         yield from add_locations([finding], error.migration, may_ignore=False)

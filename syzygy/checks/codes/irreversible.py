@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
+from syzygy.diagnostics import Paragraph
 
 
 def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
@@ -32,8 +33,8 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
         return
     yield Finding(
         reason="The operation has no reverse, so Django can't revert its migration.",
-        fix=(
-            "Give the operation a reverse. If there is nothing to revert, add:\n"
-            f"  {argument}"
+        fix=Paragraph(
+            "Give the operation a reverse. If there is nothing to revert, add:",
+            code=argument,
         ),
     )

@@ -60,6 +60,7 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.database.backends.postgresql import predictions
 from syzygy.database.backends.statements import Obstacle, Statement
+from syzygy.diagnostics import Prose
 from syzygy.migrate.online.obstacles import (
     ACCEPT_LOCK,
     LOCK_IS_ACCEPTED,
@@ -96,7 +97,7 @@ def check_long_lock(subject: LintedOperation) -> Iterator[Finding]:
         )
 
 
-def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[str]:
+def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[Prose]:
     """Yield the reasons of findings, with one for all tables that share an obstacle."""
     tables_by_cause = defaultdict(list)
     for finding in findings:
@@ -109,14 +110,16 @@ def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[str]:
         yield _describe_lock(tables, obstacle, runs_python=runs_python)
 
 
-def _describe_lock(tables: list[str], obstacle: Obstacle, *, runs_python: bool) -> str:
+def _describe_lock(
+    tables: list[str], obstacle: Obstacle, *, runs_python: bool
+) -> Prose:
     condition = "it is large" if len(set(tables)) == 1 else "they are large"
     if runs_python:
         condition = "the code is slow"
     names = format_names(tables)
     reason = f"This can lock {names} for a long time if {condition}: {obstacle.cause}."
     if obstacle.depends_on:
-        reason += f"\nThat depends on {obstacle.depends_on}."
+        return reason, f"That depends on {obstacle.depends_on}."
     return reason
 
 

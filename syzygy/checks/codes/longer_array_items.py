@@ -36,8 +36,11 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
             yield Finding(
                 reason="The old release truncates longer items when it saves a row.",
                 fix=(
-                    "In the release that has this migration, keep writing items that "
-                    "fit the old size. Use the new size only in a later release.\n"
-                    f"{KEEP_RELEASES_APART}"
+                    (
+                        "In the release that has this migration, keep writing items "
+                        "that fit the old size. Use the new size only in a later "
+                        "release.",
+                        KEEP_RELEASES_APART,
+                    )
                 ),
             )

@@ -28,14 +28,14 @@ from syzygy.checks.base.ignore_comments import format_ignoring, is_ignored
 from syzygy.database.backends import errors
 from syzygy.database.rows.conversion_trials import Loss, find_losses
 from syzygy.database.rows.conversions import Conversion
-from syzygy.utils.diagnostics import make_refusal
+from syzygy.diagnostics import Paragraph, make_refusal
 from syzygy.utils.output import pluralize
 
 LOSSY_CONVERSION = "lossy-conversion"
 _FIX = (
-    "Correct the expressions or the rows.\n"
+    "Correct the expressions or the rows.",
     'If these values may be lost, add the comment "# syzygy: '
-    f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.'
+    f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.',
 )
 # The characters of a long value that are shown on each side of the first difference.
 _CONTEXT = 40
@@ -53,7 +53,7 @@ def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Fin
         reason = errors.get_reason(error)
         reasons = [f"A row of {table} can't be converted and restored: {reason}"]
     if reasons:
-        yield Finding("\n".join(reasons), _FIX, is_error=True, code=LOSSY_CONVERSION)
+        yield Finding(tuple(reasons), _FIX, is_error=True, code=LOSSY_CONVERSION)
 
 
 def refuse_losses(conversion: Conversion, migration: Migration, position: int) -> None:
@@ -67,11 +67,11 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
         operation = name_operation(migration.operations[position])
         located = replace(finding, migration=str(migration), operation=operation)
         if conf.is_third_party(migration.app_label):
-            fix = (
-                "Correct the rows.\nIf these values may be lost, add to the settings:\n"
-                f"{format_ignoring(LOSSY_CONVERSION, [migration])}"
+            ignoring = Paragraph(
+                "If these values may be lost, add to the settings:",
+                code=format_ignoring(LOSSY_CONVERSION, [migration]),
             )
-            located = replace(located, fix=fix)
+            located = replace(located, fix=("Correct the rows.", ignoring))
         raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 

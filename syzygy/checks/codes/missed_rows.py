@@ -43,7 +43,8 @@ from syzygy.checks.base.operation import LintedOperation, get_subjects
 from syzygy.constants import Stage
 from syzygy.database.backends.errors import Declined
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, Rollout
-from syzygy.database.rows.violations import describe_count
+from syzygy.database.rows.violations import NotCounted, try_to_count
+from syzygy.diagnostics import Diagnostic, Level, Paragraph, Prose
 from syzygy.migrate.planning.ownership import find_ownership
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.steps.resume.interrupted import find_point
@@ -53,7 +54,6 @@ from syzygy.stages.classifier import judge_migrations
 from syzygy.stages.data_migrations.mentions import Mentions, Models, read_mentions
 from syzygy.stages.drops import Drop
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import name_shell, pluralize
 
 MISSED_ROWS = "missed-rows"
@@ -159,36 +159,38 @@ def _count_rows(
     if has_key:
         query += f" AND {backend.quote(filled.serial_column)} > {entry.highest_key}"
 
-    count = describe_count(query, planner.connection)
+    count = try_to_count(query, planner.connection)
     subject = filled.data_migration
-    if count is None:
+    if count == 0:
         return
-    if not count.isdecimal():
+    if isinstance(count, NotCounted):
         headline = (
             f"The rows that {subject.migration} may have missed are {count}. "
             f"This query finds them: {query}"
         )
         yield Diagnostic(Level.NOTE, headline, code=MISSED_ROWS)
         return
-    rows = pluralize(int(count), "row")
+    rows = pluralize(count, "row")
     if has_key:
         rows += " inserted since this data migration began"
         others = "the new release has"
     else:
         others = "the data migration or the new release has"
     reason = (
-        f"{filled.name} has its temporary default in {rows}. "
-        f"This query finds them in {name_shell(planner.connection.alias)}:\n"
-        f"{as_code(planner.journal.format_sql([query]))}\n"
+        Paragraph(
+            f"{filled.name} has its temporary default in {rows}. "
+            f"This query finds them in {name_shell(planner.connection.alias)}:",
+            code=planner.journal.format_sql([query]),
+        ),
         "The old release inserts rows with this default. Syzygy can't tell those from "
-        f"rows in which {others} stored the same value on purpose."
+        f"rows in which {others} stored the same value on purpose.",
     )
     finding = Finding(reason, _advise(subject), code=MISSED_ROWS)
     for located in add_locations([finding], subject.migration, subject.position):
         yield located.diagnose()
 
 
-def _advise(subject: LintedOperation) -> str:
+def _advise(subject: LintedOperation) -> Prose:
     migration = subject.migration
     if conf.is_third_party(migration.app_label):
         place = "to MIGRATION_IGNORED_CHECKS"
@@ -199,8 +201,10 @@ def _advise(subject: LintedOperation) -> str:
     return (
         "Check these rows, and update those in which the default is wrong. Don't run "
         "the data migration again, which may overwrite what the new release has "
-        "written.\n"
-        f"If the default is right for all new rows, add this {place}:\n{as_code(code)}"
+        "written.",
+        Paragraph(
+            f"If the default is right for all new rows, add this {place}:", code=code
+        ),
     )
 
 

@@ -26,9 +26,9 @@ from django.db.models import PROTECT, Field
 from syzygy.analysis import fields
 from syzygy.analysis.states import ModelKey
 from syzygy.checks.base.ignore_comments import is_ignored
+from syzygy.diagnostics import Diagnostic, Level
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 NEW_FOREIGN_KEY = "new-foreign-key"

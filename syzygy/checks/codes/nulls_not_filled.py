@@ -27,6 +27,7 @@ from syzygy.analysis.operation_info import FieldOrModel
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.constants import Stage
+from syzygy.diagnostics import Paragraph, Prose
 from syzygy.stages.recipes import EXPLAIN
 from syzygy.stages.rules.verdicts import Trait
 
@@ -57,12 +58,14 @@ def get_alteration_without_backfill(subject: LintedOperation) -> AlterField | No
     return subject.operation
 
 
-def suggest_backfill(operation: AlterField, goal: str) -> str:
+def suggest_backfill(operation: AlterField, goal: str) -> Prose:
     """Return the advice to precede an operation with a ``Backfill``."""
-    return (
+    backfill = Paragraph(
         f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
-        "syzygy.operations:\n"
-        f'  Backfill("{operation.model_name}", "{operation.name}", value=...)\n'
+        "syzygy.operations:",
+        code=f'Backfill("{operation.model_name}", "{operation.name}", value=...)',
+    )
+    return backfill, (
         f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '
         'other fields, see "--explain derive".'
     )

@@ -47,6 +47,7 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.constants import Stage
+from syzygy.diagnostics import Prose
 from syzygy.stages.data_migrations.mentions import Models
 from syzygy.stages.recipes import IMPORT_STAGE, KEEP_RELEASES_APART
 
@@ -57,7 +58,8 @@ _DROP_CONSTRAINT = (
 )
 _DROP_EARLIER = (
     "Move the operation that drops the constraint to an earlier migration with stage = "
-    f"Stage.PRE_DEPLOY.\n{IMPORT_STAGE}"
+    "Stage.PRE_DEPLOY.",
+    IMPORT_STAGE,
 )
 
 
@@ -76,9 +78,11 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
                     "release follows the key of such a row, it gets DoesNotExist."
                 ),
                 fix=(
-                    "If the old release reads the key, first deploy a release that "
-                    "writes the key but doesn't read it.\n"
-                    f"{KEEP_RELEASES_APART}"
+                    (
+                        "If the old release reads the key, first deploy a release that "
+                        "writes the key but doesn't read it.",
+                        KEEP_RELEASES_APART,
+                    )
                 ),
             )
 
@@ -96,7 +100,7 @@ def report_forgotten_keys(
             continue
         migration = subject.migration
         if conf.is_third_party(migration.app_label):
-            fix = ""
+            fix: Prose = ""
         elif lacks_foreign_key(use, rollout.subjects):
             fix = _DROP_EARLIER
         else:

@@ -50,9 +50,11 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
         )
     yield Finding(
         reason=(
-            f"{permissions}\n"
-            "The old release can't follow generic relations to the model, and those "
-            "that it creates during the rollout stay broken for good."
+            (
+                permissions,
+                "The old release can't follow generic relations to the model, and "
+                "those that it creates during the rollout stay broken for good.",
+            )
         ),
         fix=(
             "If you use the model's permissions or generic relations, keep the class "

@@ -27,6 +27,7 @@ from syzygy.checks.codes.nulls_not_filled import (
     get_alteration_without_backfill,
     suggest_backfill,
 )
+from syzygy.diagnostics import Prose
 
 # The names of functions and modules that generate random values.
 _RANDOM = re.compile(
@@ -43,7 +44,7 @@ def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
     columns = subject.altered_columns
     if alteration and any(each.old.null and not each.new.null for each in columns):
         field = alteration.field
-        fix = suggest_backfill(alteration, goal="Give each row its own value")
+        fix: Prose = suggest_backfill(alteration, goal="Give each row its own value")
     elif isinstance(operation, AddField) and subject.has_effect:
         field = operation.field
         fix = (

@@ -59,6 +59,7 @@ from syzygy.analysis.states import ModelKey
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.constants import Stage
+from syzygy.diagnostics import Paragraph
 from syzygy.stages.recipes import EXPLAIN
 from syzygy.utils import internals
 
@@ -80,16 +81,20 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
         exception = "the table has at most one such row"
         if constraint.terms:
             exception = "its condition selects at most one of these rows"
+        steps = (
+            f"Give {name} null=True and no default in its AddField.",
+            Paragraph(
+                "Fill it in the next migration, with atomic = False. Import Backfill "
+                "from syzygy.operations:",
+                code=f'Backfill("{model_name}", "{name}", from_row=...)',
+            ),
+            f"In a third migration, give {name} its final options with an AlterField, "
+            "and add the constraint.",
+        )
         fix = (
-            "Give each row its own value:\n"
-            f"  1. Give {name} null=True and no default in its AddField.\n"
-            "  2. Fill it in the next migration, with atomic = False. Import Backfill "
-            "from syzygy.operations:\n"
-            f'       Backfill("{model_name}", "{name}", from_row=...)\n'
-            f"  3. In a third migration, give {name} its final options with an "
-            "AlterField, and add the constraint.\n"
-            f'"{EXPLAIN} initialize" says what your code must do.\n'
-            f'If {exception}, add "# syzygy: ignore[shared-key]".'
+            Paragraph("Give each row its own value:", steps=steps),
+            f'"{EXPLAIN} initialize" says what your code must do.',
+            f'If {exception}, add "# syzygy: ignore[shared-key]".',
         )
         yield Finding(reason, fix, is_error=True)
 

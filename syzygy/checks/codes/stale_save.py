@@ -69,9 +69,9 @@ def check_stale_save(subject: LintedOperation) -> Iterator[Finding]:
         )
         fix = (
             "Use update() with F(), load the rows with select_for_update() in a "
-            "transaction, or use Backfill for a single field.\n"
+            "transaction, or use Backfill for a single field.",
             "save(update_fields=...) isn't enough if you compute a field's new value "
-            "from its old value."
+            "from its old value.",
         )
         yield Finding(reason, fix)
 

@@ -35,10 +35,11 @@ from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.records import Status
 from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Diagnostic, Paragraph, Prose
+from syzygy.diagnostics.parts import join_prose
 from syzygy.stages.advice.required_stops import has_stop
 from syzygy.stages.rules.verdicts import FALLBACK
 from syzygy.stages.schedule import Schedule, add_dependencies
-from syzygy.utils.diagnostics import Diagnostic
 from syzygy.utils.output import format_database_options, format_names, is_verbose
 
 THIRD_PARTY = "third-party"
@@ -56,8 +57,8 @@ def report_third_party(
         migration = judged.migration
         if not conf.is_third_party(migration.app_label):
             continue
-        reasons = []
-        advice = [_UPGRADE_IN_WINDOW]
+        reasons: list[Prose] = []
+        advice: list[Prose] = [_UPGRADE_IN_WINDOW]
         for risk in risks:
             if risk.location == str(migration):
                 reasons.append(_summarize(risk))
@@ -65,16 +66,17 @@ def report_third_party(
         problems = [each for each in schedule.problems if each.migration == migration]
         if problems:
             reasons.append('"migrate --pre-deploy" refuses it.')
-            reasons += [problem.error.reason for problem in problems]
+            reasons += [problem.error.diagnostic.reason for problem in problems]
         if reasons:
-            fix = "\n".join(filter(None, advice))
-            finding = Finding("\n".join(reasons), fix, bool(problems), code=THIRD_PARTY)
+            finding = Finding(
+                tuple(reasons), tuple(advice), bool(problems), code=THIRD_PARTY
+            )
             yield from add_locations([finding], migration, may_ignore=not problems)
 
 
 def _summarize(risk: Diagnostic) -> str:
     """Return a warning of ``migrate`` as a reason, with the code that ignores it."""
-    text = risk.reason.strip()
+    text = join_prose(risk.reason)
     if risk.operation:
         text = f"{risk.operation}: {text}"
     return f"{text} [{risk.code}]" if risk.code else text
@@ -90,19 +92,20 @@ def report_third_party_copies(
     pairs = find_refused(loader, schedule, connection)
     if not pairs:
         return
-    ways = [
+    fix = (
         _describe_downtime(pairs),
         _describe_override(pairs, schedule),
         _describe_ignoring(pairs, schedule),
-    ]
-    fix = "\n".join(filter(None, ways))
+    )
     pairs_by_drop: dict[Migration, list[CopyAndDrop]] = {}
     for pair in pairs:
         pairs_by_drop.setdefault(pair.drop.migration, []).append(pair)
     for migration, related in pairs_by_drop.items():
-        reason = "What is dropped here may be copied by a data migration (see -v 2)."
+        reason: Prose = (
+            "What is dropped here may be copied by a data migration (see -v 2)."
+        )
         if len(pairs) == 1 or is_verbose():
-            reason = "\n".join(pair.describe() for pair in related)
+            reason = tuple(pair.describe() for pair in related)
         finding = Finding(reason, fix, is_error=True, code=COPY_THEN_DROP)
         yield from add_locations([finding], migration, may_ignore=False)
 
@@ -169,22 +172,22 @@ def _may_lose_data(pair: CopyAndDrop, schedule: Schedule) -> bool:
     return _keeps_accepting_writes(drop, schedule) or not _is_running(copy, schedule)
 
 
-def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> str:
+def _describe_downtime(pairs: Sequence[CopyAndDrop]) -> Prose:
     # Without a dependency, a plain "migrate" would run these copies after their drops.
     late_copies = [pair.copy for pair in pairs if pair.is_drop_first]
     # In another order, a command would revert what the previous one has applied.
     late_copies.sort(key=lambda copy: len(copy.earlier))
     keys = dict.fromkeys(copy.judged.key for copy in late_copies)
     options = format_database_options(pairs[0].drop.backend.connection.alias)
-    commands = [f"  migrate {app_label} {name}{options}" for app_label, name in keys]
+    commands = [f"migrate {app_label} {name}{options}" for app_label, name in keys]
     advice = (
         "To lose nothing, accept downtime. Stop the old release, run this without "
         "--pre-deploy, and start the new release:"
     )
-    return "\n".join([advice, *commands, f"  migrate{options}"])
+    return Paragraph(advice, code="\n".join([*commands, f"migrate{options}"]))
 
 
-def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
+def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Prose:
     """Return "" if the override would cost more than failing requests."""
     if any(pair.is_drop_first or _only_leaves_state(pair.drop) for pair in pairs):
         return ""
@@ -201,22 +204,21 @@ def _describe_override(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
     stages = {str(judged.migration): "Stage.PRE_DEPLOY" for judged in advanced}
     failure = describe_failing_release(advanced, Stage.PRE_DEPLOY)
     setting = format_setting("MIGRATION_STAGES_OVERRIDE", stages)
-    return (
+    return Paragraph(
         f"You can drop the data before the rollout instead, as Django does. {failure} "
         "What the old release writes between a copy and its drop, while the command "
-        "runs, is lost. To accept that, add to the settings:\n"
-        "  from syzygy import Stage\n"
-        f"{setting}"
+        "runs, is lost. To accept that, add to the settings:",
+        code=f"from syzygy import Stage\n{setting}",
     )
 
 
-def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
+def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> Prose:
     setting = format_ignoring(COPY_THEN_DROP, [pair.drop.migration for pair in pairs])
     if any(_misses_source(pair, schedule) for pair in pairs):
-        return (
+        return Paragraph(
             "A real copy would run after its drop, and all its data would be lost. "
-            "Only if nothing is copied, add to the settings:\n"
-            f"{setting}"
+            "Only if nothing is copied, add to the settings:",
+            code=setting,
         )
     price = "What clients write to the copied data during the rollout is lost."
     breaking = [
@@ -227,11 +229,11 @@ def _describe_ignoring(pairs: Sequence[CopyAndDrop], schedule: Schedule) -> str:
     ]
     if breaking:
         price += f" Requests may still fail because of {format_names(breaking)}."
-    return (
+    return Paragraph(
         "If the data migration doesn't copy the dropped data, or if no client changes "
         "that data during the rollout, you can ignore the error. "
-        f"{price} To accept that, add to the settings:\n"
-        f"{setting}"
+        f"{price} To accept that, add to the settings:",
+        code=setting,
     )
 
 

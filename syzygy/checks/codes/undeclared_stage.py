@@ -32,20 +32,26 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import is_ignored
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.constants import Stage
+from syzygy.diagnostics import Paragraph
 from syzygy.stages.data_migrations.mentions import read_mentions
 from syzygy.stages.recipes import CHOOSE_RECIPE, IMPORT_STAGE
 from syzygy.stages.rules.verdicts import AMBIGUOUS, OPAQUE, PREPARE, UNKNOWN
 
 UNDECLARED_STAGE = "undeclared-stage"
 _CHOOSE_BY_PURPOSE = (
-    "What does the data migration do?\n"
-    "  - It copies, fills or rewrites rows that clients write. Then no stage is "
-    "enough: after the rollout, it can overwrite the new release's values. "
-    f"{CHOOSE_RECIPE}\n"
-    "  - It creates fixed rows, or a view. Add to its class: stage = Stage.PRE_DEPLOY\n"
-    "  - It drops something, or prepares rows for a constraint. Add to its class: "
-    "stage = Stage.POST_DEPLOY\n"
-    f"{IMPORT_STAGE}"
+    Paragraph(
+        "What does the data migration do?",
+        items=(
+            "It copies, fills or rewrites rows that clients write. Then no stage is "
+            "enough: after the rollout, it can overwrite the new release's values. "
+            f"{CHOOSE_RECIPE}",
+            "It creates fixed rows, or a view. Add to its class: "
+            "stage = Stage.PRE_DEPLOY",
+            "It drops something, or prepares rows for a constraint. Add to its class: "
+            "stage = Stage.POST_DEPLOY",
+        ),
+    ),
+    IMPORT_STAGE,
 )
 CONSEQUENCES = {
     Stage.PRE_DEPLOY: (

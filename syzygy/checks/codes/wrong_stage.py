@@ -23,6 +23,7 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.checks.codes import constraint_gap
 from syzygy.constants import Stage
+from syzygy.diagnostics import Prose
 from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.verdicts import DECLARED, OPAQUE, UNIQUE_BY_SQL, Trait
 
@@ -106,6 +107,6 @@ def _check_pre_deploy_sql(subject: LintedOperation) -> Iterator[Finding]:
         )
 
 
-def _suggest_stage(stage: Stage) -> str:
+def _suggest_stage(stage: Stage) -> Prose:
     declaration = f"stage = Stage.{stage.name}"
-    return f"Move the operation to a migration with {declaration}.\n{IMPORT_STAGE}"
+    return f"Move the operation to a migration with {declaration}.", IMPORT_STAGE

@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 
 from syzygy.checks.codes.missed_rows import diagnose_missed_rows
+from syzygy.diagnostics import Diagnostic
 from syzygy.migrate.executor import Checks
-from syzygy.utils.diagnostics import Diagnostic
 
 
 class PostDeployChecks(Checks):

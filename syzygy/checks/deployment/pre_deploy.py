@@ -14,27 +14,27 @@ from django.core.management import CommandError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 
-from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.findings import Finding, diagnose_findings, group_by_migration
 from syzygy.checks.codes.lossy_conversion import refuse_losses
 from syzygy.checks.codes.missed_rows import KeyRecorder
 from syzygy.checks.codes.new_foreign_key import diagnose_failing_deletions
 from syzygy.checks.rollout.accepting import (
-    describe_offers,
+    diagnose_offers,
     find_acceptances,
     find_stage_offers,
 )
 from syzygy.checks.rollout.examination import RolloutFindings, examine
-from syzygy.checks.rollout.stage_problems import describe_errors
+from syzygy.diagnostics import DiagnosedError, Diagnostic, Level
 from syzygy.exceptions import StageError
 from syzygy.migrate.executor import Checks
 from syzygy.migrate.planning.guards import refusals
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.planning.request import Request
 from syzygy.migrate.preview.dry_run import make_plan
-from syzygy.migrate.preview.long_locks import describe_refused_locks
+from syzygy.migrate.preview.long_locks import diagnose_refused_locks
 from syzygy.migrate.steps.step import Step
 from syzygy.utils import memo
-from syzygy.utils.diagnostics import Diagnostic, Level
+from syzygy.utils.error_messages import diagnose_error
 
 
 def make_planner(
@@ -108,11 +108,11 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         )
 
 
-def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
-    """Return why ``migrate --pre-deploy`` would refuse to migrate, if it would.
+def find_refusal(connection: BaseDatabaseWrapper) -> list[Finding] | Exception:
+    """Return the errors for which ``migrate --pre-deploy`` would refuse to migrate.
 
-    The refusal of a guard is one finding, without a code or a location. This makes the
-    plan, and runs no step. So it doesn't try to convert any row.
+    If only a guard would refuse it, return the guard's error. This makes the plan, and
+    runs no step. So it doesn't try to convert any row.
     """
     planner = make_planner(connection, Request())
     try:
@@ -122,7 +122,7 @@ def find_refusals(connection: BaseDatabaseWrapper) -> list[Finding]:
         if planner.database.is_in_use:
             make_plan(planner)
     except (CommandError, InconsistentMigrationHistory, StageError) as error:
-        return _find_all_errors(planner) or [Finding(str(error), "", is_error=True)]
+        return _find_all_errors(planner) or error
     return []
 
 
@@ -143,29 +143,30 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     errors = _find_all_errors(planner)
     if not errors:
         return
-    paragraphs = [describe_errors(errors), *_preview_refusals(planner)]
+    diagnostics = [*diagnose_findings(errors), *_preview_refusals(planner)]
     rollout = planner.loader, planner.schedule, planner.connection
     stage_offers = find_stage_offers(*rollout)
-    paragraphs += describe_offers(stage_offers, find_acceptances(*rollout))
-    paragraphs.append("Nothing was applied.")
-    refusal = CommandError("\n\n".join(paragraphs))
+    diagnostics += diagnose_offers(stage_offers, find_acceptances(*rollout))
+    names = list(group_by_migration(errors))
+    summary = f"{names[0]} is refused."
+    if len(names) > 1:
+        summary = f"{len(names)} migrations are refused."
+    refusal = DiagnosedError(summary, diagnostics, "Nothing was applied.")
     refusals.note_forgotten_migrate(refusal, planner.journal, planner.selection)
     raise refusal from None
 
 
-def _preview_refusals(planner: PreDeployPlanner) -> Iterator[str]:
+def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     """Yield the problems that only the steps of a refused schedule show."""
     try:
         plan = make_plan(planner).steps
     except CommandError as error:
-        yield f"{Level.ERROR}: {error}"
+        yield from diagnose_error(error)
     except Exception as error:  # noqa: BLE001 - the known problems matter more
         reason = f"{type(error).__name__}: {error}"
-        yield str(
-            Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason)
-        )
+        yield (Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason))
     else:
         # The remedy for a lock may be another split. The new files will show that.
         mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
-        yield from describe_refused_locks(steps)
+        yield from diagnose_refused_locks(steps)

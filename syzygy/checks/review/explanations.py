@@ -7,7 +7,7 @@ from importlib.resources import files
 
 from django.core.checks.registry import registry
 
-from syzygy.utils.codes import CHECK_CODES
+from syzygy.diagnostics.codes import CHECK_CODES
 
 REHEARSAL = """\
 In the scratch database of ``rehearse``, a query of a release has failed, or ``migrate``

@@ -6,27 +6,27 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from syzygy.checks.base.findings import Finding, describe_by_cause
+from syzygy.checks.base.findings import Finding, diagnose_findings
 from syzygy.checks.codes.new_foreign_key import diagnose_failing_deletions
 from syzygy.checks.review.report import MigrationSummary, Report
-from syzygy.checks.rollout.accepting import describe_offers
-from syzygy.utils.codes import get_headline
-from syzygy.utils.diagnostics import Diagnostic, Level, render
-from syzygy.utils.layout import MAX_WIDTH, wrap
+from syzygy.checks.rollout.accepting import diagnose_offers
+from syzygy.diagnostics import Diagnostic, Layout, Level, render
+from syzygy.diagnostics.codes import get_headline
+from syzygy.diagnostics.layout import MAX_WIDTH, count_diagnostics
 from syzygy.utils.output import pluralize
 
 
-def as_text(report: Report) -> str:
+def as_text(report: Report, layout: Layout) -> str:
     """Return the findings by cause, how to accept the errors, and the totals."""
-    paragraphs = [*render(_get_notes(report)), *describe_by_cause(report.findings)]
-    paragraphs += describe_offers(report.stage_offers, report.acceptances)
+    diagnostics = [*_get_notes(report), *diagnose_findings(report.findings)]
+    diagnostics += diagnose_offers(report.stage_offers, report.acceptances)
     count = len(report.summaries) + len(report.third_party_migrations)
     migrations = pluralize(count, "migration")
-    errors = pluralize(len(describe_by_cause(report.errors)), "error")
-    warnings = pluralize(len(describe_by_cause(report.warnings)), "warning")
+    errors = pluralize(count_diagnostics(diagnostics, Level.ERROR), "error")
+    warnings = pluralize(count_diagnostics(diagnostics, Level.WARNING), "warning")
     totals = f"{migrations} checked. {errors}, {warnings}."
-    ending = "\n".join([*render(_explain_silencing(report.warnings)), totals])
-    return "\n\n".join([*paragraphs, ending])
+    ending = "\n".join([*render(_explain_silencing(report.warnings), layout), totals])
+    return "\n\n".join([*render(diagnostics, layout), ending])
 
 
 def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
@@ -56,7 +56,7 @@ def as_markdown(report: Report) -> str:
         *rows,
         "",
         "```text",
-        wrap(as_text(report), MAX_WIDTH),  # A code block would scroll.
+        as_text(report, Layout(MAX_WIDTH)),  # A code block would scroll.
         "```",
     ]
     return "\n".join(lines)
@@ -94,7 +94,8 @@ def annotate_for_github(
         commands.append(f"::{finding.level} {properties}::{message}")
     for diagnostic in others:
         level = "notice" if diagnostic.level is Level.NOTE else diagnostic.level
-        message = str(diagnostic).removeprefix(f"{diagnostic.level}: ")
+        # GitHub shows the level, so only a label with a code adds anything.
+        [message] = render([diagnostic], has_labels=bool(diagnostic.code))
         commands.append(f"::{level}::{_escape_message(message)}")
     return "\n".join(commands)
 
@@ -122,8 +123,8 @@ def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
     }
 
 
+# The formats beside the text, which ignore the terminal.
 FORMATS: dict[str, Callable[[Report], str]] = {
-    "text": as_text,
     "markdown": as_markdown,
     "github": as_github,
     "gitlab": as_gitlab,

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.rollout.accepting import Acceptance
-from syzygy.utils.diagnostics import Diagnostic
+from syzygy.diagnostics import Diagnostic
 
 
 @dataclass(frozen=True)

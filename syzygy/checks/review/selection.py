@@ -35,6 +35,7 @@ from syzygy.checks.rollout.stage_problems import report_deployed_targets
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Prose
 from syzygy.exceptions import StageError
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.planning.request import Request
@@ -294,7 +295,7 @@ class _Review:
 
 def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the findings of a migration. Those with one remedy become one finding."""
-    groups: dict[tuple[str, str, str], list[Finding]] = defaultdict(list)
+    groups: dict[tuple[str, str, Prose], list[Finding]] = defaultdict(list)
     for finding in findings:
         if finding.code in _ONE_FOR_EACH_FIX:
             groups[finding.code, finding.level, finding.fix].append(finding)
@@ -302,7 +303,7 @@ def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
             yield finding
     for group in groups.values():
         reasons = dict.fromkeys(describe_once_for_all_tables(group))
-        yield replace(group[0], reason="\n".join(reasons))
+        yield replace(group[0], reason=tuple(reasons))
 
 
 def _describe_stage(verdict: Verdict) -> str:

@@ -36,6 +36,7 @@ from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History
 from syzygy.database.rows.violations import find_queries
+from syzygy.diagnostics import Diagnostic, Level, Paragraph, Prose
 from syzygy.stages.classifier import JudgedMigration, JudgedOperation
 from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
 from syzygy.stages.drops import Drop
@@ -43,7 +44,6 @@ from syzygy.stages.ordering.replaced_constraints import CONSTRAINT_GAP
 from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import cut_off, format_database_options, format_names
 
 _STOP_OLD_RELEASE = (
@@ -118,7 +118,7 @@ def _find_risks_of_stage(
         Level.WARNING,
         "A migration that has no safe stage may break a release.",
         location=str(judged.migration),
-        reason=f"{reason}\n{verdict.reason}",
+        reason=(reason, verdict.reason),
     )
     if schedule.is_backward:
         yield from _find_renames(schedule, judged)
@@ -198,10 +198,12 @@ def _find_risks_of_reversal(
             "The rollback may lose what the new release writes.",
             location=str(judged.migration),
             reason=(
-                "This data migration is reverted before the old release starts, while "
-                f"the new release is still running. {reason}\n"
-                "The reverse may delete what the new release reads, and that release's "
-                "later writes aren't copied back."
+                (
+                    "This data migration is reverted before the old release starts, "
+                    f"while the new release is still running. {reason}",
+                    "The reverse may delete what the new release reads, and that "
+                    "release's later writes aren't copied back.",
+                )
             ),
             advice="To avoid both problems, stop the new release first.",
         )
@@ -250,7 +252,7 @@ def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
     return " ".join(sentences)
 
 
-def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> str:
+def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> Prose:
     """Return how to find the rows on which "migrate" would fail."""
     queries = []
     for subject in restrictions:
@@ -260,13 +262,13 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
     if not queries:
         return 'If "migrate" fails on a row, correct that row, and run it again.'
     shown, omitted_count = cut_off(queries)
-    lines = ['Before "migrate", correct these rows:', *map(as_code, shown)]
-    if omitted_count:
-        lines.append(
-            f"There are {omitted_count} more queries (see -v 2). If you repeat "
-            '"migrate --pre-deploy", it prints those that find rows.'
-        )
-    return "\n".join(lines)
+    advice = Paragraph('Before "migrate", correct these rows:', code="\n".join(shown))
+    if not omitted_count:
+        return advice
+    return advice, (
+        f"There are {omitted_count} more queries (see -v 2). If you repeat "
+        '"migrate --pre-deploy", it prints those that find rows.'
+    )
 
 
 def _find_breaks(
@@ -289,7 +291,7 @@ def _find_breaks(
             code=code,
             location=str(migration),
             operation=format_names(operations),
-            reason="\n".join(dict.fromkeys(paragraphs)),  # Without duplicates.
+            reason=tuple(dict.fromkeys(paragraphs)),  # Without duplicates.
         )
 
 

@@ -14,12 +14,12 @@ from syzygy.checks.base.findings import Finding, group_by_migration, shorten_pat
 from syzygy.checks.base.ignore_comments import get_path
 from syzygy.checks.rollout.examination import RolloutFindings, examine
 from syzygy.constants import Stage
+from syzygy.diagnostics import Diagnostic, Level, Paragraph
 from syzygy.stages.advice.required_stops import has_stop
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.recipes import ROWS_ARE_MISSED
 from syzygy.stages.rules.verdicts import DECLARED, NO_EFFECT, Trait, Verdict
 from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
-from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
@@ -258,67 +258,73 @@ def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool
 
 def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
     migration = judged.migration
-    restrictions = [
-        f"- {item.operation.describe()}: {item.verdict.reason}"
+    restrictions = tuple(
+        f"{item.operation.describe()}: {item.verdict.reason}"
         for item in judged.operations
         if item.verdict.stage is Stage.POST_DEPLOY
-    ]
-    lines = [
-        "It is postponed only because the old release may violate what it adds:",
-        *restrictions,
+    )
+    reason = (
+        Paragraph(
+            "It is postponed only because the old release may violate what it adds:",
+            items=restrictions,
+        ),
         "The files don't show whether the old release writes such rows. If it does, "
         "the stage makes these writes fail until that release stops.",
-    ]
+    )
     path = shorten_path(get_path(migration.__module__))
     return Diagnostic(
         Level.NOTE,
         f"One declared stage resolves the conflicts of {count} migrations with "
         f"{migration}.",
         location=str(migration),
-        reason="\n".join(lines),
-        advice="If you have checked that the old release never writes such rows, add "
-        f"to the class in {path}:\n{as_code(_DECLARATION)}",
+        reason=reason,
+        advice=Paragraph(
+            "If you have checked that the old release never writes such rows, add to "
+            f"the class in {path}:",
+            code=_DECLARATION,
+        ),
     )
 
 
-def describe_offers(
+def diagnose_offers(
     stage_offers: Sequence[Diagnostic], acceptances: Sequence[Acceptance]
-) -> Iterator[str]:
-    """Yield the text of each offer. Leave out acceptances that add nothing."""
-    yield from map(str, stage_offers)
+) -> Iterator[Diagnostic]:
+    """Yield a note for each offer. Leave out acceptances that add nothing."""
+    yield from stage_offers
     offered = {offer.location for offer in stage_offers}
     if any(each.codes or each.migration not in offered for each in acceptances):
-        yield str(_offer_acceptances(acceptances))
+        yield _offer_acceptances(acceptances)
 
 
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
     """Return what a project gives up if it accepts errors, and then what to write."""
     edits = [
-        _describe_edit(each) for each in acceptances if each.codes or each.needs_stage
+        (f"the class in {shorten_path(each.path)}", _write_edit(each))
+        for each in acceptances
+        if each.codes or each.needs_stage
     ]
-    overrides = [
+    overrides = "\n".join(
         f'"{each.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
         for each in acceptances
         if each.needs_override
-    ]
+    )
     if overrides:
-        code = as_code("\n".join(overrides))
-        edits.append(f"MIGRATION_STAGES_OVERRIDE, in the settings:\n{code}")
-    lines = [
-        *_describe_risks(acceptances),
-        f"To accept these risks, add to {edits[0]}",
-        *(f"And to {edit}" for edit in edits[1:]),
-    ]
+        edits.append(("MIGRATION_STAGES_OVERRIDE, in the settings", overrides))
+    reason = [Paragraph(items=tuple(_describe_risks(acceptances)))]
+    for number, (place, code) in enumerate(edits):
+        beginning = "And to" if number else "To accept these risks, add to"
+        reason.append(Paragraph(f"{beginning} {place}:", code=code))
     headline = "You can deploy without a fix, at this price:"
-    return Diagnostic(Level.NOTE, headline, reason="\n".join(lines))
+    return Diagnostic(Level.NOTE, headline, reason=tuple(reason))
 
 
-def _describe_edit(acceptance: Acceptance) -> str:
-    lines = [f"the class in {shorten_path(acceptance.path)}:"]
+def _write_edit(acceptance: Acceptance) -> str:
+    """Return the lines for the class of a migration."""
+    lines = []
     if acceptance.codes:
-        lines.append(f"  # syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
+        lines.append(f"# syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
     if acceptance.needs_stage:
-        lines.append(as_code(_DECLARATION))
+        lines.append(_DECLARATION)
     return "\n".join(lines)
 
 
@@ -333,6 +339,6 @@ def _describe_risks(acceptances: Sequence[Acceptance]) -> Iterator[str]:
     for risk, names in concerned.items():
         listing = ", ".join(dict.fromkeys(names))  # Without duplicates.
         if listing:
-            yield f"- {risk.removesuffix('.')} ({listing})."
+            yield f"{risk.removesuffix('.')} ({listing})."
         else:
-            yield f"- {risk}"
+            yield risk

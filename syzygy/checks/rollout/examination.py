@@ -31,9 +31,9 @@ from syzygy.checks.rollout.linter import is_overruled, lint, select_own
 from syzygy.checks.rollout.stage_problems import report_kept_fields, report_problems
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History
+from syzygy.diagnostics import Diagnostic
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic
 
 
 @dataclass(frozen=True)

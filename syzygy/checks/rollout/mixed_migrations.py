@@ -3,6 +3,7 @@
 from syzygy.analysis.naming import name_operation
 from syzygy.analysis.operation_info import is_schema_only
 from syzygy.constants import Stage
+from syzygy.diagnostics import Paragraph, Prose
 from syzygy.stages.advice.existing_files import with_installed_case
 from syzygy.stages.advice.separate_files import describe_files, separate
 from syzygy.stages.classifier import (
@@ -21,15 +22,15 @@ _GENERATE_AGAIN = (
 )
 
 
-def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> str:
+def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> Prose:
     """Return the fix for a migration of the project for which no stage is safe."""
     is_mixed = refusal.position is None and Trait.MIXED in refusal.verdict.traits
     if is_mixed and not judged.migration.replaces:
         return with_installed_case(_advise_on_split(judged), judged.migration.app_label)
-    return refusal.verdict.fix
+    return refusal.verdict.advice
 
 
-def _advise_on_split(judged: JudgedMigration) -> str:
+def _advise_on_split(judged: JudgedMigration) -> Prose:
     """Return how to split a migration, or why no split works."""
     migration = judged.migration
     operations = judged.operations
@@ -46,7 +47,7 @@ def _advise_on_split(judged: JudgedMigration) -> str:
         *separate(migration, first_part, Stage.PRE_DEPLOY),
         *separate(migration, second_part, Stage.POST_DEPLOY),
     ]
-    advice = describe_files(migration, files)
+    advice: list[Prose] = [describe_files(migration, files)]
     for replacement in judged.replacements:
         removal, addition = replacement.removal, replacement.addition
         if removal.migration is not migration or not replacement.is_in_one_file:
@@ -59,13 +60,13 @@ def _advise_on_split(judged: JudgedMigration) -> str:
                 "Replace the constraint in a migration of its own."
             )
         if removal.position in second_part and not replacement.is_equal:
-            advice += (
-                f"\nThe old {replacement.old} holds until after the rollout, "
+            advice.append(
+                f"The old {replacement.old} holds until after the rollout, "
                 "so the new release may get an IntegrityError."
             )
     if is_schema_only(migration):
-        advice += f"\n{_GENERATE_AGAIN}"
-    return f"{advice}\n{IMPORT_STAGE}"
+        advice.append(_GENERATE_AGAIN)
+    return *advice, IMPORT_STAGE
 
 
 def _is_data_migration(item: JudgedOperation) -> bool:
@@ -73,25 +74,23 @@ def _is_data_migration(item: JudgedOperation) -> bool:
     return item.verdict.code in {OPAQUE.code, PREPARE.code, UNKNOWN.code}
 
 
-def _describe_stages(operations: list[JudgedOperation]) -> str:
+def _describe_stages(operations: list[JudgedOperation]) -> Prose:
     """Return the stage of each schema change. The data migrations get none."""
-    lines = ["Split the migration. Its operations need these stages:"]
-    for number, item in enumerate(operations, start=1):
+    steps = []
+    for item in operations:
         if _is_data_migration(item):
             stage = "depends on its purpose"
         else:
             stage = str(item.verdict.required_stage or "either stage")
-        lines.append(f"  {number}. {name_operation(item.operation)}: {stage}")
-    return "\n".join(
-        [
-            *lines,
-            "A data migration may miss or overwrite what clients write. "
-            f"{CHOOSE_RECIPE}",
-        ]
+        steps.append(f"{name_operation(item.operation)}: {stage}")
+    heading = "Split the migration. Its operations need these stages:"
+    return (
+        Paragraph(heading, steps=tuple(steps)),
+        f"A data migration may miss or overwrite what clients write. {CHOOSE_RECIPE}",
     )
 
 
-def _describe_conflict(operations: list[JudgedOperation]) -> str:
+def _describe_conflict(operations: list[JudgedOperation]) -> Prose:
     """Name the first pre-deploy operation that depends on a postponed operation."""
     end = len(operations)
     while (first_part := find_first_part(operations[:end])) is None:
@@ -114,8 +113,8 @@ def _describe_conflict(operations: list[JudgedOperation]) -> str:
     earlier = name_operation(operations[blocker].operation)
     later = name_operation(blocked.operation)
     return (
-        f"{advice}\n"
+        advice,
         f"No split fits one rollout: operation {end + 1} ({later}) runs before the "
         f"rollout, but may depend on operation {blocker + 1} ({earlier}), which runs "
-        "after it."
+        "after it.",
     )

@@ -16,9 +16,9 @@ from syzygy.checks.codes.undeclared_stage import (
     UNDECLARED_STAGE,
     lacks_stage,
 )
+from syzygy.diagnostics import Diagnostic, Level
 from syzygy.stages.data_migrations.mentions import read_mentions
 from syzygy.stages.recipes import CHOOSE_RECIPE
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_names
 
 

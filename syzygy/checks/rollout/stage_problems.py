@@ -1,20 +1,20 @@
-"""Turns the errors of the stage classifier into findings, and words a refusal."""
+"""Turns the errors of the stage classifier into findings."""
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 from django.db.migrations import Migration
 from django.db.migrations.graph import MigrationGraph
 
 from syzygy import conf
 from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
-from syzygy.checks.base.findings import Finding, describe_by_cause, group_by_migration
+from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
 from syzygy.operations import find_conversions
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.refusals.kept_fields import find_kept_fields
 from syzygy.stages.rules.verdicts import CONVERT
 from syzygy.stages.schedule import Problem
-from syzygy.utils.diagnostics import diagnose_stage_error
 from syzygy.utils.output import format_database_options
 
 _UPGRADE_WITH_DOWNTIME = (
@@ -29,7 +29,7 @@ def report_kept_fields(
     """Yield an error for each conversion that would overwrite a field which stays."""
     for judged in rollout:
         kept = [
-            Finding(error.reason, error.fix, is_error=True, code=CONVERT.code)
+            Finding.of(error.diagnostic)
             for error in find_kept_fields(graph, judged.migration)
         ]
         yield from add_locations(kept, judged.migration, may_ignore=False)
@@ -47,9 +47,11 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "
                 '"migrate --pre-deploy" refuses the conversion.',
-                "Convert to a field that the same rollout adds.\n"
-                "If the AddField isn't deployed yet, add \"# syzygy: "
-                f'ignore[{CONVERT.code}]".',
+                (
+                    "Convert to a field that the same rollout adds.",
+                    "If the AddField isn't deployed yet, add \"# syzygy: "
+                    f'ignore[{CONVERT.code}]".',
+                ),
                 is_error=True,
                 code=CONVERT.code,
             )
@@ -70,19 +72,8 @@ def report_problems(
         name = str(problem.migration)
         if refusal and (refusal.verdict.code, name, refusal.position) in reported:
             continue
-        code = diagnose_stage_error(error).code
-        fix = error.fix
+        finding = Finding.of(error.diagnostic)
         if refusal and conf.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
-        finding = Finding(error.reason, fix, is_error=True, code=code)
+            finding = replace(finding, fix=fix)
         yield from add_locations([finding], problem.migration, may_ignore=False)
-
-
-def describe_errors(errors: Sequence[Finding]) -> str:
-    """Return the first line of a refusal, followed by the errors by cause."""
-    names = list(group_by_migration(errors))
-    if len(names) == 1:
-        summary = f"{names[0]} is refused."
-    else:
-        summary = f"{len(names)} migrations are refused."
-    return "\n\n".join([summary, *describe_by_cause(errors)])

@@ -1,15 +1,17 @@
 """What the system checks have in common."""
 
-from syzygy.utils.codes import get_headline
+from syzygy.diagnostics import Prose
+from syzygy.diagnostics.codes import get_headline
+from syzygy.diagnostics.parts import join_prose
 
 TAGS = ("syzygy", "migrations")
 
 
-def format_message(code: str, reason: str) -> str:
+def format_message(code: str, reason: Prose) -> str:
     """Return a finding as the message of a system check."""
-    return align(f"{get_headline(code)} [{code}]\n{reason}")
+    return align((f"{get_headline(code)} [{code}]", reason))
 
 
-def align(text: str) -> str:
+def align(prose: Prose) -> str:
     """Return a text whose further lines are indented like Django's "HINT:"."""
-    return text.replace("\n", "\n\t")
+    return join_prose(prose).replace("\n", "\n\t")

@@ -13,7 +13,7 @@ from django.core.management import CommandError
 from syzygy import conf
 from syzygy.checks.system.loader import PartialLoader, find_migrations
 from syzygy.checks.system.messages import TAGS
-from syzygy.utils.codes import CODES
+from syzygy.diagnostics.codes import CODES
 
 
 @register(*TAGS)

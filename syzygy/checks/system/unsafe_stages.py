@@ -16,8 +16,12 @@ from syzygy.checks.rollout.examination import examine
 from syzygy.checks.rollout.mixed_migrations import advise_on_refusal
 from syzygy.checks.system.messages import align, format_message
 from syzygy.database.backends import get_backend
+from syzygy.diagnostics import Prose
+from syzygy.diagnostics.parts import introduce
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.schedule import Schedule
+
+_SEE_OFFER = '"check_migrations --all" shows whether you can accept the risk instead.'
 
 
 def warn_of_declared_stage(
@@ -30,9 +34,11 @@ def warn_of_declared_stage(
     for finding in found.of_operations:
         if finding.is_error and found.is_overruled(finding):
             comment = f"# syzygy: ignore[{finding.code}]"
-            hint = f'{finding.fix}\nTo accept the risk, add "{comment}" to the file.'
+            hint = finding.fix, f'To accept the risk, add "{comment}" to the file.'
             yield checks.Warning(
-                format_message(finding.code, f"{finding.operation}: {finding.reason}"),
+                format_message(
+                    finding.code, introduce(f"{finding.operation}:", finding.reason)
+                ),
                 hint=align(hint),
                 obj=finding.migration,
                 id="syzygy.W014",
@@ -83,12 +89,9 @@ def _report_refusals(judged: JudgedMigration) -> Iterator[Error]:
         if copies and refusal.position is None:
             # The other commands would refuse the files of a split.
             message = format_message(COPY_THEN_DROP, copies[0].describe())
-            fix = SAFE_WAYS_TO_MOVE
+            fix: Prose = SAFE_WAYS_TO_MOVE
         else:
             message = format_message(refusal.verdict.code, refusal.verdict.reason)
             fix = advise_on_refusal(judged, refusal)
-        hint = align(
-            f"{fix}\n"
-            '"check_migrations --all" shows whether you can accept the risk instead.'
-        )
+        hint = align((fix, _SEE_OFFER))
         yield Error(message, hint, str(judged.migration), "syzygy.E001")

@@ -14,8 +14,8 @@ from django.db.models import NOT_PROVIDED, Field, Model, Value
 from syzygy.analysis.fields import has_computed_default
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.statements import Statement
+from syzygy.diagnostics import make_error
 from syzygy.utils import internals
-from syzygy.utils.diagnostics import make_error
 from syzygy.utils.internals import Constraints, EditorHooks, filtering_constraints
 
 # The arguments of a schema editor's execute().
@@ -320,6 +320,7 @@ class Editor(EditorHooks):
         target = f"column {table}.{column}" if column else f"table {table}"
         view_names = ", ".join(views)
         raise make_error(
+            "used-by-view",
             f"The {target} wasn't dropped, because a view uses it: {view_names}.",
             "Change or drop the view, for example with RunSQL in an earlier migration, "
             "and run the command again.",

@@ -24,7 +24,7 @@ from syzygy import conf
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.base import Backend, LogPosition
 from syzygy.database.backends.errors import Declined, get_reason
-from syzygy.utils.diagnostics import make_error
+from syzygy.diagnostics import make_error
 from syzygy.utils.internals import is_test_database
 from syzygy.utils.output import say, warn
 
@@ -230,12 +230,15 @@ def _wait_while(
     while lagging:
         if time.monotonic() > deadline:
             raise make_error(
+                "lagging-replica",
                 f"Gave up waiting for {format_aliases(lagging)} after {limit:g} "
                 "seconds. The changes are complete on the primary, but queries of the "
                 "new release may fail on a replica until it has replayed them.",
-                "Let replication catch up, and run the command again before the "
-                "rollout.\n"
-                'To continue anyway, add "--wait 0".',
+                (
+                    "Let replication catch up, and run the command again before the "
+                    "rollout.",
+                    'To continue anyway, add "--wait 0".',
+                ),
             )
         time.sleep(POLL_SECONDS)
         lagging = _select(lagging, is_behind)

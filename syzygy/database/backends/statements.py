@@ -7,6 +7,7 @@ from typing import NamedTuple
 from syzygy.analysis.sql.locks import Lock, Locking, Work, get_locking
 from syzygy.analysis.sql.text import find_table, matches, unquote
 from syzygy.analysis.table_changes import TableChange
+from syzygy.diagnostics import Prose
 
 
 class QuotedColumn(NamedTuple):
@@ -89,7 +90,7 @@ class Obstacle(NamedTuple):
     """
 
     cause: str
-    remedy: str
+    remedy: Prose
     depends_on: str = ""
 
 

@@ -43,8 +43,8 @@ from syzygy.database.rows.fields import (
 )
 from syzygy.database.rows.timestamps import find_timestamps, update
 from syzygy.database.rows.verification import format_key, require_visible_rows
+from syzygy.diagnostics import make_error
 from syzygy.utils import internals
-from syzygy.utils.diagnostics import make_error
 
 # After computing values for this many seconds, a batch commits those that it has.
 COMPUTING_SECONDS = 1.0
@@ -312,6 +312,7 @@ def _assign(row: Model, field: Field, value: object) -> None:
     if hasattr(value, "resolve_expression"):
         # A driver or a CharField would store the text of the expression.
         raise make_error(
+            "backfill-of-expression",
             f"The function that backfills {field.name} has returned the expression "
             f"{value!r}.",
             'Return a plain value, or pass the expression itself as the "value" of the '
@@ -377,6 +378,7 @@ def _require_changed(
     else:
         return
     raise make_error(
+        "prevented-update",
         f"{problem} A trigger or a rule prevents the UPDATE. Earlier batches stay as "
         "they are.",
         "Disable the trigger or the rule, and run the command again.",
@@ -492,6 +494,7 @@ def _require_repeatable(
         # The stored value may differ from the computed one, if the column rounds it.
         if again.new_value not in (again.old_value, first_values[again.key]):
             raise make_error(
+                "unrepeatable-backfill",
                 f"Row {format_key(again.key)} of {get_db_table(batch)} would get yet "
                 "another value if the backfill were interrupted and run again, because "
                 f"{name} is computed from itself. The row's batch is rolled back, but "

@@ -17,8 +17,8 @@ from syzygy.database.rows import batches
 from syzygy.database.rows.conversions import Conversion, Side
 from syzygy.database.rows.fields import Rows, get_column, get_key_columns
 from syzygy.database.rows.verification import find_unverified_row, format_key
+from syzygy.diagnostics import make_error
 from syzygy.utils import internals
-from syzygy.utils.diagnostics import make_error
 
 # By the kind of a field: what introspection calls the columns that keep its detail.
 _EXACT_TYPES = {
@@ -68,6 +68,7 @@ def _require_valid_sql(conversion: Conversion, added: Side) -> None:
     except errors.Declined as error:
         name = next(iter(conversion.backwards))
         raise make_error(
+            "invalid-conversion-sql",
             f"The sync triggers of {conversion.table} can't run, so they weren't "
             f"created: {error}",
             "Correct the expressions of ConvertFields. They must refer to a column by "
@@ -84,11 +85,14 @@ def _refuse_generated_key(conversion: Conversion) -> None:
         resolved = expression.resolve_expression(Query(conversion.model))
         if key in internals.get_referenced_fields(resolved):
             raise make_error(
+                "conversion-of-generated-key",
                 f"The sync triggers of {conversion.table} would compute {name} with 0 "
                 f"in place of a new row's {key.name}, so they weren't created.",
-                f"Remove {key.name} from the expression.\n"
-                "Or stop the release that is running, and run the command without "
-                "--pre-deploy.",
+                (
+                    f"Remove {key.name} from the expression.",
+                    "Or stop the release that is running, and run the command without "
+                    "--pre-deploy.",
+                ),
             )
 
 
@@ -101,6 +105,7 @@ def refuse_conflicting_triggers(conversion: Conversion) -> None:
     )
     if names:
         raise make_error(
+            "conflicting-trigger",
             f"The trigger {names[0]} sets a converted column of {conversion.table}. "
             "Sync triggers would take that for a release's write, and lose the real "
             "one, so they weren't created.",
@@ -120,6 +125,7 @@ def refuse_edited_fields(conversion: Conversion) -> None:
         column = columns.get(get_column(field))
         if column and _may_round(conversion, column, field):
             raise make_error(
+                "edited-converted-field",
                 f"{conversion.table}.{column.name} was added with another type than "
                 "its field has now. The old fields are unchanged.",
                 "Undo the rollout, and then run the command again.",
@@ -157,6 +163,7 @@ def require_repeatable(conversion: Conversion, side: Side) -> None:
     )
     if key is not None:
         raise make_error(
+            "unrepeatable-conversion",
             f"In row {key} of {table}, {', '.join(side)} gets another value each time "
             "that it is computed, so the sync triggers weren't created.",
             "An expression of ConvertFields must always give the same result.",
@@ -194,6 +201,7 @@ def require_storable_backwards(conversion: Conversion) -> None:
         if not batches.is_about_rejected_row(error):
             raise
         raise make_error(
+            "unstorable-backwards",
             f'"backwards" fails for a row of {conversion.table}, or gives a value that '
             "the old column rejects. The new release's writes would fail too, so the "
             f"sync triggers weren't created.\n{error}",

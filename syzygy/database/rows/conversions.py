@@ -36,7 +36,7 @@ from syzygy.database.rows.verification import (
     require_time_zones,
     require_visible_rows,
 )
-from syzygy.utils.diagnostics import as_code, make_error
+from syzygy.diagnostics import Paragraph, Prose, make_error
 from syzygy.utils.output import format_database_options, say
 
 # Maps the name of each field to the expression that computes it from the other side.
@@ -324,6 +324,7 @@ class Conversion:
             is_current = all(assignment in code for assignment in assignments)
             if self._get_trigger_prefix() in name and not is_current:
                 raise make_error(
+                    "changed-conversion",
                     f"The sync triggers of {self.table} have other expressions than "
                     "the migration. The backfill hasn't run.",
                     "Restore the earlier expressions. To change them, undo the rollout "
@@ -399,12 +400,13 @@ class Conversion:
         kept_columns = self._list_columns(kept)
         dropped_columns = self._list_columns(dropped)
         raise make_error(
+            "sides-differ",
             f"In row {key} of {self.table}, {kept_columns} doesn't contain the data of "
             f"{dropped_columns}. Nothing was dropped.",
             self._advise_on_mismatch(dropped),
         )
 
-    def _advise_on_mismatch(self, dropped: Side) -> str:
+    def _advise_on_mismatch(self, dropped: Side) -> Prose:
         journal = Journal(self.connection)
         advice = (
             "Correct each such row so that its old and its new fields agree, and run "
@@ -421,11 +423,11 @@ class Conversion:
             # The triggers copy nothing back if a value follows from the other side.
             matches = self._get_sides_match_sql(dropped, accepts_empty=False)
             update = self.get_backfill_sql(self.forwards)
-            advice += (
-                "\nIf this release was withdrawn before, its values are stale. This "
-                f"replaces them, and leaves {self._list_columns(dropped)} as it is:\n"
+            return advice, Paragraph(
+                "If this release was withdrawn before, its values are stale. This "
+                f"replaces them, and leaves {self._list_columns(dropped)} as it is:",
+                code=f"{update} WHERE ({matches}) IS NOT TRUE;",
             )
-            advice += as_code(f"{update} WHERE ({matches}) IS NOT TRUE;")
         return advice
 
     def _list_columns(self, side: Side) -> str:
@@ -451,6 +453,7 @@ class Conversion:
         key = self._find_unverified_row(f"{quoted_column} IS NOT NULL")
         if key is not None:
             raise make_error(
+                "converted-null",
                 f"In row {key} of {self.table}, the conversion gives NULL for "
                 f"{column}, which is required. Nothing was dropped.",
                 "Correct each such row, or the expression, and run the command again.",

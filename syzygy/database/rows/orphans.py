@@ -7,12 +7,13 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import Exists, ForeignKey, Model, OuterRef
 
 from syzygy.database.rows.violations import Violation, count_violation
+from syzygy.diagnostics import Paragraph
 
 
 def describe_orphans(
     model: type[Model], field_name: str, connection: BaseDatabaseWrapper
-) -> Iterator[str]:
-    """Yield a line about the orphaned rows of a relation, with a query that finds them.
+) -> Iterator[Paragraph]:
+    """Yield how many rows of a relation are orphaned, with a query that finds them.
 
     For a many-to-many field, these are the rows of its join table.
     """
@@ -24,7 +25,7 @@ def describe_orphans(
     for foreign_key in fields:
         if isinstance(foreign_key, ForeignKey):
             for counted in count_violation(_get_orphans(foreign_key), connection):
-                yield counted.text
+                yield counted.paragraph
 
 
 def _get_orphans(field: Any) -> Violation:

@@ -14,7 +14,7 @@ from django.db.models import ExpressionWrapper, Field
 
 from syzygy.database.backends import get_backend
 from syzygy.database.rows.fields import Rows, get_key_columns
-from syzygy.utils.diagnostics import make_error
+from syzygy.diagnostics import make_error
 
 _FIND_UNVERIFIED_ROW = (
     "SELECT {key_columns} FROM {table} WHERE ({condition}) IS NOT TRUE LIMIT 1"
@@ -27,6 +27,7 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
     role = backend.find_restricted_role(table)
     if role:
         raise make_error(
+            "row-level-security",
             f"Row-level security may hide rows of {backend.quote(table)} from the role "
             f"{role}, so Syzygy can't backfill or verify them. No data was dropped.",
             "Run the command again as a role that has the BYPASSRLS attribute.",
@@ -40,6 +41,7 @@ def require_exact_key(rows: Rows) -> None:
     for column in get_key_columns(rows.model):
         if column in inexact and rows.exists():
             raise make_error(
+                "inexact-key",
                 f"Batches may skip rows of {table}, because of the type of its key "
                 f"{column}. No row was changed.",
                 "Give that column the type of its field first, or update the rows with "
@@ -69,6 +71,7 @@ def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -
     zones = get_backend(connection).find_missing_time_zones(sql)
     if zones:
         raise make_error(
+            "missing-time-zones",
             f"The expression for {target} would give NULL, because the server's time "
             f"zone tables lack {' and '.join(zones)}. It wasn't run.",
             "Load these tables with mysql_tzinfo_to_sql, and run the command again.",

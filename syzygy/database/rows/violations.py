@@ -46,6 +46,7 @@ from syzygy.database.backends.errors import (
     get_reason,
 )
 from syzygy.database.rows.fields import Rows, exclude_nulls, filter_nulls, get_field
+from syzygy.diagnostics import Paragraph
 from syzygy.stages.unsupported import is_unsupported
 
 # The statement timeout of a count, in seconds, so that a large table doesn't delay the
@@ -82,8 +83,19 @@ class Outcome(Enum):
 class CountedRows(NamedTuple):
     """The number of some rows with their query, and what they mean."""
 
-    text: str
+    paragraph: Paragraph
     outcome: Outcome
+
+
+@dataclass(frozen=True)
+class NotCounted:
+    """Takes the place of a number of rows. ``why`` ends the words "not counted"."""
+
+    why: str
+
+    def __str__(self) -> str:
+        """Return the words for a message."""
+        return f"not counted{self.why}"
 
 
 @dataclass(frozen=True)
@@ -173,7 +185,7 @@ def _count_for_operation(
     except _INVALID_QUERY as error:
         reason = get_reason(error)
         line = f"Rows that would stop this migration can't be counted yet: {reason}"
-        yield CountedRows(line, Outcome.NO_QUERY)
+        yield CountedRows(Paragraph(line), Outcome.NO_QUERY)
 
 
 def count_violation(
@@ -185,13 +197,11 @@ def count_violation(
         query = get_sql(violation.rows, connection)
     except EmptyResultSet:  # The condition matches no row.
         return
-    count = describe_count(query, connection)
-    if count is not None:
-        yield CountedRows(
-            f"{violation.description} in {table}: {count}. This query finds them:\n"
-            f"  {query}",
-            violation.outcome if count.isdecimal() else Outcome.NOT_COUNTED,
-        )
+    count = try_to_count(query, connection)
+    if count != 0:
+        text = f"{violation.description} in {table}: {count}. This query finds them:"
+        outcome = violation.outcome if isinstance(count, int) else Outcome.NOT_COUNTED
+        yield CountedRows(Paragraph(text, code=query), outcome)
 
 
 def find_rounded(old_field: Field, new_field: Field, rows: Rows) -> Rows | None:
@@ -395,24 +405,19 @@ def get_sql(rows: Rows, connection: BaseDatabaseWrapper) -> str:
     return get_backend(connection).interpolate(sql, params)
 
 
-def describe_count(query: str, connection: BaseDatabaseWrapper) -> str | None:
-    """Return the number of rows of a query, or the reason why it is unknown.
-
-    Returns ``None`` if the query finds no rows.
-    """
+def try_to_count(query: str, connection: BaseDatabaseWrapper) -> int | NotCounted:
+    """Return how many rows a query finds, unless that takes long or is declined."""
     backend = get_backend(connection)
     started = time.monotonic()
     try:
         with backend.optional():
             count = backend.count_rows(query, COUNT_TIMEOUT)
     except Declined as reason:
-        return f"not counted ({reason})"
+        return NotCounted(f" ({reason})")
     except DatabaseError as error:
         # PostgreSQL has the same code for a statement that a user has cancelled.
         has_expired = time.monotonic() - started >= COUNT_TIMEOUT
         if get_code(error) not in STATEMENT_TIMEOUT or not has_expired:
             raise
-        return "not counted, because the table is large"
-    if count == 0:
-        return None
-    return str(count)
+        return NotCounted(", because the table is large")
+    return count

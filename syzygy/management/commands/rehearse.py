@@ -8,13 +8,13 @@ from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
 from syzygy.checks.codes.missing_migration import find_missing_migrations
-from syzygy.checks.deployment.pre_deploy import find_refusals
+from syzygy.checks.deployment.pre_deploy import find_refusal
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
-from syzygy.rehearsal.formats import FORMATS
+from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed
 from syzygy.rehearsal.run import rehearse
 from syzygy.utils.error_messages import explained
-from syzygy.utils.output import erasing_progress, printing_to
+from syzygy.utils.output import erasing_progress, get_layout, printing_to
 
 
 class Command(InterruptibleCommand, ValidatingCommand):
@@ -54,7 +54,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
         )
         parser.add_argument(
             "--format",
-            choices=FORMATS,
+            choices=["text", "github"],
             default="text",
             help="The output format (default: text).",
         )
@@ -74,10 +74,12 @@ class Command(InterruptibleCommand, ValidatingCommand):
             if options["since"] is None:
                 # The real database may have columns or policies that no migration
                 # creates.
-                rehearsal.add_refusals(find_refusals(connections[alias]))
+                rehearsal.add_refusal(find_refusal(connections[alias]))
             rehearsal.findings += find_missing_migrations()
 
-        format_report = FORMATS[options["format"]]
-        self.stdout.write(format_report(rehearsal))
+        if options["format"] == "github":
+            self.stdout.write(as_github(rehearsal))
+        else:
+            self.stdout.write(as_text(rehearsal, get_layout(self.stdout)))
         if rehearsal.findings:
             sys.exit(1)

@@ -12,6 +12,7 @@ from syzygy.analysis.operation_info import (
     is_schema_only,
 )
 from syzygy.database.backends.statements import Obstacle
+from syzygy.diagnostics import Prose
 from syzygy.migrate.transitional.defaults import needs_distinct_values
 from syzygy.stages.advice.separate_files import (
     describe_files,
@@ -29,7 +30,8 @@ LOCK_IS_ACCEPTED = (
 
 _SAME_STAGE = "Declare the migration's current stage in each file of schema changes."
 _MOVE_SCHEMA_CHANGE = (
-    f"Give the schema change a migration of its own.\n{RISK_WITHOUT_LOCK}"
+    "Give the schema change a migration of its own.",
+    RISK_WITHOUT_LOCK,
 )
 
 
@@ -63,7 +65,7 @@ _KEPT_APART: dict[str, list[str]] = {
 def find_obstacle(migration: Migration) -> Obstacle | None:
     """Return why a migration runs with Django's blocking statements, if it does."""
     if not conf.get("MIGRATION_ONLINE_DDL"):
-        remedy = "Remove MIGRATION_ONLINE_DDL from the settings."
+        remedy: Prose = "Remove MIGRATION_ONLINE_DDL from the settings."
         return Obstacle("MIGRATION_ONLINE_DDL is off", remedy)
     if is_schema_only(migration):
         return None
@@ -74,7 +76,7 @@ def find_obstacle(migration: Migration) -> Obstacle | None:
     }
     locks_for_data_migration = migration.atomic and Effect.DATA_ONLY in effects
     if len(files) > 1 and not locks_for_data_migration:
-        remedy = f"{describe_files(migration, files)}\n{_SAME_STAGE}"
+        remedy = describe_files(migration, files), _SAME_STAGE
     elif runs_as_written(migration, positions):
         remedy = _MOVE_SCHEMA_CHANGE
     else:
@@ -113,7 +115,7 @@ def find_obstacle_in_reverse(migration: Migration) -> Obstacle | None:
     )
 
 
-def suggest_separate_files(migration: Migration, cause: str) -> str:
+def suggest_separate_files(migration: Migration, cause: str) -> Prose:
     """Return the remedy if one operation keeps another one from running online."""
     positions = range(len(migration.operations))
     files = separate(migration, positions, apart=_KEPT_APART.get(cause, ["Operation"]))
@@ -121,4 +123,4 @@ def suggest_separate_files(migration: Migration, cause: str) -> str:
         files = separate(migration, positions, apart=["Operation"])
     if len(files) == 1:
         return ACCEPT_LOCK
-    return f"{describe_files(migration, files)}\n{_SAME_STAGE}"
+    return describe_files(migration, files), _SAME_STAGE

@@ -14,6 +14,7 @@ from syzygy.database.backends.postgresql.online import Build
 from syzygy.database.backends.postgresql.shadow_columns import ColumnSwap, ShadowColumn
 from syzygy.database.rows.backfills import backfill_table
 from syzygy.database.rows.verification import find_unverified_row
+from syzygy.diagnostics import make_error
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import (
     Step,
@@ -21,7 +22,6 @@ from syzygy.migrate.steps.step import (
     make_backfill_step,
     make_check_step,
 )
-from syzygy.utils.diagnostics import make_error
 
 
 class SwapSteps:
@@ -90,6 +90,7 @@ class SwapSteps:
         row_key = find_unverified_row(self.connection, table, key_columns, condition)
         if row_key is not None:
             raise make_error(
+                "shadow-column-differs",
                 f"In row {row_key} of {shadow.table}, the shadow column of "
                 f"{shadow.column} doesn't have its value. The column wasn't changed.",
                 "Run the command again to start over.",
@@ -105,6 +106,7 @@ class SwapSteps:
             for shadow in swap.columns:
                 if self._read_original(shadow) != shadow.original:
                     raise make_error(
+                        "original-altered",
                         f"Another client has altered {shadow.table}.{shadow.column}, "
                         "or its indexes or constraints, while its shadow column was "
                         "built. The column wasn't replaced, and nothing was dropped.",
@@ -125,6 +127,7 @@ class SwapSteps:
         """
         if not shadow_columns.is_in_sync(self.backend, shadow):
             raise make_error(
+                "sync-trigger-lost",
                 f"The sync trigger of {shadow.table}.{shadow.column} was disabled or "
                 "dropped, so its shadow column may be out of date. The column wasn't "
                 "changed.",
@@ -134,6 +137,7 @@ class SwapSteps:
         missing = [name for name in dependents if not self._has_copy(name, copies)]
         if missing:
             raise make_error(
+                "shadow-column-incomplete",
                 f"The shadow column of {shadow.table}.{shadow.column} has no copy of "
                 f"{', '.join(missing)}. The column wasn't replaced, and nothing was "
                 "dropped.",

@@ -288,7 +288,8 @@ class AlterationPlanner:
         )
         return Step(
             kind=StepKind.MIGRATION if alteration.migration_run else StepKind.SCHEMA,
-            description=alteration.description,
+            description="; ".join(alteration.clauses),
+            clauses=alteration.clauses,
             run=run,
             draft=partial(self._draft, collected.statements),
             owner=alteration.owner,

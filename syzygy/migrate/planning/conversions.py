@@ -24,6 +24,7 @@ from syzygy.database.journal.tables import Journal
 from syzygy.database.rows import conversion_trials
 from syzygy.database.rows.conversion_runner import ConversionRun
 from syzygy.database.rows.conversions import Conversion, Side
+from syzygy.diagnostics import make_error
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import (
     JournalUpdate,
@@ -44,7 +45,6 @@ from syzygy.operations import (
 )
 from syzygy.stages.ordering.split import get_key
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import make_error
 
 # Raises ``CommandError`` if a conversion would lose values. The other arguments are its
 # migration as it is written, and the position of its operation.
@@ -491,9 +491,12 @@ def _require_trigger_privilege(conversion: Conversion, migration: Migration) -> 
     missing = conversion.backend.triggers.find_missing_privilege(conversion.table)
     if missing and not conversion.has_triggers():
         raise make_error(
+            "trigger-privilege",
             f"{migration}: To create the sync triggers of {conversion.table}, the "
             f"database user needs {missing}. Nothing was applied.",
-            "Ask an administrator for that, and run the command again.\n"
-            "Or stop the release that is running, and run the command without "
-            "--pre-deploy.",
+            (
+                "Ask an administrator for that, and run the command again.",
+                "Or stop the release that is running, and run the command without "
+                "--pre-deploy.",
+            ),
         )

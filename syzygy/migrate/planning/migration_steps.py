@@ -31,14 +31,13 @@ def make_alteration(
     """
     loader = history.loader
     key = get_key(migration)
-    descriptions = [operation.describe() for operation in migration.operations]
-    summary = "; ".join(descriptions)
+    first, *others = [each.describe() for each in migration.operations] or [""]
     run_and_record: Callable[..., ProjectState]
     if is_backward:
-        description = f"Revert: {summary}"
+        first = f"Revert: {first}"
         run_and_record = history.unapply_migration
     else:
-        description = summary or "No operations"
+        first = first or "No operations"
         run_and_record = history.apply_migration
     precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
         loader.graph, get_graph_key(migration), loader.applied_migrations
@@ -46,7 +45,7 @@ def make_alteration(
     # Another release may have added columns since this migration was applied.
     has_other_release = is_backward and bool(loader.get_unknown(migration.app_label))
     return Alteration(
-        description=description,
+        clauses=[first, *others],
         migration=migration,
         state=state,
         owner=key,

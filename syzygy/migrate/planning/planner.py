@@ -11,6 +11,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Diagnostic
 from syzygy.migrate.planning import journal_steps, replaced_constraints
 from syzygy.migrate.planning.backwards import Reverter
 from syzygy.migrate.planning.conversions import Synchronizer
@@ -26,7 +27,6 @@ from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Steps, StepsToState
 from syzygy.migrate.transitional.schema import AppOperation, TransitionalSchema
 from syzygy.stages.schedule import MigrationPlan, Schedule
-from syzygy.utils.diagnostics import Diagnostic
 
 
 class Planner(ABC):

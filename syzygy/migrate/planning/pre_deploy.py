@@ -13,6 +13,7 @@ from syzygy.analysis.columns import Names
 from syzygy.analysis.usage import find_keys_left_to_sql, find_taken_over
 from syzygy.constants import Stage
 from syzygy.database.backends import replicas
+from syzygy.diagnostics import Diagnostic
 from syzygy.migrate.planning import replaced_constraints, temporary
 from syzygy.migrate.planning.conversions import RefuseLosses
 from syzygy.migrate.planning.guards import refusals
@@ -28,7 +29,6 @@ from syzygy.operations import find_conversions
 from syzygy.stages.ordering.split import is_applied
 from syzygy.stages.refusals.destructive_sql import find_destructive_sql
 from syzygy.stages.schedule import MigrationPlan
-from syzygy.utils.diagnostics import Diagnostic
 
 
 class PreDeployPlanner(Planner):

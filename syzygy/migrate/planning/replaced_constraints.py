@@ -18,6 +18,7 @@ from syzygy.database.journal.loader import History
 from syzygy.database.journal.records import Entry, EntryKind
 from syzygy.database.rows.batches import has_rows
 from syzygy.database.rows.violations import CannotCheck, find_rows_against, get_sql
+from syzygy.diagnostics import Diagnostic, Level, make_error
 from syzygy.migrate.planning import temporary
 from syzygy.migrate.planning.selection import Selection
 from syzygy.migrate.steps.database import Database
@@ -36,8 +37,7 @@ from syzygy.stages.ordering.replaced_constraints import (
 from syzygy.stages.ordering.split import get_key
 from syzygy.stages.schedule import Schedule
 from syzygy.stages.unsupported import is_unsupported
-from syzygy.utils.diagnostics import Diagnostic, Level, make_error
-from syzygy.utils.output import say
+from syzygy.utils.output import report, say
 
 _DROPPED = {
     EntryKind.DROPPED_CONSTRAINT,
@@ -161,6 +161,7 @@ def check_rows(
             has_code = replacement.is_in_one_file and find_reversed_code(migration)
             if not (is_atomic and has_code):
                 raise make_error(
+                    "constraint-stays",
                     f"{migration} stays applied, so that {old.table} keeps a "
                     "constraint.",
                     "Correct the rows, and run the command again.",
@@ -193,6 +194,7 @@ def require_restored(
             continue  # The summary lists the constraint as not restored.
         except IntegrityError as error:
             raise make_error(
+                "constraint-not-restored",
                 f"The migrations are reverted, but {old.table} has neither constraint.",
                 "Correct the rows, and run the command again.",
                 reason=str(error),
@@ -229,4 +231,4 @@ def _check_constraint(
 
 def _warn(database: Database, replacement: Replacement, cause: str) -> None:
     if not database.is_preview:
-        say(str(replacement.diagnose_gap(cause)))
+        report([replacement.diagnose_gap(cause)])

@@ -25,6 +25,7 @@ from syzygy.database.backends.errors import get_reason, is_cancellation
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.statements import Access, Obstacle, Statement, TableSize
 from syzygy.database.journal.records import Status
+from syzygy.diagnostics import Diagnostic, Level, Prose
 from syzygy.migrate.online.obstacles import ACCEPT_LOCK, LOCK_IS_ACCEPTED
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
@@ -33,7 +34,6 @@ from syzygy.migrate.steps.step import JournalUpdate, MigrationRun, Step, StepKin
 from syzygy.migrate.transitional.strategies import destroys_data
 from syzygy.migrate.transitional.strategies.base import StrategyContext
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import erasing_progress, format_names, show_progress
 
 # Matches a statement that changes the schema, rows or a sequence.
@@ -87,7 +87,7 @@ class LongLock:
     other_table: str
     work: Work
     cause: str
-    remedy: str
+    remedy: Prose
     is_refused: bool
     # What the operation that needs the lock does, if that is known.
     change: TableChange | None = field(compare=False)
@@ -314,6 +314,7 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
         yield Step(
             kind=StepKind.MIGRATION,
             description="; ".join(descriptions),
+            clauses=descriptions,
             run=lambda: None,
             owner=get_key(migration),
             destructive_operations=find_destructive_operations(

@@ -7,6 +7,7 @@ from django.core.management import CommandError
 from django.db.migrations.exceptions import IrreversibleError
 
 from syzygy.analysis.graph import MigrationKey
+from syzygy.diagnostics import DiagnosedError, Diagnostic, Level
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.preview.dry_run import (
     LongLock,
@@ -17,8 +18,7 @@ from syzygy.migrate.preview.dry_run import (
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.diagnostics import Diagnostic, Level, render
-from syzygy.utils.output import say
+from syzygy.utils.output import report
 
 _WILL_REFUSE = '"migrate" will refuse the lock without --allow-long-locks.'
 _ACCEPTING = Diagnostic(
@@ -65,13 +65,13 @@ class LongLockGuard:
         self._warn([planned])
 
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
-        locks = describe_refused_locks(plan)
+        locks = diagnose_refused_locks(plan)
         if locks:
             summary = (
                 "A step would block a table that is larger than "
                 "MIGRATION_LONG_LOCK_LIMIT."
             )
-            raise CommandError("\n\n".join([summary, *locks, outcome]))
+            raise DiagnosedError(summary, locks, outcome)
 
     def _warn(self, plan: Sequence[PlannedStep]) -> None:
         warnings = []
@@ -81,11 +81,10 @@ class LongLockGuard:
                 if not keys <= self._warned_of:
                     self._warned_of |= keys
                     warnings.append(_diagnose(lock, planned.step))
-        for text in render(warnings):
-            say(text)
+        report(warnings)
 
 
-def describe_refused_locks(plan: Sequence[PlannedStep]) -> list[str]:
+def diagnose_refused_locks(plan: Sequence[PlannedStep]) -> list[Diagnostic]:
     """Return the errors for any locks above the limit, and how to accept them."""
     errors = [
         replace(_diagnose(lock, planned.step), level=Level.ERROR)
@@ -93,7 +92,7 @@ def describe_refused_locks(plan: Sequence[PlannedStep]) -> list[str]:
         for lock in planned.long_locks
         if lock.is_refused
     ]
-    return render([*errors, _ACCEPTING]) if errors else []
+    return [*errors, _ACCEPTING] if errors else []
 
 
 def find_postponed_locks(
@@ -124,9 +123,8 @@ def diagnose_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[Diagnostic
     """Yield a warning for each long lock that :func:`find_postponed_locks` returns."""
     for planned in plan:
         for lock in planned.long_locks:
-            reason = f"After the rollout, {lock.sentence}"
-            if lock.is_refused:
-                reason += f"\n{_WILL_REFUSE}"
+            refusal = _WILL_REFUSE if lock.is_refused else ""
+            reason = f"After the rollout, {lock.sentence}", refusal
             yield replace(_diagnose(lock, planned.step), reason=reason)
 
 

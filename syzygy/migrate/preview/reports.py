@@ -1,6 +1,5 @@
 """The plan as text for people, and as JSON for programs."""
 
-import textwrap
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -12,9 +11,10 @@ from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
+from syzygy.diagnostics import Diagnostic, Layout, Level, Prose, render
+from syzygy.diagnostics.parts import join_prose
 from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
 from syzygy.migrate.steps.step import Step, StepKind
-from syzygy.utils.diagnostics import Diagnostic, Level
 from syzygy.utils.output import format_bytes, pluralize
 
 _BLOCKS = {
@@ -26,10 +26,12 @@ _BLOCKS = {
 _WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
 # A shortened list has this many operations, apart from those that destroy data.
 _FIRST_OPERATIONS = 2
-DESTROYS_DATA = "DESTROYS DATA"
+_DESTROYS_DATA = "DESTROYS DATA"
 
 
-def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
+def as_text(
+    plan: Sequence[PlannedStep], layout: Layout, *, is_complete: bool
+) -> Iterator[str]:
     """Yield the lines of a plan's steps.
 
     Unless ``is_complete`` is true, the statements are left out, and a step takes one
@@ -39,18 +41,18 @@ def as_text(plan: Sequence[PlannedStep], *, is_complete: bool) -> Iterator[str]:
     indent = " " * (number_width + 6)
     numbers_by_caveat = defaultdict(list)
     # The number of the step that shows each remedy. Later steps refer to that step.
-    shown_remedies: dict[str, int] = {}
+    shown_remedies: dict[Prose, int] = {}
     for number, planned in enumerate(plan, start=1):
         step = planned.step
         label = f"  {number:{number_width}}."
         if not (is_complete or planned.concerns_large_table or step.warnings):
-            yield f"{label} {_get_short_title(step)}"
+            line = f"{label} {_get_short_title(step)}"
+            yield layout.colorize("warning", line) if step.is_destructive else line
             for caveat in planned.caveats:
                 numbers_by_caveat[caveat].append(number)
             continue
         yield f"{label} {_get_title(step, step.description)}"
-        for text in _describe_step(planned, shown_remedies):
-            yield textwrap.indent(text, indent)
+        yield from _format_details(planned, shown_remedies, layout, indent)
         for lock in planned.long_locks:
             shown_remedies.setdefault(lock.remedy, number)
         if is_complete:
@@ -67,10 +69,10 @@ def _get_title(step: Step, description: str) -> str:
 
 
 def _get_short_title(step: Step) -> str:
-    clauses = shorten(step.description.split("; "), step.destructive_operations)
+    clauses = shorten(step.clauses or [step.description], step.destructive_operations)
     title = _get_title(step, "; ".join(clauses))
     if step.is_destructive:
-        return f"{title} ({DESTROYS_DATA})"
+        return f"{title} ({_DESTROYS_DATA})"
     return title
 
 
@@ -93,7 +95,7 @@ def _name_steps(numbers: Sequence[int]) -> str:
     return f"{noun} {names}"
 
 
-def summarize(
+def format_totals(
     plan: Sequence[PlannedStep],
     postponed: Mapping[Migration, Sequence[str]],
     postponed_locks: Sequence[PlannedStep],
@@ -185,35 +187,40 @@ def _format_section(heading: str, items: Sequence[str]) -> Iterator[str]:
         yield f"    {item}"
 
 
-def _describe_step(
-    planned: PlannedStep, shown_remedies: Mapping[str, int]
+def _format_details(
+    planned: PlannedStep,
+    shown_remedies: Mapping[Prose, int],
+    layout: Layout,
+    indent: str,
 ) -> Iterator[str]:
     step = planned.step
     if step.kind is not StepKind.JOURNAL:
         for effect in planned.effects:
-            yield describe_effect(effect)
-    for lock in planned.long_locks:
-        yield str(_diagnose_long_lock(lock, shown_remedies))
-    for warning in step.warnings:
-        yield str(Diagnostic(Level.WARNING, warning))
+            yield indent + describe_effect(effect)
+    warnings = [
+        _diagnose_long_lock(lock, shown_remedies) for lock in planned.long_locks
+    ]
+    warnings += [Diagnostic(Level.WARNING, warning) for warning in step.warnings]
+    for warning in warnings:
+        yield from render([warning], layout, margin=len(indent))
     if step.is_destructive:
-        yield DESTROYS_DATA
+        yield layout.colorize("warning", indent + _DESTROYS_DATA)
     for effect in planned.effects:
-        if effect.assumption:
-            yield f"Assumes the worst for {effect.table}, because {effect.assumption}."
+        if cause := effect.assumption:
+            yield f"{indent}Assumes the worst for {effect.table}, because {cause}."
     if planned.caveats:
         reasons = ", and ".join(planned.caveats)
-        yield f"The SQL may differ, because {reasons}."
+        yield f"{indent}The SQL may differ, because {reasons}."
 
 
 def _diagnose_long_lock(
-    lock: LongLock, shown_remedies: Mapping[str, int]
+    lock: LongLock, shown_remedies: Mapping[Prose, int]
 ) -> Diagnostic:
     advice = lock.remedy
     if lock.remedy in shown_remedies:
         advice = f"See step {shown_remedies[lock.remedy]} for the remedy."
     if lock.is_refused:
-        advice += "\nmigrate refuses this step without --allow-long-locks."
+        advice = advice, "migrate refuses this step without --allow-long-locks."
     return replace(lock.diagnose(), advice=advice)
 
 
@@ -290,7 +297,7 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),
         "warnings": [lock.sentence for lock in planned.long_locks],
-        "remedies": [lock.remedy for lock in planned.long_locks],
+        "remedies": [join_prose(lock.remedy) for lock in planned.long_locks],
         "refused": planned.is_refused,
         "tables": [_effect_as_json(effect) for effect in planned.effects],
     }

@@ -21,7 +21,8 @@ class Alteration:
     ``migrate/planning/alteration.py`` plans its steps, and ``running.py`` runs it.
     """
 
-    description: str
+    # What it does, such as the description of each operation.
+    clauses: Sequence[str]
     migration: Migration
     # The state of the database without the migration.
     state: ProjectState

@@ -58,6 +58,8 @@ class Step:
     allow_long_locks: bool = False
     # Whether the tables of the step's migration were found to be large, or may be.
     may_concern_large_table: bool = False
+    # The parts of the description, if it lists operations. A plan may shorten the list.
+    clauses: Sequence[str] = ()
     # Why the SQL may differ when the step runs.
     caveats: Sequence[str] = ()
     # What the plan has to say about the step, even on a small table.

@@ -42,9 +42,9 @@ def make_stop_error(
             "Nothing was undone."
         )
         fix = (
-            "Roll back one release at a time, each with both commands.\n"
+            "Roll back one release at a time, each with both commands.",
             "If one rollout has applied both migrations, stop the new release, and "
-            "omit --pre-deploy."
+            "omit --pre-deploy.",
         )
         return AmbiguousPlan(stop, reason, fix)
     reason = (

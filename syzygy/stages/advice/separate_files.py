@@ -18,6 +18,7 @@ from syzygy.analysis.operation_info import (
     is_schema_only,
 )
 from syzygy.constants import Stage
+from syzygy.diagnostics import Paragraph
 
 _CONSTRAINT_REMOVALS = ops.RemoveConstraint, ops.AlterUniqueTogether
 _CONSTRAINT_ADDITIONS = ops.AddConstraint, ops.AlterUniqueTogether
@@ -37,15 +38,18 @@ class SuggestedFile(NamedTuple):
     advice: str
 
 
-def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> str:
+def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> Paragraph:
     """Return the advice to split a migration, with the operations of each file."""
-    lines = ["Split the migration into these files, each depending on the previous:"]
+    lines = []
     for number, file in enumerate(files, start=1):
-        lines.append(f"  File {number}, {file.advice}:")
+        lines.append(f"File {number}, {file.advice}:")
         for position in file.positions:
             name = name_operation(migration.operations[position])
-            lines.append(f"    operation {position + 1}: {name}")
-    return "\n".join(lines)
+            lines.append(f"  operation {position + 1}: {name}")
+    return Paragraph(
+        "Split the migration into these files, each depending on the previous:",
+        code="\n".join(lines),
+    )
 
 
 def separate(

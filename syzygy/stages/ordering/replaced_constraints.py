@@ -23,10 +23,10 @@ from syzygy.analysis.operation_info import OperationInfo, analyze, analyze_migra
 from syzygy.analysis.restrictions import get_unique_sets
 from syzygy.analysis.states import copy_models
 from syzygy.constants import Stage
+from syzygy.diagnostics import Diagnostic, Level, Prose
 from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering.overtaking import may_overtake
 from syzygy.stages.ordering.split import get_graph_key
-from syzygy.utils.diagnostics import Diagnostic, Level
 
 # The code of the finding, and of the warnings of "migrate".
 CONSTRAINT_GAP = "constraint-gap"
@@ -116,13 +116,13 @@ class Replacement:
             "that both releases forbid."
         )
 
-    def diagnose_gap(self, cause: str = "") -> Diagnostic:
+    def diagnose_gap(self, cause: Prose = ()) -> Diagnostic:
         """Return the warning of ``migrate`` about a gap, with its cause if known."""
         return Diagnostic(
             Level.WARNING,
             code=CONSTRAINT_GAP,
             location=str(self.addition.migration),
-            reason=f"{self.describe_gap()}\n{cause}",
+            reason=(self.describe_gap(), cause),
         )
 
 

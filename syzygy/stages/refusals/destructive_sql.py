@@ -45,8 +45,8 @@ def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStag
     )
     fix = (
         "If the old release uses what the operation changes, add stage = "
-        "Stage.POST_DEPLOY to the migration. Otherwise add stage = Stage.PRE_DEPLOY.\n"
-        f"{IMPORT_STAGE}"
+        "Stage.POST_DEPLOY to the migration. Otherwise add stage = Stage.PRE_DEPLOY.",
+        IMPORT_STAGE,
     )
     return AmbiguousStage(migration, reason, fix)
 

@@ -14,6 +14,7 @@ from syzygy.analysis.operation_info import FieldOrModel, analyze_migration
 from syzygy.exceptions import StageError
 from syzygy.stages.ordering.split import get_key
 from syzygy.stages.recipes import EXPLAIN
+from syzygy.stages.rules.verdicts import CONVERT
 
 
 def find_kept_fields(
@@ -44,8 +45,8 @@ def find_kept_fields(
             f"fields overwrites {names}. But the new release keeps {names}."
         )
         fix = (
-            f"To replace {names}, add a RemoveField after the conversion.\n"
+            f"To replace {names}, add a RemoveField after the conversion.",
             "To compute a field from a field that stays, replace the conversion with "
-            f'the Backfill of "{EXPLAIN} derive".'
+            f'the Backfill of "{EXPLAIN} derive".',
         )
-        yield StageError(migration, reason, fix)
+        yield StageError(migration, reason, fix, CONVERT.code)

@@ -61,12 +61,12 @@ def refuse_existing_table(table: str) -> Verdict:
     fix = (
         "If you have renamed a model, run makemigrations for the rename alone, and "
         "then for the model's other changes. Don't choose another db_table, because "
-        "the rows would be lost.\n"
+        "the rows would be lost.",
         'If you have moved a model, see "Move a model to another app" in the '
-        "documentation.\n"
+        "documentation.",
         "If you have renamed a many-to-many field, delete the files of the removal and "
         "of the addition, and run makemigrations. It writes a rename, which keeps the "
-        "table."
+        "table.",
     )
     return unsafe(
         "existing-table",

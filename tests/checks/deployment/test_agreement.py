@@ -20,6 +20,7 @@ GUARDS = {
         "refuse_conversion_of_kept_field",
         "refuse_empty_backfill",
         "refuse_incompatible_operations",
+        "refuse_problems",
     },
     "an option, such as --undo or --fake-initial": {
         "refuse_both_directions",
@@ -61,7 +62,7 @@ GUARDS = {
         "require_working_triggers",
     },
     "the rows": {
-        "describe_refused_locks",
+        "diagnose_refused_locks",
         "refuse_losses",
         "require_repeatable",
         "require_storable_backwards",
@@ -98,7 +99,7 @@ def test_each_guard_is_listed() -> None:
         for path in (ROOT / "syzygy" / folder).rglob("*.py"):
             nodes = ast.walk(ast.parse(path.read_text()))
             names |= {node.name for node in nodes if isinstance(node, ast.FunctionDef)}
-    prefixes = "refuse_", "require_", "describe_refused_"
+    prefixes = "refuse_", "require_", "diagnose_refused_"
     guards = {name for name in names if name.startswith(prefixes)}
     assert guards == set().union(*GUARDS.values())
 

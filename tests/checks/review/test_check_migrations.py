@@ -20,7 +20,7 @@ from syzygy.checks.review.explanations import (
     read_rules,
     read_system_checks,
 )
-from syzygy.utils.codes import CHECK_CODES, RULE_CODES
+from syzygy.diagnostics.codes import CHECK_CODES, RULE_CODES
 from tests.support.books import execute, only_postgresql
 from tests.support.diagnostics import (
     find_codes,

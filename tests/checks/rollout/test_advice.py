@@ -14,7 +14,7 @@ from django.db.migrations import AddField
 from django.db.models import IntegerField
 
 from syzygy import Stage
-from syzygy.utils.codes import CODES
+from syzygy.diagnostics.codes import CODES
 from tests.checks.codes.test_third_party import paste
 from tests.support.books import Books, applied, column, migrate, read_status, roll_out
 from tests.support.diagnostics import find_diagnostics

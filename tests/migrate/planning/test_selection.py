@@ -10,7 +10,7 @@ from django.db.migrations.exceptions import InvalidMigrationPlan
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
 
-from syzygy.checks.deployment.pre_deploy import find_refusals
+from syzygy.checks.deployment.pre_deploy import find_refusal
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
 from tests.support.books import Books, applied, column, execute, migrate, query
@@ -116,4 +116,4 @@ def test_inconsistent_history_is_found_without_migrating(books: Books) -> None:
     books.add(ADD_SIZE)
     migrate()
     MigrationRecorder(connection).record_unapplied("shop", "0001_step")
-    assert "applied before its dependency" in str(find_refusals(connection))
+    assert "applied before its dependency" in str(find_refusal(connection))

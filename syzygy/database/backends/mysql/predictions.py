@@ -41,6 +41,7 @@ from syzygy.analysis.table_changes import (
 from syzygy.database.backends.editor import has_temporary_default
 from syzygy.database.backends.mysql.editor import is_empty_relation
 from syzygy.database.backends.statements import Obstacle
+from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
     "Set allow_long_locks = True in the migration, and deploy it while few clients "
@@ -87,7 +88,7 @@ def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
         yield from _judge_index_or_constraint(change)
 
 
-def _copy(purpose: str, remedy: str, depends_on: str = _VERSION) -> Obstacle:
+def _copy(purpose: str, remedy: Prose, depends_on: str = _VERSION) -> Obstacle:
     return Obstacle(f"the server copies the table {purpose}", remedy, depends_on)
 
 
@@ -98,7 +99,7 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     name = change.name
     field = change.field
     if getattr(field, "db_persist", False):
-        remedy = "Set db_persist=False. Such a column can still have an index."
+        remedy: Prose = "Set db_persist=False. Such a column can still have an index."
         yield _copy(f"to compute the stored generated column {name}", remedy)
     if field.generated:
         return
@@ -115,7 +116,7 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     if has_check(field):
         remedy = _USE_VALIDATOR
         if has_default_expression:
-            remedy += f"\n{_advise_on_default(field)}"
+            remedy = remedy, _advise_on_default(field)
         yield _copy(f"to add the check that {name} isn't negative", remedy, _PRODUCT)
     if has_default_expression:
         purpose = f"to add {name} with a default that is an expression in SQL"
@@ -229,7 +230,7 @@ def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
     return old_bytes <= new_bytes and not crosses_limit
 
 
-def _advise_on_type(change: AlteredColumn) -> str:
+def _advise_on_type(change: AlteredColumn) -> Prose:
     """Return how to convert the values to a new column, where that is possible."""
     old = change.old
     new = change.new
@@ -247,11 +248,11 @@ def _advise_on_type(change: AlteredColumn) -> str:
     remedy = (
         f'Delete the migration, add db_column="{change.name}_new" to the field, and '
         "run makemigrations again. Then migrate converts the values to the new column "
-        "in batches. During the rollout, each value has to fit both columns.\n"
-        "If the field isn't deployed yet, give it its final type in its AddField."
+        "in batches. During the rollout, each value has to fit both columns.",
+        "If the field isn't deployed yet, give it its final type in its AddField.",
     )
     if has_check(new):
-        return f"{_USE_VALIDATOR} If the type still changes:\n{remedy}"
+        return f"{_USE_VALIDATOR} If the type still changes:", remedy
     return remedy
 
 

@@ -14,7 +14,7 @@ from django.core.files import locks
 
 from syzygy.database.backends.base import MigrationLock
 from syzygy.database.backends.errors import CannotLock
-from syzygy.utils.diagnostics import make_error
+from syzygy.diagnostics import make_error
 
 # The locks of the databases in memory, by alias.
 _memory_locks: dict[str, Lock] = {}
@@ -125,6 +125,7 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
     status = _read_status(path)
     if status is not None and not stat.S_ISREG(status.st_mode):
         raise make_error(
+            "irregular-lock-file",
             f"The lock file {path} isn't a regular file.",
             "Find out who created it, remove it, and run the command again.",
         )

@@ -23,6 +23,7 @@ from syzygy.analysis.operation_info import (
     flatten,
 )
 from syzygy.analysis.states import ModelKey, State
+from syzygy.diagnostics import Prose
 from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
 from syzygy.stages.recipes import EXPLAIN, EXPLAIN_RECIPES
@@ -31,15 +32,15 @@ _ONLY_NULLS = 'Without "where", only NULLs are filled.'
 _TWO_RECIPES = (
     "To initialize a new field once, add it with null=True and no default. To keep "
     "computing a field from other fields, pass where=models.Q(), which overwrites all "
-    "rows.\n"
-    f'"{EXPLAIN} initialize" and "--explain derive" have the two recipes.'
+    "rows.",
+    f'"{EXPLAIN} initialize" and "--explain derive" have the two recipes.',
 )
 _TIMESTAMPS = (
     "Add the field with null=True and without auto_now or auto_now_add, and set that "
-    f'option in a file after the Backfill: see "{EXPLAIN} initialize".\n'
+    f'option in a file after the Backfill: see "{EXPLAIN} initialize".',
     "If the field is already deployed, pass a where that selects the rows to "
     "overwrite. If the Backfill is deployed too, it has done nothing: move it to a new "
-    "file, and give it such a where."
+    "file, and give it such a where.",
 )
 _CLEARED = "If you do mean NULLs that are written later, select them with where."
 
@@ -48,7 +49,7 @@ class _NoRows(NamedTuple):
     """Why a ``Backfill`` selects no row, and what to write instead."""
 
     cause: str
-    fix: str
+    fix: Prose
 
 
 def find_empty_backfills(
@@ -76,7 +77,7 @@ def find_empty_backfills(
                         reason = (
                             f"{nested.describe()}: it can select no row. {found.cause}"
                         )
-                        yield StageError(migration, reason, found.fix)
+                        yield StageError(migration, reason, found.fix, "empty-backfill")
             operation.state_forwards(migration.app_label, state)
 
 
@@ -129,12 +130,12 @@ def _find_default(
     if field is None:
         return None
     if is_automatic_timestamp(field):
-        return _NoRows("The rows get the current time.", f"{_TIMESTAMPS}\n{_CLEARED}")
+        return _NoRows("The rows get the current time.", (_TIMESTAMPS, _CLEARED))
     defaults = field.default, field.db_default
     has_value = any(each is not None and each is not NOT_PROVIDED for each in defaults)
     if has_value or not field.null:
         cause = f"The rows get the default of the new field. {_ONLY_NULLS}"
-        return _NoRows(cause, f"{_TWO_RECIPES}\n{_CLEARED}")
+        return _NoRows(cause, (_TWO_RECIPES, _CLEARED))
     return None
 
 

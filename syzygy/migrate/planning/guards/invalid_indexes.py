@@ -15,7 +15,7 @@ from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.analysis.sql.actions import IndexAction, IndexVerb, find_index_actions
 from syzygy.database.backends.base import Backend
 from syzygy.database.backends.postgresql.online import InvalidIndex, find_invalid_index
-from syzygy.utils.diagnostics import as_code
+from syzygy.diagnostics import Paragraph, Prose
 
 _CONCURRENT_OPERATIONS = ("AddIndexConcurrently", "RemoveIndexConcurrently")
 
@@ -77,7 +77,7 @@ def _find_actions(
             yield IndexAction(IndexVerb.BUILD_CONCURRENTLY, name, table)
 
 
-def advise_on_invalid(indexes: Sequence[InvalidIndex]) -> str:
+def advise_on_invalid(indexes: Sequence[InvalidIndex]) -> Prose:
     """Return what has to happen before the command can be repeated."""
     for index in indexes:
         # A second build would deadlock with the first, which then leaves it invalid.
@@ -87,7 +87,8 @@ def advise_on_invalid(indexes: Sequence[InvalidIndex]) -> str:
                 "it has finished, before you run the command again."
             )
     drops = "\n".join(f"DROP INDEX CONCURRENTLY {index.name};" for index in indexes)
-    return (
+    return Paragraph(
         "A failed concurrent build leaves an invalid index, which no query uses. "
-        f"Before you run the command again, drop it:\n{as_code(drops)}"
+        "Before you run the command again, drop it:",
+        code=drops,
     )

@@ -1,6 +1,7 @@
 """Finds the operations that keep a rollback from being finished."""
 
 from syzygy.analysis.naming import name_operation
+from syzygy.diagnostics import Prose
 from syzygy.migrate.planning.backwards import is_only_recorded
 from syzygy.migrate.planning.selection import Selection
 
@@ -18,15 +19,14 @@ def find_irreversible(selection: Selection) -> list[str]:
     ]
 
 
-def advise_on_irreversible(selection: Selection) -> str:
+def advise_on_irreversible(selection: Selection) -> Prose:
     """Return how to get a rollback past its irreversible operations."""
     advice = (
         "To keep the effect of such an operation, give it "
         "reverse_code=migrations.RunPython.noop or reverse_sql=migrations.RunSQL.noop."
     )
     if selection.undo:
-        advice += (
-            "\n"
+        return advice, (
             "If you can't edit it, you can leave all of this migration in place, even "
             "its schema changes. The old release or the next deployment may then fail. "
             "To accept that, add --fake."

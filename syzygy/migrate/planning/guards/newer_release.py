@@ -18,8 +18,8 @@ from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Rollout, Status
+from syzygy.diagnostics import Diagnostic, Level, Paragraph, make_error
 from syzygy.stages.schedule import Schedule
-from syzygy.utils.diagnostics import Diagnostic, Level, make_error
 from syzygy.utils.output import format_database_options, format_migration
 
 
@@ -43,17 +43,24 @@ def find_unusable_table(loader: Loader, models: ProjectState) -> CommandError | 
         if problem:
             newer_migration = newer_migrations[app_label]
             options = format_database_options(connection.alias)
-            advice = [
-                "To roll back, first run this with the newer release:",
-                f"  migrate --pre-deploy --undo{options}",
-                "To revert a rename, then also run:",
-                f"  migrate --undo{options}",
-                "If other migrations have replaced that migration:",
-                f"  migrate {app_label} --prune{options}",
-            ]
+            advice = (
+                Paragraph(
+                    "To roll back, first run this with the newer release:",
+                    code=f"migrate --pre-deploy --undo{options}",
+                ),
+                Paragraph(
+                    "To revert a rename, then also run:",
+                    code=f"migrate --undo{options}",
+                ),
+                Paragraph(
+                    "If other migrations have replaced that migration:",
+                    code=f"migrate {app_label} --prune{options}",
+                ),
+            )
             return make_error(
+                "unusable-table",
                 f"This release can't write to {table}, because {problem}.",
-                "\n".join(advice),
+                advice,
                 reason=(
                     f"The database has applied {newer_migration}, which this release "
                     "doesn't have."
@@ -122,13 +129,12 @@ def diagnose_missing_undo(loader: Loader, schedule: Schedule) -> Diagnostic | No
             rollouts.append(rollout)
     if not names:
         return None
-    lines = [
+    advice = Paragraph(
         "If you are rolling back, undo one release at a time, with its own code, and "
         "replace it with the previous release between the two commands. The second "
-        "command drops the release's new columns and tables, with their data:"
-    ]
-    for number, rollout in enumerate(reversed(rollouts), start=1):
-        lines.append(f"  {number}. {_describe_undo(loader, rollout)}")
+        "command drops the release's new columns and tables, with their data:",
+        steps=tuple(_describe_undo(loader, each) for each in reversed(rollouts)),
+    )
     return Diagnostic(
         Level.WARNING,
         "The next deployment may lose what this release writes.",
@@ -137,7 +143,7 @@ def diagnose_missing_undo(loader: Loader, schedule: Schedule) -> Diagnostic | No
             f"doesn't have: {', '.join(names)}. Unless they are reverted, the next "
             "deployment skips them."
         ),
-        advice="\n".join(lines),
+        advice=advice,
     )
 
 

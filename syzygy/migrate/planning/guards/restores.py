@@ -32,10 +32,10 @@ from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Paragraph, Prose, make_error
 from syzygy.migrate.steps.resume import interrupted
 from syzygy.migrate.transitional.schema import TransitionalSchema
 from syzygy.stages.ordering.split import get_key
-from syzygy.utils.diagnostics import as_code, make_error
 from syzygy.utils.output import format_migration, name_shell
 
 _NOT_RESTORED = (
@@ -196,22 +196,23 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
     if stale:
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
     shell = name_shell(journal.connection.alias)
-    advice = (
+    advice: Prose = Paragraph(
         "If the tables are right, and django_migrations agrees with them, correct the "
-        f"journal in {shell}, and run the command again:\n"
-        f"{as_code(journal.format_sql(statements))}"
+        f"journal in {shell}, and run the command again:",
+        code=journal.format_sql(statements),
     )
     lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
     if lost:
-        advice = f"{_NOT_RESTORED} {'; '.join(lost)}.\n{advice}"
+        advice = f"{_NOT_RESTORED} {'; '.join(lost)}.", advice
     return _make_mismatch_error(problems, advice)
 
 
-def _make_mismatch_error(problems: Iterable[str], advice: str) -> CommandError:
+def _make_mismatch_error(problems: Iterable[str], advice: Prose) -> CommandError:
     return make_error(
+        "journal-mismatch",
         "The database differs from the journal. Nothing was changed.",
-        f"{_SAFEST_FIX}\n{advice}",
-        reason="\n".join(f"{problem}." for problem in problems),
+        (_SAFEST_FIX, advice),
+        reason=tuple(f"{problem}." for problem in problems),
     )
 
 

@@ -24,8 +24,8 @@ from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import Entry, EntryKind, Rollout, Status
 from syzygy.database.journal.tables import ROLLOUTS_TABLE
+from syzygy.diagnostics import Diagnostic, Level, Paragraph
 from syzygy.migrate.transitional.translation import find_element
-from syzygy.utils.diagnostics import Diagnostic, Level, as_code
 from syzygy.utils.output import format_migration, name_shell
 
 # Entries that no migration will end.
@@ -138,7 +138,6 @@ def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic
     if unused and any(entry.definition.get("is_null") for entry in stranded):
         caution = " Its conversion hasn't ended, so the other fields may be incomplete."
     shell = name_shell(journal.connection.alias)
-    sql = as_code(journal.format_sql(statements))
     return Diagnostic(
         Level.WARNING,
         f"{names} stays as it is.",
@@ -147,9 +146,13 @@ def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic
             f"record for {migrations}.{caution}"
         ),
         advice=(
-            "If this is an old release, do nothing.\n"
-            f"If the migrations were rewritten or faked, {fix} in {shell}:\n"
-            f"{sql}"
+            (
+                "If this is an old release, do nothing.",
+                Paragraph(
+                    f"If the migrations were rewritten or faked, {fix} in {shell}:",
+                    code=journal.format_sql(statements),
+                ),
+            )
         ),
     )
 

@@ -9,10 +9,11 @@ from django.db.migrations import RunSQL
 from syzygy.analysis.naming import name_operation
 from syzygy.analysis.sql.text import get_scripts
 from syzygy.analysis.sql.transactions import get_control
+from syzygy.diagnostics import Paragraph, Prose, make_error
+from syzygy.diagnostics.parts import join_prose
 from syzygy.migrate.steps.database import ResumeAt
 from syzygy.migrate.steps.resume.outline import Outline
 from syzygy.migrate.steps.resume.progress import Progress, ResumePoint, drops_data
-from syzygy.utils.diagnostics import make_error
 
 _DONE = "done"
 _TO_DO = "to do"
@@ -67,9 +68,10 @@ def refuse(
     changed = [table for table in recorded if actual[table] != recorded[table]]
     cause = reason.format(tables=", ".join(changed))
     return make_error(
+        "not-resumed",
         f"{point.subject.describe()} was interrupted, and isn't resumed, because "
         f"{cause}. It stays as it was left.",
-        f"{fix}\n{_advise_option(point, outline)}",
+        (fix, _advise_option(point, outline)),
         reason=_format_rows(point, outline, progress),
     )
 
@@ -79,6 +81,7 @@ def refuse_place(
 ) -> CommandError:
     """Return the error for a ``--resume-at`` whose place doesn't exist."""
     return make_error(
+        "unknown-place",
         f"{resume_at.label} has no operation or statement {resume_at.place}. Nothing "
         "was changed.",
         _advise_option(point, outline),
@@ -90,6 +93,7 @@ def refuse_half_done(point: ResumePoint, outline: Outline) -> CommandError:
     """Return the error for a ``--resume-at`` that leaves half of an operation."""
     number = point.progress.place.position + 1
     return make_error(
+        "half-done-operation",
         f"Operation {number} of {point.subject.label} has run in part. Nothing was "
         "changed.",
         "Continue at one of its statements, with the operation as it was in the file. "
@@ -129,11 +133,14 @@ def refuse_altered_table(
         reason, _ = Doubt.SIGNATURE.value
         finishing += f" Its tables are unknown, because {reason}."
     return make_error(
+        "interrupted-table",
         f"{subject.describe()} was interrupted, and no other step may alter {table} "
         "until it has finished. The steps before this one have run.",
-        f"To finish it, {finishing}\n"
-        "To abandon it, revert its changes by hand, and run this command again with "
-        f"--resume-at {subject.label}:1.",
+        (
+            f"To finish it, {finishing}",
+            "To abandon it, revert its changes by hand, and run this command again "
+            f"with --resume-at {subject.label}:1.",
+        ),
     )
 
 
@@ -144,21 +151,21 @@ def refuse_abandoned_drop(point: ResumePoint, progress: Progress) -> CommandErro
         f"{point.subject.describe()} was interrupted, and may have dropped a column or "
         "a table. This command doesn't complete that drop. Nothing was changed."
     )
-    lines = []
+    keeping: Prose = ()
     ran = progress.statements[: progress.done]
     has_dropped = progress.has_dropped or drops_data(ran)
     if not has_dropped and drops_data(progress.remaining) and not progress.is_under_way:
-        lines.append(
+        keeping = Paragraph(
             "To keep the data, revert these statements by hand, and run the command "
-            "again. The drop itself hasn't run."
+            "again. The drop itself hasn't run.",
+            code="\n".join(map(_format_statement, ran)),
         )
-        lines += [f"  {_format_statement(sql)}" for sql in ran]
-    lines.append(
+    completing = (
         f"To complete the drop, repeat the interrupted command, such as {command}, "
         "with the release that ran it. Then run this command again. Converted fields "
         "return with their data. Other columns and tables return without their data."
     )
-    return make_error(headline, "\n".join(lines))
+    return make_error("abandoned-drop", headline, (keeping, completing))
 
 
 def describe_failure(point: ResumePoint) -> str:
@@ -175,10 +182,8 @@ def describe_failure(point: ResumePoint) -> str:
 
 def describe_remains(point: ResumePoint, *, is_withdrawn: bool) -> str:
     """Return what an interrupted migration has left, after another command."""
-    lines = [
-        f"Interrupted, and only partially applied: {point.subject.name}",
-        *_list_effects(point.progress),
-    ]
+    heading = f"Interrupted, and only partially applied: {point.subject.name}"
+    lines = [join_prose(_list_effects(heading, point.progress))]
     if is_withdrawn and not point.subject.is_backward:
         lines.append(
             "The rollback doesn't revert these changes, and the old release may fail "
@@ -205,28 +210,30 @@ def _advise_option(point: ResumePoint, outline: Outline) -> str:
     )
 
 
-def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> str:
+def _format_rows(point: ResumePoint, outline: Outline, progress: Progress) -> Prose:
     lines = []
     for row in _list_rows(outline, progress):
         status = row.status if point.is_trusted else _UNKNOWN
         columns = [row.place.ljust(5), status.ljust(12), row.text]
-        lines.append("  " + " ".join(columns))
+        lines.append(" ".join(columns))
+    table = Paragraph(code="\n".join(lines))
     if progress.descriptions and outline.is_edited(progress):
-        lines += ["Before the file was edited:", *_list_effects(progress)]
-    return "\n".join(lines)
+        return table, _list_effects("Before the file was edited:", progress)
+    return table
 
 
-def _list_effects(progress: Progress) -> list[str]:
+def _list_effects(heading: str, progress: Progress) -> Paragraph:
     """Return a line for each operation that has begun, according to the entry."""
     lines = []
     begun = [text for text, count in progress.descriptions for _ in range(count)]
     for position, description in enumerate(begun):
         if position < progress.place.position:
-            lines.append(f"  Has run: {description}")
+            lines.append(f"Has run: {description}")
         elif progress.has_begun_operation or progress.is_under_way:
-            lines.append(f"  Has begun: {description}")
+            lines.append(f"Has begun: {description}")
     ran = progress.statements[: progress.done]
-    return lines + [f"    {_format_statement(sql)}" for sql in ran]
+    lines += [f"  {_format_statement(sql)}" for sql in ran]
+    return Paragraph(heading, code="\n".join(lines))
 
 
 def _list_rows(outline: Outline, progress: Progress) -> list[_Row]:

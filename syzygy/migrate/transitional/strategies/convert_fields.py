@@ -17,6 +17,7 @@ from syzygy.constants import Stage
 from syzygy.database.journal.records import DefaultPurpose
 from syzygy.database.rows.conversion_runner import ConversionRun
 from syzygy.database.rows.defaults import NULL
+from syzygy.diagnostics import make_error
 from syzygy.migrate.transitional.defaults import with_default
 from syzygy.migrate.transitional.elements import Elements, field_key, get_model_column
 from syzygy.migrate.transitional.schema import TransitionalSchema
@@ -27,7 +28,6 @@ from syzygy.migrate.transitional.strategies.base import (
     StrategyContext,
 )
 from syzygy.operations import ConvertFields
-from syzygy.utils.diagnostics import make_error
 
 
 class ConvertFieldsStrategy(Strategy):
@@ -42,11 +42,14 @@ class ConvertFieldsStrategy(Strategy):
         description = self.operation.describe()
         names = ", ".join(self.operation.forwards)
         raise make_error(
+            "conversion-to-old-field",
             f"{description}: the old release also has {names}, so a sync trigger can't "
             "tell whether a release means to write the old or the new fields. Nothing "
             "was applied.",
-            "Convert to a field that the same rollout adds.\n"
-            "Or stop the old release, and run the command without --pre-deploy.",
+            (
+                "Convert to a field that the same rollout adds.",
+                "Or stop the old release, and run the command without --pre-deploy.",
+            ),
         )
 
     def relax(self, context: RelaxContext) -> Elements:
