@@ -69,7 +69,7 @@ class DiagnosedNote(str):
 
 
 def make_error(
-    name: str, headline: str, advice: Prose, *, reason: Prose = ()
+    name: str, headline: str, advice: Prose = (), *, reason: Prose = ()
 ) -> DiagnosedError:
     """Return the error of a guard, which has a ``name`` instead of a code."""
     error = Diagnostic(Level.ERROR, headline, name=name, reason=reason, advice=advice)

@@ -26,7 +26,7 @@ from django.db.models import (
 from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.changes import changed
-from tests.support.diagnostics import find_diagnostics, read_warnings
+from tests.support.diagnostics import find_diagnostics, read_warnings, refused_with
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = "m.AddField('book', 'new', models.IntegerField(null=True))"
@@ -275,7 +275,7 @@ def test_optimizing_is_refused_if_something_would_be_lost(
     head = f"from syzygy.operations import AlterField\n{FUNCTION}"
     write(books, 2, f"{operations}, {REDUNDANT}", attributes, head)
     before = read_sources(books)
-    with pytest.raises(CommandError, match="Can't optimize"):
+    with refused_with("lossy-optimization"):
         run_and_reload("optimizemigration", "shop", "0002")
     assert read_sources(books) == before
 

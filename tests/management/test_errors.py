@@ -30,6 +30,7 @@ from tests.support.books import (
     query,
     rename_by_conversion,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.project import Project
 
@@ -108,7 +109,7 @@ def test_caller_gets_an_inconsistent_history_as_in_django(
 def test_caller_gets_a_refusal_as_command_error(books: Books) -> None:
     books.deploy()
     books.add(m.RenameField("Book", "title", "name"))
-    with pytest.raises(CommandError, match="rename-field"):
+    with refused_with("rename-field"):
         call_command("migrate", PRE, verbosity=0)
 
 

@@ -60,7 +60,7 @@ from tests.support.books import (
     rename_by_conversion,
 )
 from tests.support.clusters import Clusters, pgbouncer
-from tests.support.diagnostics import find_warnings
+from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.fields import char
 from tests.support.logins import as_role, as_user, connecting_with, get_user
 from tests.support.moments import before, client
@@ -450,7 +450,7 @@ def test_longer_column_may_have_to_be_scanned(guarded: Books, sql: str) -> None:
     guarded.add(m.AlterField("Book", "title", char(60)))
     with (
         as_role(guarded, NO_TEMPORARY),
-        pytest.raises(CommandError, match="would block"),
+        refused_with("long-lock"),
     ):
         migrate()
 
@@ -458,7 +458,7 @@ def test_longer_column_may_have_to_be_scanned(guarded: Books, sql: str) -> None:
 @only_mysql
 def test_second_length_byte_is_a_long_lock(guarded: Books) -> None:
     guarded.add(m.AlterField("Book", "title", char(300)))
-    with as_user(guarded, NO_DROP), pytest.raises(CommandError, match="would block"):
+    with as_user(guarded, NO_DROP), refused_with("long-lock"):
         migrate()
 
 

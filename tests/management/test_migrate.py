@@ -31,7 +31,7 @@ from django.db.models.functions import Lower
 from django.utils import timezone
 
 from syzygy import Stage
-from tests.support.diagnostics import find_queries
+from tests.support.diagnostics import find_queries, refused_with
 from tests.support.fields import char
 from tests.support.project import Project
 
@@ -823,7 +823,7 @@ def test_undo_refuses_a_squashed_migration_of_which_a_part_is_older(
     replaced = shop.path("shop", "0003_add")
     source = replaced.read_text()
     replaced.unlink()
-    with pytest.raises(CommandError, match="0002_squashed is a squashed migration"):
+    with refused_with("undo-of-squash"):
         call_migrate(undo=start)
     shop.write("shop", "0003_add", source)
     shop.path("shop", "0002_squashed").unlink()

@@ -11,7 +11,7 @@ from django.db import migrations as m
 from django.db.models import IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate, read_status
-from tests.support.diagnostics import find_warnings
+from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.schema import schema
 
 ADD = m.AddField("book", "total", IntegerField(null=True))
@@ -108,7 +108,7 @@ def test_irreversible_release_is_announced_before_the_old_release_starts(
     [warning] = find_warnings(migrate("--pre-deploy", "--undo"))
     assert "shop.0003_step" in warning
     execute("INSERT INTO shop_book (title) VALUES ('old')")
-    with pytest.raises(CommandError, match="can't be rolled back"):
+    with refused_with("irreversible-release"):
         migrate("--undo")
     if way_out == "reverse":
         books.correct(m.RunSQL("UPDATE shop_book SET title = 'b'", m.RunSQL.noop))

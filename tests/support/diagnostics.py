@@ -4,13 +4,26 @@
 """
 
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from textwrap import dedent, indent
 
-from syzygy.diagnostics import Level
+import pytest
+
+from syzygy.diagnostics import DiagnosedError, Level
 from syzygy.diagnostics.codes import CODES
 
 # A heading, and the lines that are indented below it.
 _DIAGNOSTIC = r"^( *)({levels})(?:\[([\w-]+)\])?: .*(?:\n\1(?:  --> |    ).*)*"
+
+
+@contextmanager
+def refused_with(identifier: str) -> Iterator[pytest.ExceptionInfo[DiagnosedError]]:
+    """Expect the error of a finding with this code, or of a guard with this name."""
+    with pytest.raises(DiagnosedError) as raised:
+        yield raised
+    errors = [each for each in raised.value.diagnostics if each.level is Level.ERROR]
+    assert identifier in {each.code or each.name for each in errors}, raised.value
 
 
 def find_diagnostics(output: str, level: str = "", code: str = "") -> list[str]:

@@ -22,6 +22,7 @@ from syzygy.database.backends import get_backend
 from syzygy.database.backends.base import Backend, OwnQuery
 from syzygy.database.backends.errors import CannotLock, get_reason, is_cancellation
 from syzygy.database.journal.loader import Recorder
+from syzygy.diagnostics import make_error
 from syzygy.utils import internals
 
 T = TypeVar("T")
@@ -85,10 +86,10 @@ class _SessionLock:
         try:
             is_kept = next(self.attempts, False)
         except Error as error:
-            raise CommandError(f"{message}\n{error}".strip()) from error
+            raise make_error("lost-lock", f"{message}\n{error}".strip()) from error
         if not is_kept:
             self.attempts.close()
-            raise CommandError(message) from cause
+            raise make_error("lost-lock", message) from cause
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
@@ -183,6 +184,7 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     is_recorded = recorder.is_recorded(migration)
     if is_recorded != is_applied:
         verb = "reverted" if is_applied else "applied"
-        raise CommandError(
-            f"Another process has {verb} {migration}. Run the command again."
+        raise make_error(
+            "concurrent-migration",
+            f"Another process has {verb} {migration}. Run the command again.",
         )

@@ -22,11 +22,9 @@ from django.db.models.sql.where import WhereNode
 from syzygy.database.backends import errors, get_backend
 from syzygy.database.backends.replicas import poll_pause
 from syzygy.database.backends.timeouts import LockTimeouts, get_lock_timeouts
-from syzygy.database.rows.fields import (
-    Rows,
-    get_field,
-)
+from syzygy.database.rows.fields import Rows, get_field
 from syzygy.database.rows.verification import format_key
+from syzygy.diagnostics import make_error
 from syzygy.utils.output import format_duration, show_progress
 
 # The seconds that a batch should take. A client may have to wait that long for one of
@@ -239,7 +237,8 @@ def _raise_for_single_row(
     """Name the row that the database has rejected, if its batch has no other."""
     if len(keys) == 1:
         key = format_key(keys[0])
-        raise CommandError(f"Row {key} of {table} can't be changed: {error}") from error
+        headline = f"Row {key} of {table} can't be changed: {error}"
+        raise make_error("rejected-row", headline) from error
 
 
 def is_about_rejected_row(error: CommandError | DatabaseError) -> bool:

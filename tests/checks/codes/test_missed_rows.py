@@ -24,7 +24,12 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
-from tests.support.diagnostics import find_diagnostics, find_queries, read_warnings
+from tests.support.diagnostics import (
+    find_diagnostics,
+    find_queries,
+    read_warnings,
+    refused_with,
+)
 from tests.support.fields import char
 from tests.support.logins import as_role, get_user
 from tests.support.sources import check_migrations, write
@@ -241,7 +246,7 @@ def set_definition(**more: object) -> None:
 def test_journal_without_the_key_and_with_a_forged_one(shop: Books) -> None:
     pre_deploy(shop, ADD, FILL)
     set_definition(highest_key="0; DROP TABLE shop_book")
-    with pytest.raises(CommandError, match="damaged or forged"):
+    with refused_with("malformed-journal"):
         migrate()
     set_definition()
     output = migrate()

@@ -58,6 +58,7 @@ from tests.support.books import (
     rename_by_conversion,
     roll_out,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import cancel
 from tests.support.logins import as_user
@@ -541,7 +542,7 @@ def test_copy_of_a_table_with_a_cascading_key_is_refused(guarded: Books) -> None
     )
     guarded.add(WIDEN)
     table_id = read_table_id()
-    with pytest.raises(CommandError, match="--allow-long-locks"):
+    with refused_with("long-lock"):
         migrate()
     assert (read_table_id(), applied()) == (table_id, ["0001"])
     migrate("--allow-long-locks")
@@ -727,7 +728,7 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
     books.add(ADD_STOCK)
     books.add(*removals, to_text)
     if not is_mariadb():
-        with pytest.raises(CommandError, match="MySQL can't index a text column"):
+        with refused_with("index-on-text"):
             migrate(PRE)
         assert applied() == ["0001"]
         books.correct(*removals, m.AlterField("Book", "code", char(null=True)))

@@ -12,11 +12,11 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.core.management import CommandError
 from django.db import connection
 from django.db import migrations as m
 from django.db.models import IntegerField
 
+from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support import ROOT
 from tests.support.books import Books, applied, execute, is_mariadb, migrate, only_mysql
 from tests.support.fields import refer
@@ -59,7 +59,7 @@ def get_id(session: Any) -> int:
 def give_up(seconds: float = 0) -> str:
     with (
         patch("syzygy.database.backends.timeouts.GIVE_UP_AFTER", seconds),
-        pytest.raises(CommandError, match="Gave up waiting for a lock") as error,
+        pytest.raises(LockNotGranted) as error,
     ):
         migrate()
     return str(error.value)

@@ -37,6 +37,7 @@ from tests.support.books import (
     only_mysql,
     query,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.example_shop import find_blocks
 from tests.support.interference import after_each_statement, other_session
 from tests.support.planned import read_plan
@@ -92,7 +93,7 @@ def assert_advice_everywhere(cause: str, remedy: str) -> None:
         assert not any(step["long_lock"] for step in read_plan())
         assert "LOCK=NONE" in migrate("--plan", "-v", "2")
         return
-    with pytest.raises(CommandError, match="MIGRATION_LONG_LOCK_LIMIT") as error:
+    with refused_with("long-lock") as error:
         migrate()
     reports = [check_migrations("--all"), check_migrations(), migrate("--plan")]
     for text in [*reports, str(error.value)]:

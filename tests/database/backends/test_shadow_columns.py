@@ -45,6 +45,7 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import (
     before_statement,
@@ -393,7 +394,7 @@ def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> N
     with (
         other_session() as client,
         before_statement('LOCK TABLE "shop_book"', lambda: client(sql)),
-        pytest.raises(CommandError, match="Another client has altered"),
+        refused_with("original-altered"),
     ):
         migrate(PRE)
     assert schema() == schema("other")
@@ -531,7 +532,7 @@ def test_write_after_the_sync_trigger_was_dropped_is_kept(large: Books) -> None:
 
     large.add(WIDEN)
     interference = before_statement("LOCK TABLE", write_without_trigger)
-    with interference, pytest.raises(CommandError, match="Run the command again"):
+    with interference, refused_with("sync-trigger-lost"):
         migrate(PRE)
     migrate(PRE)
     assert column("n") == [7, 7]

@@ -8,11 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
 
 from syzygy.database.backends.errors import CannotLock
 from syzygy.database.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
 from tests.settings import VENDOR
+from tests.support.diagnostics import refused_with
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 
@@ -46,7 +46,7 @@ def test_file_that_cannot_be_opened_is_named(tmp_path: Path) -> None:
 
 
 def test_folder_is_no_lock_file(tmp_path: Path) -> None:
-    with pytest.raises(CommandError, match="isn't a regular file"):
+    with refused_with("irregular-lock-file"):
         is_free(tmp_path)
 
 

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
 from django.db import connection, transaction
 from django.db import migrations as m
 from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
 from django.test.utils import CaptureQueriesContext
 
+from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support.books import Books, execute, migrate, only_postgresql, query
 from tests.support.moments import before, client
 from tests.support.processes import wait_until
@@ -137,6 +137,6 @@ def test_first_migration_has_a_timeout_if_the_database_has_tables(
     end_eventually = "SET idle_in_transaction_session_timeout = '20s'"
     with (
         client(end_eventually, "BEGIN", "SELECT * FROM legacy"),
-        pytest.raises(CommandError, match="Gave up waiting for a lock"),
+        pytest.raises(LockNotGranted),
     ):
         migrate()

@@ -16,6 +16,7 @@ from django.db.models import Index, IntegerField
 
 from syzygy.database.backends import errors
 from syzygy.database.backends.postgresql import advisory_locks
+from syzygy.database.backends.timeouts import LockNotGranted
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
@@ -222,7 +223,7 @@ def test_batches_that_lock_no_table_have_no_timeout(books: Books) -> None:
 @only_postgresql
 def test_timeout_in_a_transaction_of_several_operations(books: Books) -> None:
     add_each(books, ["BEGIN", NOTE, ALTER, "COMMIT"], atomic=False)
-    with client(*READER), pytest.raises(CommandError, match="Gave up waiting"):
+    with client(*READER), pytest.raises(LockNotGranted):
         migrate()
     assert query("SELECT count(*) FROM notes") == [(0,)]
 

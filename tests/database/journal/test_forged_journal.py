@@ -33,6 +33,7 @@ from tests.support.books import (
     read_status,
     run_advised_sql,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
@@ -164,9 +165,9 @@ def assert_refused_until_deleted() -> None:
     """Check that every command names a malformed row, and that its advice works."""
     before = read_objects()
     for arguments in ([PRE], ["--plan"], ["--undo"], ["--fake"], []):
-        with pytest.raises(CommandError, match="damaged or forged") as error:
+        with refused_with("malformed-journal") as error:
             migrate(*arguments)
-    with pytest.raises(CommandError, match="damaged or forged"):
+    with refused_with("malformed-journal"):
         call_command("backfill", verbosity=0)
     assert read_status()["warnings"] == [str(error.value)]
     assert "Next: Repair the journal" in migrate("--status")

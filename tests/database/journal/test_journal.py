@@ -43,7 +43,7 @@ from tests.support.books import (
     roll_out,
     run_advised_sql,
 )
-from tests.support.diagnostics import find_warnings, read_warnings
+from tests.support.diagnostics import find_warnings, read_warnings, refused_with
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
@@ -225,7 +225,7 @@ def test_table_of_the_journal_is_missing(shop: Books) -> None:
     roll_out()
     execute("DROP TABLE syzygy_temporary_change")
     shop.add(REMOVE_CODE)
-    with pytest.raises(CommandError, match="is missing") as error:
+    with refused_with("missing-journal-table") as error:
         migrate(PRE)
     run_advised_sql(str(error.value))
     roll_out()

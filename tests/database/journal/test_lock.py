@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.files import locks
-from django.core.management import CommandError, call_command
+from django.core.management import call_command
 from django.db import connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 
@@ -20,6 +20,7 @@ from syzygy.database.journal.lock import migration_lock
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import only_postgresql
 from tests.support.clusters import Clusters, pgbouncer
+from tests.support.diagnostics import refused_with
 from tests.support.processes import wait_until
 from tests.support.project import Project
 
@@ -169,7 +170,7 @@ def test_lock_file_follows_no_link(database: None, tmp_path: Path, link: str) ->
             pass
     else:
         lock_file.symlink_to(target)
-        refusal = pytest.raises(CommandError, match="isn't a regular file")
+        refusal = refused_with("irregular-lock-file")
         with refusal, migration_lock(connection, print):
             pass
         lock_file.unlink()

@@ -30,6 +30,7 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.moments import before, client
 from tests.support.schema import schema
 
@@ -92,7 +93,7 @@ def test_migration_that_another_process_has_applied_does_not_run_again(
 
     pre_step.connect(record)
     try:
-        with pytest.raises(CommandError, match="Another process has applied"):
+        with refused_with("concurrent-migration"):
             migrate()
     finally:
         pre_step.disconnect(record)
@@ -114,7 +115,7 @@ def test_nothing_changes_after_the_step_that_loses_the_lock(
 
     post_step.connect(lose)
     try:
-        with pytest.raises(CommandError, match=LOST):
+        with refused_with("lost-lock"):
             migrate()
     finally:
         post_step.disconnect(lose)
@@ -130,7 +131,7 @@ def must_not_run(*arguments: object) -> None:
 def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
     books.add(ADD_STOCK)
     books.add(m.RunPython(must_not_run))
-    with after_step("Add field", lose_locks), pytest.raises(CommandError, match=LOST):
+    with after_step("Add field", lose_locks), refused_with("lost-lock"):
         migrate()
 
 
@@ -146,7 +147,7 @@ def test_migration_that_another_process_has_reverted_does_not_run_again(
 
     with (
         after_step("stock", record),
-        pytest.raises(CommandError, match="Another process has reverted"),
+        refused_with("concurrent-migration"),
     ):
         migrate("shop", "0001")
     assert column("n") == [None, None]
@@ -155,7 +156,7 @@ def test_migration_that_another_process_has_reverted_does_not_run_again(
 def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
     squashed = m.Migration("0001_squashed", "shop")
     squashed.replaces = [("shop", "0001_step"), ("shop", "0002_step")]
-    with pytest.raises(CommandError, match="Another process has applied"):
+    with refused_with("concurrent-migration"):
         claim(History(connection).recorder, squashed, is_applied=False)
 
 
@@ -164,7 +165,7 @@ def test_first_part_is_not_applied_twice() -> None:
     key = "shop", "0002_step"
     recorder.journal.set_first_part(key, {0: "AddField"})
     app_label, name = get_first_part_key(key)
-    with pytest.raises(CommandError, match="Another process has applied"):
+    with refused_with("concurrent-migration"):
         claim(recorder, m.Migration(name, app_label), is_applied=False)
 
 
@@ -182,7 +183,7 @@ def test_statement_that_was_under_way_is_rolled_back(
     books: Books, operation: Any, statement: str
 ) -> None:
     books.add(operation, atomic=False)
-    with before(statement, lose_locks), pytest.raises(CommandError, match=LOST):
+    with before(statement, lose_locks), refused_with("lost-lock"):
         migrate()
     assert column("n") == [None, None]
     assert schema() == schema("other")
@@ -193,7 +194,7 @@ def test_statement_that_was_under_way_is_rolled_back(
 def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
     script = "SET lock_timeout = '1s'; UPDATE shop_book SET n = 1"
     books.add(m.RunSQL("SELECT 7"), m.RunSQL(script), atomic=False)
-    with before("SELECT 7", lose_locks), pytest.raises(CommandError, match=LOST):
+    with before("SELECT 7", lose_locks), refused_with("lost-lock"):
         migrate()
     assert column("n") == [None, None]
 
@@ -204,7 +205,7 @@ def test_script_that_looks_like_a_read_of_the_catalog_does_not_run(
 ) -> None:
     script = "\n    SELECT lo_create(0) FROM pg_class LIMIT 1"
     books.add(m.RunSQL("SELECT 7"), m.RunSQL([script]), atomic=False)
-    with before("SELECT 7", lose_locks), pytest.raises(CommandError, match=LOST):
+    with before("SELECT 7", lose_locks), refused_with("lost-lock"):
         migrate()
     assert query("SELECT oid FROM pg_largeobject_metadata") == []
 

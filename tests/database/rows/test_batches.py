@@ -499,7 +499,7 @@ def test_backfill_that_can_select_no_row_is_refused(
     )
     books.add(Backfill(model, "n", 7), atomic=False)
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        with pytest.raises(CommandError, match="can select no row"):
+        with pytest.raises(CommandError, match=r"\[empty-backfill\]"):
             call_command(*command.split())
     with pytest.raises((CommandError, SystemExit)):
         call_command("check_migrations", "--all")

@@ -54,7 +54,7 @@ from tests.support.books import (
     read_status,
     rename_by_conversion,
 )
-from tests.support.diagnostics import find_diagnostics
+from tests.support.diagnostics import find_diagnostics, refused_with
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.kills import before_each_change
@@ -120,7 +120,7 @@ def test_loss_is_refused(
         books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
     books.add(*TO_NUMBER)
     for _ in range(2):
-        with pytest.raises(CommandError, match=LOSSY) as refusal:
+        with refused_with(LOSSY) as refusal:
             migrate(PRE)
         loss = "shop_book.a in 2 rows. In row 1, '007' comes back as '7'."
         assert loss in str(refusal.value)
@@ -188,10 +188,10 @@ def test_field_that_is_widened_after_its_column_was_added_is_refused(
     books.deploy("'', 1.125", a=FloatField(null=True))
     books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
     books.add(*convert(first_field, F("a"), F("b")))
-    with pytest.raises(CommandError, match=LOSSY):
+    with refused_with(LOSSY):
         migrate(PRE)
     books.correct(*convert(money(9, 4, null=True), F("a"), F("b")))
-    with pytest.raises(CommandError, match="was added with another type"):
+    with refused_with("edited-converted-field"):
         migrate(PRE)
     migrate("--undo")
     migrate(PRE)
@@ -263,7 +263,7 @@ def test_sync_trigger_that_cannot_run_is_not_created(
 def test_generated_key_in_an_expression_is_refused(books: Books) -> None:
     books.deploy("'', 5", a=NUMBER)
     books.add(*convert(NUMBER, F("a") + F("id"), F("b") - F("id")))
-    with pytest.raises(CommandError, match="0 in place of a new row's id"):
+    with refused_with("conversion-of-generated-key"):
         migrate(PRE)
     migrate()
     assert column("b") == [6]
@@ -408,7 +408,7 @@ def test_backfill_does_not_run_under_the_triggers_of_other_expressions(
         with before_statement(backfill, press_ctrl_c), pytest.raises(KeyboardInterrupt):
             migrate(PRE)
     books.correct(*prefix_with("x"))
-    with pytest.raises(CommandError, match="have other expressions"):
+    with refused_with("changed-conversion"):
         migrate(*first_step)
     assert column("a") == ["value"]
     migrate("--undo")
@@ -477,7 +477,7 @@ def test_backfill_with_a_missing_time_zone_is_refused(
 ) -> None:
     books.deploy("'', '2026-01-01 12:00'", a=MOMENT)
     books.add(operation, atomic=False)
-    with pytest.raises(CommandError, match="time zone tables lack"):
+    with refused_with("missing-time-zones"):
         migrate()
     assert column("hour(a)") == [12]
     execute("DELETE FROM shop_book")
@@ -500,7 +500,7 @@ def test_backfill_refuses_a_key_by_which_it_may_skip_rows(
         execute("ALTER TABLE shop_book ALTER id DROP IDENTITY")
     execute(f"ALTER TABLE shop_book {change}")
     books.add(Backfill("Book", "a", 1), atomic=False)
-    with pytest.raises(CommandError, match="Batches may skip rows"):
+    with refused_with("inexact-key"):
         migrate()
 
 
@@ -602,10 +602,10 @@ def test_undo_of_the_live_release_asks_which_rollout_is_meant(
 ) -> None:
     deploy_field(books, TEXT, "'007'")
     books.add(*TO_NUMBER)
-    with pytest.raises(CommandError, match=LOSSY):
+    with refused_with(LOSSY):
         migrate(PRE)
     books.project.path("shop", "0003_step").unlink()
-    with pytest.raises(CommandError, match="belongs to a later release") as error:
+    with refused_with("undo-of-later-release") as error:
         migrate(PRE, "--undo")
     arguments = re.findall('pass "(.+?)"', str(error.value))[choice].split()
     migrate(PRE, *arguments)
@@ -618,7 +618,7 @@ def test_undo_of_the_live_release_asks_which_rollout_is_meant(
 def test_plain_migrate_of_an_empty_table_needs_no_time_zones(books: Books) -> None:
     books.deploy(a=MOMENT)
     books.add(*convert(MOMENT, in_zone("a", "UTC", "Europe/Berlin"), F("b")))
-    with pytest.raises(CommandError, match="time zone tables lack"):
+    with refused_with("missing-time-zones"):
         migrate(PRE)
     migrate()
     assert applied() == ["0001", "0002"]

@@ -36,6 +36,7 @@ from tests.support.books import (
     only_postgresql,
     only_servers,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 
 pytestmark = only_servers
@@ -159,7 +160,7 @@ def test_nulls_stay_if_another_operation_is_known_to_fail(books: Books) -> None:
     books.count_as_large()
     execute("CREATE VIEW titles AS SELECT title FROM shop_book")
     books.add(REQUIRE, m.RemoveField("Book", "title"))
-    with pytest.raises(CommandError, match="a view uses it"):
+    with refused_with("used-by-view"):
         migrate()
     assert column("n") == [None, None, 1]
 

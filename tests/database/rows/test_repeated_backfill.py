@@ -33,6 +33,7 @@ from django.test.utils import CaptureQueriesContext
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
 from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement
 
 REFUSAL = "Row 2 of shop_book would get yet another value"
@@ -82,7 +83,7 @@ def test_refusal_says_that_earlier_batches_are_kept(books: Books) -> None:
     books.deploy("'a', 20", "'b', 5", n=IntegerField())
     books.add(Backfill("Book", "n", F("n") * 100, where=Q(n__lt=1000)), atomic=False)
     books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1)
-    with pytest.raises(CommandError, match="earlier batches keep their new values"):
+    with refused_with("unrepeatable-backfill"):
         migrate()
     assert column("n") == [2000, 5]
 

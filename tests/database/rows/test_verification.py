@@ -57,6 +57,7 @@ from tests.support.books import (
     rename_by_conversion,
     seven,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.schema import schema
@@ -110,7 +111,7 @@ def test_conversion_is_refused_if_a_policy_may_hide_rows(
     execute(HIDING_POLICY)
     books.add(ADD, CONVERT, REMOVE)
     before = schema()
-    with books.as_owner(), pytest.raises(CommandError, match="BYPASSRLS"):
+    with books.as_owner(), refused_with("row-level-security"):
         migrate(*first_step)
     assert schema() == before
     migrate(*first_step)  # A superuser has that attribute.
@@ -127,7 +128,7 @@ def test_policy_that_is_created_during_the_rollout_prevents_the_drop(
     with books.as_owner():
         migrate(PRE)
         execute(HIDING_POLICY)
-        with pytest.raises(CommandError, match="Row-level security may hide rows"):
+        with refused_with("row-level-security"):
             migrate()
     assert column("code") == ["12"]
 
@@ -255,7 +256,7 @@ def test_rollback_to_a_release_with_both_fields_needs_downtime(books: Books) -> 
     books.add(ADD)
     books.add(CONVERT, REMOVE)
     migrate()
-    with pytest.raises(CommandError, match="the old release also has n"):
+    with refused_with("conversion-to-old-field"):
         migrate("shop", "0002", PRE)
     assert applied() == ["0001", "0002", "0003"]
 
@@ -268,7 +269,7 @@ def test_conversion_to_a_field_of_the_old_release_needs_downtime(
     books.add(m.AddField("Book", "n", field))
     migrate(PRE)
     books.add(CONVERT, REMOVE)
-    with pytest.raises(CommandError, match="the old release also has n"):
+    with refused_with("conversion-to-old-field"):
         migrate(PRE)
     migrate()
     assert column("n") == [12]
@@ -394,7 +395,7 @@ def test_backfill_may_depend_on_its_own_field(books: Books) -> None:
     value = Case(When(n=0, then=None), default=1, output_field=IntegerField())
     books.add(Backfill("Book", "n", value, where=Q()), atomic=False)
     # A second run would turn the first row's NULL into 1.
-    with pytest.raises(CommandError, match="would get yet another value"):
+    with refused_with("unrepeatable-backfill"):
         migrate()
     assert column("n") == [0, None, 1]
 
@@ -419,7 +420,7 @@ def test_backfill_fails_if_a_policy_may_hide_rows(books: Books, command: str) ->
     migrate("--pre-deploy")
     with (
         books.as_owner(),
-        pytest.raises(CommandError, match="Row-level security may hide rows"),
+        refused_with("row-level-security"),
     ):
         call_command(command, verbosity=0)
     assert applied() == ["0001"]

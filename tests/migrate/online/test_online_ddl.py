@@ -38,6 +38,7 @@ from django.db.models import (
 from django.utils import timezone
 
 from syzygy import signals
+from syzygy.database.backends.timeouts import LockNotGranted
 from tests.settings import VENDOR
 from tests.support.books import is_mariadb, only_mysql, only_postgresql
 from tests.support.fields import brand, char
@@ -428,7 +429,7 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
     with closing(other), other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("UPDATE shop_order SET number = 0 WHERE number = 1")
-        with pytest.raises(CommandError, match="Gave up waiting for a lock"):
+        with pytest.raises(LockNotGranted):
             migrate_quietly()
     migrate_quietly()
     assert schema() == schema_of_django()

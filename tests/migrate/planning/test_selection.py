@@ -14,6 +14,7 @@ from syzygy.checks.deployment.pre_deploy import find_refusal
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
 from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.moments import before
 
@@ -107,7 +108,7 @@ def test_migration_that_another_process_has_applied_is_not_faked(books: Books) -
     )
     with (
         before("INSERT INTO .django_migrations.", apply_elsewhere),
-        pytest.raises(CommandError, match="Another process has applied"),
+        refused_with("concurrent-migration"),
     ):
         migrate("--fake")
 

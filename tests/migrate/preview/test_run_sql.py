@@ -10,6 +10,7 @@ from django.db import connection
 from django.db import migrations as m
 from django.db.models import IntegerField
 
+from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support.books import (
     Books,
     applied,
@@ -55,7 +56,7 @@ def test_statement_that_blocks_clients_has_a_lock_timeout(
         # Without a lock timeout, the migration gets its lock after this time.
         cursor.execute("SET idle_in_transaction_session_timeout = '20s'")
         cursor.execute("BEGIN; SELECT * FROM shop_book")
-        with pytest.raises(CommandError, match="Gave up waiting for a lock"):
+        with pytest.raises(LockNotGranted):
             migrate()
     migrate()
     assert applied() == ["0001", "0002"]

@@ -25,6 +25,7 @@ from django.db.models import (
 
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.errors import is_interruption
+from syzygy.database.backends.timeouts import LockNotGranted
 from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
@@ -36,6 +37,7 @@ from tests.support.books import (
     only_postgresql,
     query,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import refer
 from tests.support.interference import cancel
 from tests.support.moments import before, client
@@ -135,7 +137,7 @@ def test_rollback_does_not_overlook_a_finished_drop(
     books.add(*operations)
     with pytest.raises(CommandError, match="missing"):
         migrate()
-    with pytest.raises(CommandError, match="doesn't complete that drop") as caught:
+    with refused_with("abandoned-drop") as caught:
         migrate("shop", "0001")
     assert "keep the data" not in str(caught.value)  # The column is gone.
 
@@ -149,7 +151,7 @@ def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> N
     execute("UPDATE shop_book SET n = 7")
     with killed_before(DROP_N):
         migrate("shop", "0001")
-    with pytest.raises(CommandError, match="doesn't complete that drop"):
+    with refused_with("abandoned-drop"):
         migrate()
     assert column("n") == [7]
 
@@ -177,7 +179,7 @@ def test_old_release_does_not_complete_a_drop(books: Books) -> None:
     with killed_before(DROP_N):
         migrate()
     books.project.path("shop", "0002_step").unlink()
-    with pytest.raises(CommandError, match="doesn't complete that drop"):
+    with refused_with("abandoned-drop"):
         migrate()
     assert column("n") == [7]
 
@@ -213,7 +215,7 @@ def test_drop_that_never_got_its_lock_can_be_undone(
     migrate(PRE)
     with (
         client("BEGIN", "SELECT title FROM shop_book"),
-        pytest.raises(CommandError, match="Gave up waiting"),
+        pytest.raises(LockNotGranted),
     ):
         migrate()
     migrate(PRE, "--undo")

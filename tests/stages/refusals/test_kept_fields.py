@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import pytest
-from django.core.management import CommandError
-
 from tests.support.books import Books, column, migrate
+from tests.support.diagnostics import refused_with
 from tests.support.sources import check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "label", models.CharField(max_length=50, null=True))'
@@ -21,7 +19,7 @@ def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
     advice = "--explain derive"
     assert advice in refusal()
     assert advice in check_migrations("--all")
-    with pytest.raises(CommandError, match="the new release keeps title"):
+    with refused_with("convert-fields"):
         migrate()
 
 

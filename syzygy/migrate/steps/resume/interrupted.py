@@ -10,7 +10,6 @@ from copy import copy
 from dataclasses import replace
 from functools import partial
 
-from django.core.management import CommandError
 from django.db import DatabaseError
 from django.db.migrations import Migration
 
@@ -20,6 +19,7 @@ from syzygy.database.backends.editor import EditorOptions
 from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import make_error
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.resume import advice
 from syzygy.migrate.steps.resume.definitions import find_altered_tables
@@ -87,9 +87,10 @@ def refuse_unknown_option(database: Database, loader: Loader) -> None:
         hint = "Run the command without --resume-at."
         if labels:
             hint = f"--resume-at accepts: {', '.join(labels)}."
-        raise CommandError(
+        raise make_error(
+            "not-interrupted",
             f"{database.resume_at.label} isn't a migration that has stopped halfway on "
-            f"MySQL or MariaDB. Nothing was changed. {hint}"
+            f"MySQL or MariaDB. Nothing was changed. {hint}",
         )
 
 
