@@ -34,7 +34,7 @@ from django.core.management import BaseCommand, get_commands, load_command_class
 
 from syzygy import conf  # noqa: E402
 from syzygy.checks.review.explanations import (  # noqa: E402
-    read_checks,
+    get_explanations,
     read_rules,
     read_system_checks,
 )
@@ -87,7 +87,7 @@ def describe_settings() -> Iterator[str]:
 
 def describe_checks() -> Iterator[str]:
     """Yield a section for each check of ``check_migrations``."""
-    yield from describe_codes(read_checks())
+    yield from describe_codes(get_explanations())
 
 
 def describe_rules() -> Iterator[str]:

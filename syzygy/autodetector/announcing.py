@@ -61,7 +61,7 @@ def describe_stages(
             gap.diagnose(),
             level=Level.WARNING,
             location=gap.migration,
-            advice=(gap.fix, _OTHERS_MAY_BE_PENDING),
+            advice=(gap.advice, _OTHERS_MAY_BE_PENDING),
         )
         for gap in gaps
     ]

@@ -14,13 +14,10 @@ from syzygy.diagnostics.parts import join_prose
 
 @dataclass(frozen=True)
 class Finding:
-    """What a check has found in an operation or a migration.
+    """What a check has found in an operation or a migration."""
 
-    ``reason`` and ``fix`` have the form of a diagnostic's reason and advice.
-    """
-
-    reason: Prose
-    fix: Prose
+    reasons: Prose
+    advice: Prose
     is_error: bool = False
     # The table, if the problem is a lock. Such a finding is dropped if the table is
     # small, unless Python code runs under the lock.
@@ -52,10 +49,20 @@ class Finding:
         return Level.ERROR if self.is_error else Level.WARNING
 
     @property
+    def reason(self) -> str:
+        """The reasons as plain text."""
+        return join_prose(self.reasons)
+
+    @property
+    def fix(self) -> str:
+        """The advice as plain text."""
+        return join_prose(self.advice)
+
+    @property
     def details(self) -> str:
         """The operation, the reason and the fix, for a format with its own frame."""
-        reason = ": ".join(filter(None, [self.operation, join_prose(self.reason)]))
-        return join_prose((reason, self.fix))
+        reason = ": ".join(filter(None, [self.operation, self.reason]))
+        return f"{reason}\n{self.fix}".strip()
 
     def diagnose(self) -> Diagnostic:
         """Return the finding as it is printed."""
@@ -69,8 +76,8 @@ class Finding:
             code=self.code,
             location=location,
             operation=self.operation,
-            reason=self.reason,
-            advice=self.fix,
+            reason=self.reasons,
+            advice=self.advice,
         )
 
 

@@ -91,8 +91,8 @@ def report_gaps(
         addition = replacement.addition
         if addition.migration in migrations:
             finding = Finding(
-                reason=replacement.describe_gap(),
-                fix=tuple(_offer_choices(schedule, replacement)),
+                reasons=replacement.describe_gap(),
+                advice=tuple(_offer_choices(schedule, replacement)),
                 is_error=_needs_decision(schedule, replacement),
                 code=CONSTRAINT_GAP,
             )
@@ -120,8 +120,8 @@ def report_mysql_gaps(
         if not _drops_unique_first(replacement, connection):
             continue
         finding = Finding(
-            reason=f"{replacement.describe_gap()} {_NO_TRANSACTION}",
-            fix=_suggest_order(replacement),
+            reasons=f"{replacement.describe_gap()} {_NO_TRANSACTION}",
+            advice=_suggest_order(replacement),
             code=CONSTRAINT_GAP,
         )
         yield from add_locations([finding], addition.migration, addition.position)

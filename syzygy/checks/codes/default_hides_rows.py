@@ -73,12 +73,12 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
             continue  # The rows get the right value anyway.
         if other.may_backfill(life):
             yield Finding(
-                reason=(
+                reasons=(
                     "The rows that the old release inserts get the db_default instead "
                     f"of NULL. The Backfill in {other.migration} looks for NULL, so it "
                     "can miss them."
                 ),
-                fix=(
+                advice=(
                     (
                         f"Remove the db_default of {name} from this operation and from "
                         "the model, and add it in a later release.",

@@ -48,10 +48,10 @@ def check_duplicate_default(subject: LintedOperation) -> Iterator[Finding]:
     field = operation.field
     if field.unique and has_one_default_for_all_rows(field):
         yield Finding(
-            reason=(
+            reasons=(
                 "All NULLs get the same default, so two of them violate the unique "
                 "constraint. A backfill needs a function or an expression as its "
                 "value, which differs for each row."
             ),
-            fix=suggest_backfill(operation, goal="Give each row its own value"),
+            advice=suggest_backfill(operation, goal="Give each row its own value"),
         )

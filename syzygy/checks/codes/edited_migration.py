@@ -83,8 +83,8 @@ def _report_edits(
     if not differences:
         return []
     finding = Finding(
-        reason=Paragraph("Its operations were edited:", code="\n".join(differences)),
-        fix="Restore the migration, and make the change in a new one.",
+        reasons=Paragraph("Its operations were edited:", code="\n".join(differences)),
+        advice="Restore the migration, and make the change in a new one.",
         code=FINDING_CODE,
     )
     return list(add_locations([finding], migration))
@@ -93,10 +93,10 @@ def _report_edits(
 def _report_deletion(file: ChangedFile) -> Finding:
     name = ".".join(file.key)
     return Finding(
-        reason=(
+        reasons=(
             "The file was renamed or deleted. Databases may already have applied it."
         ),
-        fix="Restore the file. To revert its operations, write a new migration.",
+        advice="Restore the file. To revert its operations, write a new migration.",
         code=FINDING_CODE,
         migration=name,
         path=str(file.path),

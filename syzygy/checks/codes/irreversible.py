@@ -32,8 +32,8 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
     if subject.operation.reversible:
         return
     yield Finding(
-        reason="The operation has no reverse, so Django can't revert its migration.",
-        fix=Paragraph(
+        reasons="The operation has no reverse, so Django can't revert its migration.",
+        advice=Paragraph(
             "Give the operation a reverse. If there is nothing to revert, add:",
             code=argument,
         ),

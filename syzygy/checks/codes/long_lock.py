@@ -105,7 +105,7 @@ def describe_once_for_all_tables(findings: Sequence[Finding]) -> Iterator[Prose]
             cause = finding.obstacle, finding.runs_python
             tables_by_cause[cause].append(finding.locked_table)
         else:
-            yield finding.reason
+            yield finding.reasons
     for (obstacle, runs_python), tables in tables_by_cause.items():
         yield _describe_lock(tables, obstacle, runs_python=runs_python)
 

@@ -34,8 +34,8 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
         is_longer = get_kind(old).endswith("text") and not can_store(old, new)
         if is_longer or may_round(old, new):
             yield Finding(
-                reason="The old release truncates longer items when it saves a row.",
-                fix=(
+                reasons="The old release truncates longer items when it saves a row.",
+                advice=(
                     (
                         "In the release that has this migration, keep writing items "
                         "that fit the old size. Use the new size only in a later "

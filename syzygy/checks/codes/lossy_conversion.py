@@ -71,7 +71,7 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
                 "If these values may be lost, add to the settings:",
                 code=format_ignoring(LOSSY_CONVERSION, [migration]),
             )
-            located = replace(located, fix=("Correct the rows.", ignoring))
+            located = replace(located, advice=("Correct the rows.", ignoring))
         raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 

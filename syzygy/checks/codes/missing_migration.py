@@ -161,8 +161,8 @@ def _report(operation: Operation, app_config: AppConfig) -> Iterator[Finding]:
         return
     command = f"manage.py makemigrations {app_config.label}"
     yield Finding(
-        reason="This change to the models isn't in any migration.",
-        fix=f'Run "{command}", and commit the result.',
+        reasons="This change to the models isn't in any migration.",
+        advice=f'Run "{command}", and commit the result.',
         is_error=True,
         code=FINDING_CODE,
         operation=operation.describe(),

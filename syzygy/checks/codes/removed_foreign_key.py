@@ -73,11 +73,11 @@ def check_removed_foreign_key(subject: LintedOperation) -> Iterator[Finding]:
         is_deleted = get_table(drop.model, judged.models) in judged.new_release.tables
         if subject.stage is Stage.POST_DEPLOY and not is_deleted:
             yield Finding(
-                reason=(
+                reasons=(
                     f"The new release inserts rows with NULL in {drop}. If the old "
                     "release follows the key of such a row, it gets DoesNotExist."
                 ),
-                fix=(
+                advice=(
                     (
                         "If the old release reads the key, first deploy a release that "
                         "writes the key but doesn't read it.",

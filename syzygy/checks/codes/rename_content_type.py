@@ -49,14 +49,14 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
             'new release, also after "migrate".'
         )
     yield Finding(
-        reason=(
+        reasons=(
             (
                 permissions,
                 "The old release can't follow generic relations to the model, and "
                 "those that it creates during the rollout stay broken for good.",
             )
         ),
-        fix=(
+        advice=(
             "If you use the model's permissions or generic relations, keep the class "
             "name, and set verbose_name."
         ),

@@ -36,6 +36,6 @@ def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
     if subject.judged.verdict.is_declared:  # The migration overrules its operations.
         stage = subject.judged.verdict.stage
     yield Finding(
-        reason=describe_failure(verdict.renamed_tables, stage),
-        fix="If that release uses the table, keep the name with db_column or db_table.",
+        reasons=describe_failure(verdict.renamed_tables, stage),
+        advice="If that release uses the table, keep the name with db_column or db_table.",
     )

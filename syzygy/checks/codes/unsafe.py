@@ -35,8 +35,10 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
     options = format_database_options(subject.backend.connection.alias)
     yield Finding(
-        reason=verdict.reason,
-        fix=advise_on_file(verdict, subject.migration, _find_similar(subject), options),
+        reasons=verdict.reason,
+        advice=advise_on_file(
+            verdict, subject.migration, _find_similar(subject), options
+        ),
         is_error=not has_fallback,
         code=verdict.code,
     )
@@ -70,11 +72,11 @@ def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
             is_rounded = may_round(new, old) and subject.is_old_field(column.name)
         if is_rounded:
             yield Finding(
-                reason=(
+                reasons=(
                     f"{column.table}.{column.name} may round or truncate what the "
                     f"{release} release writes, without an error."
                 ),
-                fix='Remove the declared stage, and run "check_migrations" for advice.',
+                advice='Remove the declared stage, and run "check_migrations" for advice.',
                 is_error=True,
                 code=ALTER_TYPE,
                 rounds_values=True,

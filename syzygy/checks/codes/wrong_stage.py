@@ -63,8 +63,8 @@ def _check_declared_stage(subject: LintedOperation) -> Iterator[Finding]:
     ):
         return
     yield Finding(
-        reason=f"The migration is declared {declared_stage}. {verdict.reason}",
-        fix=_suggest_stage(required_stage),
+        reasons=f"The migration is declared {declared_stage}. {verdict.reason}",
+        advice=_suggest_stage(required_stage),
         is_error=not verdict.traits & (Trait.TOLERABLE | Trait.RESTRICTS),
     )
 
@@ -84,8 +84,8 @@ def _check_stage_of_mixture(subject: LintedOperation) -> Iterator[Finding]:
     if missing_names:
         names = ", ".join(dict.fromkeys(missing_names))  # Without duplicates.
         yield Finding(
-            reason=f"The migration is declared {stage}. {failure} {names}.",
-            fix=(
+            reasons=f"The migration is declared {stage}. {failure} {names}.",
+            advice=(
                 "Move the addition to a pre-deploy migration, and the drop to a "
                 "post-deploy migration."
             ),
@@ -101,8 +101,8 @@ def _check_pre_deploy_sql(subject: LintedOperation) -> Iterator[Finding]:
             continue
         reason = f"After this SQL, {action.table} may reject writes of the old release."
         yield Finding(
-            reason=reason,
-            fix=_suggest_stage(Stage.POST_DEPLOY),
+            reasons=reason,
+            advice=_suggest_stage(Stage.POST_DEPLOY),
             is_error=action.kind == "add_not_null_column",
         )
 

@@ -1,1 +1,317 @@
-"""``check_migrations``. Begin with ``selection.py``, which builds the report."""
+"""``check_migrations``: select the migrations, and build the report on them.
+
+``formats.py`` prints the report, and ``explanations.py`` is ``--explain``.
+"""
+
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+from django.core.management import CommandError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
+
+from syzygy import conf
+from syzygy.analysis.graph import (
+    MigrationKey,
+    find_exempt_migrations,
+    get_ancestry,
+    get_migration,
+)
+from syzygy.analysis.naming import name_operation
+from syzygy.analysis.states import State
+from syzygy.checks.base.findings import Finding, group_by_migration
+from syzygy.checks.base.git import find_new
+from syzygy.checks.codes.edited_migration import find_edited_migrations
+from syzygy.checks.codes.long_lock import describe_once_for_all_tables
+from syzygy.checks.codes.lossy_conversion import refuse_losses
+from syzygy.checks.codes.third_party import report_third_party
+from syzygy.checks.review import planned_locks
+from syzygy.checks.review.report import MigrationSummary, Report
+from syzygy.checks.rollout.accepting import find_acceptances, find_stage_offers
+from syzygy.checks.rollout.examination import examine
+from syzygy.checks.rollout.stage_problems import report_deployed_targets
+from syzygy.constants import Stage
+from syzygy.database.backends import get_backend
+from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Prose
+from syzygy.exceptions import StageError
+from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
+from syzygy.migrate.planning.request import Request
+from syzygy.migrate.preview.dry_run import PlannedStep
+from syzygy.stages.classifier import JudgedMigration, judge_rollouts
+from syzygy.stages.refusals.destructive_sql import find_destructive_sql
+from syzygy.stages.refusals.squashed import find_early_squashes
+from syzygy.stages.rules.verdicts import AMBIGUOUS, SPLIT, Verdict
+from syzygy.stages.schedule import make_schedule
+from syzygy.utils import internals
+
+_ONE_FOR_EACH_FIX = {"long-lock", "undeclared-stage"}
+
+
+def review_pending(connection: BaseDatabaseWrapper) -> Report:
+    """Check the migrations that the database hasn't applied, as one rollout.
+
+    Raises ``DatabaseError`` if the database can't be reached, and
+    ``InconsistentMigrationHistory`` if ``migrate`` would.
+    """
+    loader = MigrationLoader(connection)
+    applied = set(loader.applied_migrations)
+    checked = _select_migrations(loader) - applied
+    # No release is using a database without any applied migration.
+    has_old_release = bool(applied)
+    if has_old_release:
+        checked |= _find_pending_squashes(loader, applied)
+    else:
+        # The checks take a squash for deployed, and so also what it depends on.
+        squashes = loader.replacements.keys() & loader.graph.nodes.keys()
+        checked.difference_update(get_ancestry(loader.graph, squashes))
+    review = _Review(connection, loader, has_old_release=has_old_release)
+    review.existing_tables = connection.introspection.table_names()
+    if has_old_release and loader.graph.nodes.keys() - applied:
+        planner = PreDeployPlanner(connection, Request(), refuse_losses)
+        planner.loader.check_consistent_history(connection)
+        # The checks report why migrate refuses the migrations.
+        with suppress(CommandError):
+            with suppress(StageError):  # A schedule with problems can be previewed.
+                planner.select(planner.loader.graph.leaf_nodes())
+            review.planned_steps = planned_locks.read_steps(planner)
+        review.report.findings.extend(_review_third_party(planner))
+        review.report.third_party_migrations.extend(
+            str(judged.migration)
+            for judged in planner.schedule.judged
+            if conf.is_third_party(judged.migration.app_label)
+        )
+    report = review.run(checked, each_alone=False)
+    # After "migrate --pre-deploy", the new fields of a conversion are applied already.
+    if has_old_release and not report.errors and not Journal(connection).get_open():
+        review.add_deployed_targets(checked)
+    if not has_old_release:
+        report.referenced_tables.clear()  # Those of third-party apps are new as well.
+    return report
+
+
+def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
+    found = examine(planner.loader, planner.schedule, planner.connection)
+    yield from found.third_party_copies
+    for finding in found.forgotten_keys:
+        app_label, _, _ = finding.migration.partition(".")
+        if conf.is_third_party(app_label):
+            yield finding
+    yield from report_third_party(planner.schedule, found.find_risks(planner.history))
+
+
+def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
+    """Check the migrations that the git commit ``ref`` doesn't have, as one rollout.
+
+    Also report the migrations that were edited since then. Sends no query. Raises
+    ``CommandError`` if the commit doesn't exist.
+    """
+    loader = MigrationLoader(None)
+    own_migrations = _get_own_migrations(loader)
+    new = find_new(own_migrations, ref)
+    replaced = {key for each in loader.replacements.values() for key in each.replaces}
+    deployed = {*loader.disk_migrations, *replaced} - new
+    if replaced & new:
+        # As in a deployment, the applied migrations decide whether a squash is used.
+        with internals.assuming_applied(deployed):
+            loader = MigrationLoader(connection)
+    checked = _select_migrations(loader) & new
+    checked |= _find_pending_squashes(loader, deployed)
+    review = _Review(connection, loader, has_old_release=True)
+    report = review.run(checked, each_alone=False)
+    if not report.errors:
+        review.add_deployed_targets(checked)
+    report.findings.extend(find_edited_migrations(own_migrations, ref))
+    return report
+
+
+def review_all(connection: BaseDatabaseWrapper) -> Report:
+    """Check every migration after the baseline, as if each had its own rollout.
+
+    Sends no query.
+    """
+    loader = MigrationLoader(None)
+    review = _Review(connection, loader, has_old_release=False)
+    checked = _select_migrations(loader)
+    return review.run(checked, each_alone=True)
+
+
+def _get_own_migrations(loader: MigrationLoader) -> dict[MigrationKey, Migration]:
+    return {
+        key: migration
+        for key, migration in loader.disk_migrations.items()
+        if not conf.is_third_party(migration.app_label)
+    }
+
+
+def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
+    """Return the project's own migrations that come after the baseline.
+
+    Raises ``CommandError`` if an app has conflicting migrations.
+    """
+    if conflicts := loader.detect_conflicts():
+        raise CommandError(
+            f"Conflicting migrations in {', '.join(conflicts)}: there are several leaf "
+            'nodes, so "migrate" refuses to run. Run "makemigrations --merge".'
+        )
+    graph = loader.graph
+    own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
+    return own_keys - find_exempt_migrations(loader)
+
+
+def _find_pending_squashes(
+    loader: MigrationLoader, deployed: set[MigrationKey]
+) -> set[MigrationKey]:
+    """Return the project's squashes that run in place of the replaced migrations.
+
+    The checks skip them, but they need a stage like any other migration.
+    """
+    return {
+        key
+        for key, migration in _get_own_migrations(loader).items()
+        if migration.replaces
+        and key in loader.graph.nodes
+        and deployed.isdisjoint(migration.replaces)
+    }
+
+
+class _Review:
+    """Collects the findings and the summaries of migrations."""
+
+    def __init__(
+        self,
+        connection: BaseDatabaseWrapper,
+        loader: MigrationLoader,
+        *,
+        has_old_release: bool,
+    ) -> None:
+        self.connection = connection
+        self.loader = loader
+        self.graph = loader.graph
+        # The order of the migrations matters only if an old release runs during the
+        # rollout.
+        self.has_old_release = has_old_release
+        # These stay empty without a database. Locks are then estimated from the
+        # operations.
+        self.existing_tables: Collection[str] = ()
+        self.planned_steps: Mapping[MigrationKey, list[PlannedStep]] = {}
+        self.report = Report(findings=[], summaries=[])
+
+    def run(self, checked: Collection[MigrationKey], *, each_alone: bool) -> Report:
+        rollouts = judge_rollouts(self.graph, checked, each_alone=each_alone)
+        for rollout in rollouts:
+            self._add_rollout(rollout)
+        return self.report
+
+    def add_deployed_targets(self, checked: Collection[MigrationKey]) -> None:
+        rollout = [get_migration(self.graph, key) for key in sorted(checked)]
+        self.report.findings.extend(report_deployed_targets(rollout))
+
+    def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
+        """Add the findings of the project's migrations. Each error fails the command.
+
+        That includes the errors which a declared stage overrules. Left out are the
+        locks of small tables, and without an old release, what follows from the order
+        of the migrations. :func:`_review_third_party` adds the other apps.
+        """
+        schedule = make_schedule(self.graph, rollout)
+        problems = [*schedule.problems, *find_destructive_sql(schedule)]
+        get_state = partial(self._get_state_before, rollout)
+        problems += find_early_squashes(
+            schedule, self.loader.disk_migrations, get_state
+        )
+        schedule = schedule._replace(problems=problems)
+        checked = [judged for judged in rollout if not judged.migration.replaces]
+        found = examine(self.loader, schedule, self.connection, checked)
+        findings = [
+            finding
+            for finding in found.of_operations
+            if finding.runs_python or not self._is_small(finding.locked_table)
+        ]
+        findings += [*found.gaps, *found.gap_warnings, *found.of_guards]
+        findings += found.forgotten_keys
+        failing = {finding.migration for finding in findings if finding.is_error}
+        for finding in found.find_problems(findings):
+            fails_alone = finding.code == AMBIGUOUS and finding.migration not in failing
+            if self.has_old_release or fails_alone:
+                findings.append(finding)
+        self.report.referenced_tables.update(found.referenced_tables)
+        findings_by_migration = group_by_migration(findings)
+        for judged in rollout:
+            verdict = judged.verdict
+            if verdict.safe:
+                # The schedule may move a migration to another stage.
+                verdict = schedule.verdicts[judged.key]
+            own_findings = findings_by_migration.get(str(judged.migration), [])
+            self._add_migration(judged, verdict, own_findings)
+        if any(finding.is_error for finding in findings):
+            acceptances = find_acceptances(self.loader, schedule, self.connection)
+            self.report.acceptances.extend(acceptances)
+            if self.has_old_release:
+                offers = find_stage_offers(self.loader, schedule, self.connection)
+                self.report.stage_offers.extend(offers)
+        elif self.has_old_release:
+            self.report.possible_copies.extend(found.possible_copies)
+
+    def _get_state_before(self, rollout: Sequence[JudgedMigration]) -> ProjectState:
+        pending = {judged.key for judged in rollout}
+        state = State()
+        for key in get_ancestry(self.graph, self.graph.leaf_nodes()):
+            if key not in pending:
+                get_migration(self.graph, key).mutate_state(state, preserve=False)
+        return state
+
+    def _add_migration(
+        self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]
+    ) -> None:
+        steps = self.planned_steps.get(judged.key)
+        if steps is None:
+            lock_lines = planned_locks.describe_estimated_locks(judged, findings)
+        else:
+            findings = list(planned_locks.revise_findings(judged, findings, steps))
+            lock_lines = planned_locks.describe_planned_locks(steps)
+        if judged.needs_splitting or any(finding.is_error for finding in findings):
+            # The corrected files will show which locks remain.
+            findings = [finding for finding in findings if not finding.locked_table]
+        self.report.findings.extend(_merge_by_fix(findings))
+        summary = MigrationSummary(
+            migration=str(judged.migration),
+            stage=_describe_stage(verdict),
+            operations=[
+                name_operation(operation) for operation in judged.migration.operations
+            ],
+            locks=lock_lines,
+        )
+        self.report.summaries.append(summary)
+
+    def _is_small(self, table: str) -> bool:
+        """Return whether the table is known to be too small for a lock to matter."""
+        if table not in self.existing_tables:
+            return False
+        return not get_backend(self.connection).is_large(table)
+
+
+def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
+    """Yield the findings of a migration. Those with one remedy become one finding."""
+    groups: dict[tuple[str, str, Prose], list[Finding]] = defaultdict(list)
+    for finding in findings:
+        if finding.code in _ONE_FOR_EACH_FIX:
+            groups[finding.code, finding.level, finding.advice].append(finding)
+        else:
+            yield finding
+    for group in groups.values():
+        reasons = dict.fromkeys(describe_once_for_all_tables(group))
+        yield replace(group[0], reasons=tuple(reasons))
+
+
+def _describe_stage(verdict: Verdict) -> str:
+    if verdict.code == SPLIT.code:
+        return "split: pre-deploy and post-deploy"
+    if not verdict.safe:
+        return "no stage is safe"
+    return str(verdict.stage or Stage.PRE_DEPLOY)

@@ -21,7 +21,7 @@ Bad, because the old release still selects the column::
     operations = [migrations.RemoveField("product", "sku")]"""
 
 
-def read_checks() -> dict[str, str]:
+def get_explanations() -> dict[str, str]:
     """Return the documentation of every check, in reStructuredText, by finding code."""
     texts = {}
     for code in CHECK_CODES:

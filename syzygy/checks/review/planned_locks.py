@@ -10,7 +10,6 @@ from syzygy.analysis.table_changes import identify_change
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations
 from syzygy.checks.base.operation import find_table
-from syzygy.diagnostics.parts import join_prose
 from syzygy.migrate.planning.pre_deploy import PreDeployPlanner
 from syzygy.migrate.preview.dry_run import (
     LongLock,
@@ -116,7 +115,7 @@ def describe_estimated_locks(
     """Return a line for each lock that the operations and the findings suggest."""
     long_locks = [finding for finding in findings if finding.locked_table]
     locked_tables = {finding.locked_table for finding in long_locks}
-    lines = [join_prose(finding.reason) for finding in long_locks]
+    lines = [finding.reason for finding in long_locks]
     effective_operations = [
         item.info for item in judged.operations if item.verdict.code != NO_EFFECT.code
     ]

@@ -281,7 +281,7 @@ def _find_breaks(
             key = subject.migration, finding.code
             causes.setdefault(key, []).append((subject, finding))
     for (migration, code), places in causes.items():
-        paragraphs = [finding.reason for _, finding in places]
+        paragraphs = [finding.reasons for _, finding in places]
         for subject, finding in places:
             if is_overruled(finding, subject.judged):
                 paragraphs.append(_describe_failure(subject, is_backward=is_backward))

@@ -105,6 +105,6 @@ def diagnose_renamed_models(
                     code=RENAME_CONTENT_TYPE,
                     location=str(subject.migration),
                     operation=name_operation(subject.operation),
-                    reason=finding.reason,
-                    advice=finding.fix if is_own else "",
+                    reason=finding.reasons,
+                    advice=finding.advice if is_own else "",
                 )

@@ -75,5 +75,5 @@ def report_problems(
         finding = Finding.of(error.diagnostic)
         if refusal and conf.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))
-            finding = replace(finding, fix=fix)
+            finding = replace(finding, advice=fix)
         yield from add_locations([finding], problem.migration, may_ignore=False)

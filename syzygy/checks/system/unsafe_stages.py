@@ -34,10 +34,10 @@ def warn_of_declared_stage(
     for finding in found.of_operations:
         if finding.is_error and found.is_overruled(finding):
             comment = f"# syzygy: ignore[{finding.code}]"
-            hint = finding.fix, f'To accept the risk, add "{comment}" to the file.'
+            hint = finding.advice, f'To accept the risk, add "{comment}" to the file.'
             yield checks.Warning(
                 format_message(
-                    finding.code, introduce(f"{finding.operation}:", finding.reason)
+                    finding.code, introduce(f"{finding.operation}:", finding.reasons)
                 ),
                 hint=align(hint),
                 obj=finding.migration,

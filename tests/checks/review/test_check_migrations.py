@@ -16,7 +16,7 @@ from pytest_django.fixtures import Settings
 
 import syzygy
 from syzygy.checks.review.explanations import (
-    read_checks,
+    get_explanations,
     read_rules,
     read_system_checks,
 )
@@ -68,7 +68,7 @@ DEPLOYED_OPERATIONS = {
 ADD_INDEX = (
     'operations = [migrations.AddIndex("product", models.Index("name", name="i"))]'
 )
-EXPLANATIONS = read_checks() | read_rules()
+EXPLANATIONS = get_explanations() | read_rules()
 RENAME = 'operations = [migrations.RenameField("product", "name", "title")]'
 
 
@@ -715,7 +715,7 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
 
 def test_settings_know_each_code() -> None:
     assert read_rules().keys() == RULE_CODES.keys()
-    assert read_checks().keys() == CHECK_CODES.keys()
+    assert get_explanations().keys() == CHECK_CODES.keys()
 
 
 def test_system_checks_are_explained() -> None:
