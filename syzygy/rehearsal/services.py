@@ -11,7 +11,6 @@ from contextlib import ExitStack, contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import django
 from django.conf import STATICFILES_STORAGE_ALIAS, settings
@@ -20,6 +19,8 @@ from django.contrib.staticfiles.storage import StaticFilesStorage
 from django.core.files.storage import FileSystemStorage, Storage
 from django.db.models import FileField
 from django.test.utils import override_settings
+
+from syzygy.utils.internals import replacing, updating
 
 
 @contextmanager
@@ -48,15 +49,15 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
     methods = {name: getattr(scratch, name) for name in names}
     with ExitStack() as stack:
         for storage in storages:
-            stack.enter_context(patch.dict(vars(storage), methods))
+            stack.enter_context(updating(vars(storage), methods))
             if isinstance(storage, FileSystemStorage):
                 # The change of MEDIA_ROOT makes it compute its location again.
-                stack.enter_context(patch.dict(vars(storage), _location=folder))
+                stack.enter_context(updating(vars(storage), {"_location": folder}))
         # Each historical model calls a field's callable again, and gets a new storage.
         for field in _find_instances(FileField):
             if "_storage_callable" in vars(field):
                 stack.enter_context(
-                    patch.object(field, "_storage_callable", lambda: scratch)
+                    replacing(field, "_storage_callable", lambda: scratch)
                 )
         # The finders of static files have ordinary storages. New finders get real ones.
         get_finder.cache_clear()  # type: ignore[attr-defined]
