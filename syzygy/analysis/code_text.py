@@ -1,13 +1,17 @@
 """The names and the strings in Python code, and in the helpers that it uses.
 
-Nothing is run. The code is read as it is compiled.
+Nothing is run. Names and strings come from the compiled code, which needs no source.
 """
 
+import ast
+import linecache
 import re
 import sys
+import warnings
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from functools import partial
+from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
 
 from django.conf import settings
@@ -141,6 +145,45 @@ class CodeReader:
                     yield value
                 elif not is_library(value.__name__):
                     yield [vars(value).get(other) for other in code.co_names]
+
+
+def read_nodes(function: FunctionType) -> list[ast.AST]:
+    """Return all nodes of a function's syntax tree, or none if it has no source.
+
+    Two lambdas on one line can't be told apart, so each gets the nodes of both.
+    """
+    code = function.__code__
+    linecache.checkcache(code.co_filename)
+    source = "".join(linecache.getlines(code.co_filename, function.__globals__))
+    definitions = _find_definitions(source).get((code.co_name, code.co_firstlineno), [])
+    nodes = [node for definition in definitions for node in ast.walk(definition)]
+    return sorted(nodes, key=lambda node: getattr(node, "lineno", 0))
+
+
+# A router is read for each migration. The key is the text, so no entry gets stale.
+@lru_cache(maxsize=16)
+def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
+    """Return the functions of a module, by their name and their first line."""
+    try:
+        # The import has issued these warnings already.
+        with warnings.catch_warnings(action="ignore", category=SyntaxWarning):
+            module = ast.parse(source)
+    except SyntaxError:  # The file has changed since the import.
+        return {}
+    definitions: dict[tuple[str, int], list[ast.AST]] = defaultdict(list)
+    for node in ast.walk(module):
+        if isinstance(node, ast.Lambda):
+            definitions["<lambda>", node.lineno].append(node)
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            first = node.decorator_list[0] if node.decorator_list else node
+            definitions[node.name, first.lineno].append(node)
+    return definitions
+
+
+def get_names(functions: Iterable[FunctionType]) -> set[str]:
+    """Return the attributes and the global names in functions."""
+    codes = [code for each in functions for code in get_code_objects(each.__code__)]
+    return {name for code in codes for name in code.co_names}
 
 
 def get_code_objects(code: CodeType) -> Iterator[CodeType]:

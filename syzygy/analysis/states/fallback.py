@@ -3,7 +3,7 @@
 Here, "the project" includes its third-party apps.
 """
 
-import dis
+import ast
 import inspect
 from collections.abc import Iterable, Iterator
 from types import FunctionType, MethodType
@@ -21,6 +21,7 @@ from django.db.models.options import Options
 from django.db.models.signals import class_prepared
 
 from syzygy import conf
+from syzygy.analysis.code_text import read_nodes
 from syzygy.analysis.states.references import affects_referrers, get_fields, get_own_key
 from syzygy.utils import internals
 from syzygy.utils.provenance import find_project_methods
@@ -67,7 +68,7 @@ def has_custom_editor(connection: BaseDatabaseWrapper) -> bool:
 
 
 def _may_read_model_hint(database_router: object) -> bool:
-    """Return whether ``allow_migrate()`` uses the argument that has the model class.
+    """Return whether ``allow_migrate()`` may use the argument with the model class.
 
     Most routers only look at the app label, and ignore their ``**hints``.
     """
@@ -78,13 +79,13 @@ def _may_read_model_hint(database_router: object) -> bool:
     if type(function) is not FunctionType:
         return True
     parameters = {"model", inspect.getargs(function.__code__).varkw} - {None}
-    for instruction in dis.get_instructions(function):
-        # One instruction may load two variables.
-        operand = instruction.argval
-        names = operand if isinstance(operand, tuple) else (operand,)
-        if any(name in parameters for name in names):
-            return True
-    return False
+    nodes = read_nodes(function)
+    for node in nodes:
+        match node:
+            # A string may be a key of locals().
+            case ast.Name(name) | ast.Constant(name) if name in parameters:
+                return True
+    return not nodes
 
 
 # Doubts about one operation.

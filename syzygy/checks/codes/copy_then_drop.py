@@ -10,10 +10,11 @@ rollout. The message then prints the settings that you can choose from.
 
 The check reads the text of the SQL, or of the function and its helpers. A data
 migration that Syzygy can't read counts as using all that its app drops, and the
-models that it mentions. That is the case if it imports the project's code inside a
-function, computes SQL, selects whole rows, calls a procedure, or has a ``DO`` block
-with more than SQL statements. If it only computes the names of fields, it counts as
-using the models that it mentions, and those of its app that are directly related.
+models that it mentions. That is the case if it has no source file, imports the
+project's code inside a function, computes SQL, selects whole rows, calls a procedure,
+or has a ``DO`` block with more than SQL statements. If it only computes the names of
+fields, it counts as using the models that it mentions, and those of its app that are
+directly related.
 
 The check can't trace every copy. So if it finds none in a rollout that has both a
 data migration and a drop, a note names both. The same comment removes that note.

@@ -27,8 +27,8 @@ import ast
 from collections.abc import Iterator
 from types import FunctionType
 
+from syzygy.analysis.code_text import read_nodes
 from syzygy.checks.base.findings import Finding
-from syzygy.checks.base.ignore_comments import read_lines
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.constants import Stage
 from syzygy.stages.data_migrations.mentions import read_mentions
@@ -94,16 +94,7 @@ def saves_loaded_rows(subject: LintedOperation) -> bool:
 
 def _saves(function: FunctionType) -> bool:
     """Return whether a function saves all fields of a row that it hasn't created."""
-    code = function.__code__
-    module = ast.parse("".join(read_lines(function.__globals__.get("__name__", ""))))
-    nodes: list[ast.AST] = []
-    for node in ast.walk(module):
-        match node:
-            case (
-                ast.FunctionDef(name=code.co_name)
-                | ast.Lambda(lineno=code.co_firstlineno)
-            ):
-                nodes += ast.walk(node)
+    nodes = read_nodes(function)
     for node in nodes:
         match node:
             case ast.Call(ast.Attribute(row, "save"), [], keywords):

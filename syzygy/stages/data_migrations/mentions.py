@@ -6,13 +6,11 @@ local variables don't count. The two directions of an operation are read separat
 """
 
 import ast
-import inspect
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from textwrap import dedent
-from types import CodeType, FunctionType, ModuleType
+from types import FunctionType, ModuleType
 from typing import cast
 
 from django.db.migrations import RunPython
@@ -22,7 +20,13 @@ from django.db.models import Field
 
 from syzygy import conf
 from syzygy.analysis import dynamic_code
-from syzygy.analysis.code_text import CodeReader, CodeText, get_code_objects, is_library
+from syzygy.analysis.code_text import (
+    CodeReader,
+    CodeText,
+    get_names,
+    is_library,
+    read_nodes,
+)
 from syzygy.analysis.dynamic_code import Explanation, Reach
 from syzygy.analysis.fields import (
     get_column,
@@ -169,11 +173,7 @@ class Mentions(CodeText):
 
 def _find_assigned(function: FunctionType) -> Iterator[str]:
     """Yield the attributes, keyword arguments and keys that may get a copied value."""
-    try:
-        tree = ast.parse(dedent(inspect.getsource(function)))
-    except (OSError, SyntaxError):
-        return  # Only bytecode is shipped, or a lambda's lines are no statement.
-    for node in ast.walk(tree):
+    for node in read_nodes(function):
         match node:
             case ast.Attribute(ctx=ast.Store()):
                 yield node.attr
@@ -263,15 +263,12 @@ class _Reader(CodeReader):
 
     def explain_unreadable(self, judged: JudgedMigration) -> Explanation:
         """Return why the project's code that was read may use more than it mentions."""
-        codes: list[CodeType] = []
-        for value in self._seen.values():
-            if type(value) is FunctionType and self._is_own(value.__module__):
-                codes += get_code_objects(value.__code__)
-        used_names = {name for code in codes for name in code.co_names}
-        for name in self._find_all_unread(judged.models, used_names):
+        seen = [value for value in self._seen.values() if type(value) is FunctionType]
+        functions = [function for function in seen if self._is_own(function.__module__)]
+        for name in self._find_all_unread(judged.models, get_names(functions)):
             return Explanation(f"it uses {name}, which Syzygy doesn't read")
         field_names = _get_field_names(judged)
-        return dynamic_code.explain_python(codes, self._is_own, field_names)
+        return dynamic_code.explain_python(functions, self._is_own, field_names)
 
     def _find_all_unread(self, models: Models, used_names: set[str]) -> Iterator[str]:
         """Yield the unread code of the values, and of the used models' managers."""

@@ -225,6 +225,18 @@ def test_router_that_ignores_the_model_keeps_reduced_states(
     assert has_reduced(registries)
 
 
+def test_router_without_source_gets_the_whole_state(
+    shop: Books, settings: Any, registries: list[Any]
+) -> None:
+    class Router:
+        allow_migrate = eval("lambda self, db, app_label, **hints: True")
+
+    settings.DATABASE_ROUTERS = [Router()]
+    shop.add(ADD_N)
+    migrate()
+    assert not has_reduced(registries)
+
+
 # Code that reads a model which no field names.
 
 

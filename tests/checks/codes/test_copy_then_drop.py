@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import py_compile
 from typing import Any
 
 import pytest
@@ -27,8 +28,10 @@ CREATE_NOTE = """m.CreateModel("Note", [
     ("size", models.IntegerField(null=True)),
 ])"""
 FUNCTIONS = '''
+from dataclasses import dataclass
 from functools import cache, partial
 from types import ModuleType
+from typing import NamedTuple
 from django.db import transaction
 
 FIELD = "pages"
@@ -114,6 +117,41 @@ def by_literal_names(apps, editor):
     for name in ["title"]:
         books(apps).update(**{name: models.F(name)})
 
+def formats_message(apps, editor):
+    for values in books(apps).values_list("pk", flat=True):
+        print(f"Book {values}")
+
+@transaction.atomic
+@transaction.atomic(
+    savepoint=False,
+)
+def decorated(apps, editor):
+    books(apps).update(title="")
+
+@dataclass(frozen=True)
+class Title:
+    text: str
+
+class Row(NamedTuple):
+    title: Title
+
+def uses_generated_methods(apps, editor):
+    books(apps).update(title=Row(Title("")).title.text)
+
+def twice(apps, editor):
+    books(apps).values_list()
+
+first_of_two = twice
+
+def twice(apps, editor):
+    books(apps).update(title="")
+
+@transaction.atomic
+def decorated_takes_whole_rows(apps, editor):
+    books(apps).values_list()
+
+exec("def without_source(apps, editor): pass")
+
 def imports(apps, editor):
     from tests.support import fields
 
@@ -187,6 +225,11 @@ UNREADABLE = [
     "m.RunPython(formats_sql)",
     "m.RunPython(takes_all_fields)",
     "m.RunPython(takes_whole_rows)",
+    "m.RunPython(decorated_takes_whole_rows)",
+    "m.RunPython(first_of_two)",
+    "m.RunPython(without_source)",
+    "m.RunPython(reverse_code=lambda *_: 0, code=lambda a, _: books(a).values_list())",
+    "m.RunPython(lambda a, _: books(a).values_list(), lambda *_: 0)",
     "m.RunPython(serializes)",
     "m.RunPython(takes_all_models)",
     "m.RunPython(calls_procedure)",
@@ -469,6 +512,11 @@ def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> 
         "m.RunPython(other_model)",
         "m.RunPython(ordinary)",
         "m.RunPython(by_literal_names)",
+        "m.RunPython(formats_message)",
+        "m.RunPython(decorated)",
+        "m.RunPython(uses_generated_methods)",
+        "m.RunPython(twice)",
+        "m.RunPython(lambda *_: 0,\nlambda apps, _: books(apps).values_list())",
         "m.RunSQL('UPDATE shop_book SET title = title -- pages', 'SELECT pages')",
     ],
 )
@@ -491,6 +539,28 @@ def test_drop_after_unreadable_code_is_refused(shop: Books, operation: str) -> N
     message = refusal()
     assert find_diagnostics(message, "error", "copy-then-drop")
     assert "can't tell whether shop.0003_step copies shop.book.pages" in message
+
+
+def test_compiled_migration_is_unreadable(shop: Books, settings: Any) -> None:
+    write(shop, 2, "m.RunPython(other_field)", PRE, FUNCTIONS)
+    write(shop, 3, DROP)
+    path = shop.project.path("shop", "0002_step")
+    py_compile.compile(str(path), f"{path}c")
+    path.unlink()
+    assert "because the source code of other_field is missing" in refusal()
+
+    settings.MIGRATION_IGNORED_CHECKS = {"shop.0002_step": ["copy-then-drop"]}
+    migrate("--pre-deploy")
+
+
+def test_edited_function_is_read_again(shop: Books) -> None:
+    code = "m.RunPython(lambda apps, _: apps.get_model('shop.Book').objects.{}())"
+    write(shop, 2, code.format("values_list"), PRE)
+    write(shop, 3, DROP)
+    assert "it selects whole rows" in refusal()
+
+    write(shop, 2, code.format("count"), PRE)
+    assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
 def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
