@@ -37,5 +37,7 @@ def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
         stage = subject.judged.verdict.stage
     yield Finding(
         reasons=describe_failure(verdict.renamed_tables, stage),
-        advice="If that release uses the table, keep the name with db_column or db_table.",
+        advice=(
+            "If that release uses the table, keep the name with db_column or db_table."
+        ),
     )

@@ -76,7 +76,9 @@ def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
                     f"{column.table}.{column.name} may round or truncate what the "
                     f"{release} release writes, without an error."
                 ),
-                advice='Remove the declared stage, and run "check_migrations" for advice.',
+                advice=(
+                    'Remove the declared stage, and run "check_migrations" for advice.'
+                ),
                 is_error=True,
                 code=ALTER_TYPE,
                 rounds_values=True,
