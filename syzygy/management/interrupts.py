@@ -71,7 +71,7 @@ def terminable(backend: Backend) -> AbstractContextManager[object]:
     is_handled = isinstance(signal.getsignal(signal.SIGTERM), _Handler)
     if not is_handled or not _is_main_thread() or os.getpid() == _FIRST_PROCESS:
         return nullcontext()
-    if backend.can_interrupt_statements():
+    if backend.server.can_interrupt_statements():
         return nullcontext()
     return backend.connection.execute_wrapper(_execute_without_handler)
 

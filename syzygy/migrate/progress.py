@@ -45,7 +45,7 @@ class _ProgressWatcher:
     def __init__(self, backend: Backend, table: str) -> None:
         self.backend = backend
         self.table = table
-        self.work_id = backend.find_work_id(table)
+        self.work_id = backend.server.find_work_id(table)
         self.started_at = time.monotonic()
         self.has_ended = Event()
         self.reported_blocker_ids: set[int] = set()
@@ -54,7 +54,7 @@ class _ProgressWatcher:
         if self.has_ended.wait(POLL_SECONDS):
             return
         try:
-            with closing(self.backend.copy_connection()) as connection:
+            with closing(self.backend.server.copy_connection()) as connection:
                 while not self.has_ended.is_set():
                     self._poll(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
@@ -65,7 +65,7 @@ class _ProgressWatcher:
                 say_once("progress", f"{message}: {get_reason(error)}")
 
     def _poll(self, observer: Backend) -> None:
-        progress = observer.read_progress(self.work_id)
+        progress = observer.server.read_progress(self.work_id)
         if self.has_ended.is_set():
             return
         blocker_id = progress.blocker_id

@@ -158,7 +158,7 @@ class LoadedDeployment:
         for table in ["shop_account", "shop_entry"]:
             self.database.execute(f"{analyze} {table}")
             # Otherwise Syzygy would run Django's statements as they are.
-            assert get_backend(self.database.connection).is_large(table)
+            assert get_backend(self.database.connection).catalog.is_large(table)
 
     def get_clients(self, schema: str) -> list[Client]:
         return [client for client in self.site.clients if client.schema == schema]

@@ -405,7 +405,7 @@ def test_offline_rules_accept_what_takes_no_long_lock(
     for operation in operations:
         guarded.add(operation)
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
-        assert get_backend(connection).advise_on_probes()
+        assert get_backend(connection).analyzer.advise_on_probes()
         lines = (migrate(PRE) + migrate()).splitlines()
     assert find_warnings("\n".join(lines)) == find_warnings(
         "\n".join(lines), "new-foreign-key"

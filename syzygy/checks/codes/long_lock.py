@@ -131,7 +131,8 @@ def _predict_long_locks(subject: LintedOperation) -> list[PredictedLock]:
 
 def _find_locks_of_changes(subject: LintedOperation) -> Iterator[PredictedLock]:
     for change in subject.table_changes:
-        obstacle = subject.backend.predict_obstacle(_as_deployed(change, subject))
+        deployed = _as_deployed(change, subject)
+        obstacle = subject.backend.analyzer.predict_obstacle(deployed)
         if obstacle and change.table not in subject.new_tables:
             yield PredictedLock(change.table, obstacle)
 
@@ -151,7 +152,7 @@ def _find_locks_of_sql(subject: LintedOperation) -> Iterator[PredictedLock]:
     """Yield each table in use that a ``RunSQL`` scans or rewrites under a lock."""
     backend = subject.backend
     sql = subject.info.sql
-    if not sql or not backend.has_lock_timeout:
+    if not sql or not backend.features.has_lock_timeout:
         return
     vendor = backend.connection.vendor
     has_transaction = backend.connection.features.can_rollback_ddl
@@ -159,14 +160,14 @@ def _find_locks_of_sql(subject: LintedOperation) -> Iterator[PredictedLock]:
     locked_tables = set()
     for statement in parse(sql, vendor):
         single = Statement(statement.sql, vendor=vendor)
-        access = backend.estimate(single)
+        access = backend.analyzer.estimate(single)
         table = get_plain_name(statement.table)
         if access is None or not table or table in new_tables:
             continue
         if access.lock.blocks >= Blocks.WRITES:
             locked_tables.add(table)
         if access.work and table in locked_tables:
-            obstacle = access.obstacle or backend.explain_long_lock(single)
+            obstacle = access.obstacle or backend.analyzer.explain_long_lock(single)
             if obstacle is None and access.lock.blocks < Blocks.WRITES:
                 # An earlier statement of the transaction has locked the table.
                 obstacle = find_obstacle(subject.migration)
@@ -193,13 +194,14 @@ def _find_tables_for_online_ddl(subject: LintedOperation) -> Iterator[str]:
     if type(subject.operation).__module__.startswith("django.contrib.postgres."):
         return
     runs_python = subject.info.is_python and subject.runs_python_or_sql
-    if backend.builds_online and runs_python and subject.migration.atomic:
+    if backend.features.builds_online and runs_python and subject.migration.atomic:
         # Locks are held until the end of the transaction.
         for other in subject.earlier_in_migration:
             if other.has_effect and other.table:
                 yield other.table
     for change in subject.table_changes:
-        if backend.needs_online_ddl(change) and change.table not in subject.new_tables:
+        is_new = change.table in subject.new_tables
+        if backend.analyzer.needs_online_ddl(change) and not is_new:
             yield change.table
 
 
@@ -246,7 +248,7 @@ def _renames(judged: JudgedMigration) -> bool:
 
 def _retypes_changed_column(subject: LintedOperation) -> bool:
     """Return whether an earlier operation of the file rules out a shadow column."""
-    if not subject.backend.builds_online:
+    if not subject.backend.features.builds_online:
         return False
     columns = subject.altered_columns
     if not any(predictions.rewrites_column(each.old, each.new) for each in columns):

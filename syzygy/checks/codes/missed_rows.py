@@ -143,7 +143,7 @@ def _count_rows(
     """Yield a warning if there are missed rows, or a note if that is unknown."""
     backend = planner.database.backend
     _, table, name = entry.key
-    column = backend.read_default(table, name, filled.field)
+    column = backend.catalog.read_default(table, name, filled.field)
     if column is None or column.default is None:
         return
     default = column.default
@@ -151,7 +151,7 @@ def _count_rows(
         default = backend.interpolate("%s", [default])
     if isinstance(filled.field, JSONField):
         # MySQL would take the text for a JSON string.
-        default = backend.get_stored_sql(default, filled.field)
+        default = backend.rows.get_stored_sql(default, filled.field)
     query = (
         f"SELECT * FROM {backend.quote(table)} WHERE {backend.quote(name)} = {default}"
     )

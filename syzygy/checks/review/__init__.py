@@ -293,7 +293,7 @@ class _Review:
         """Return whether the table is known to be too small for a lock to matter."""
         if table not in self.existing_tables:
             return False
-        return not get_backend(self.connection).is_large(table)
+        return not get_backend(self.connection).catalog.is_large(table)
 
 
 def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:

@@ -61,7 +61,7 @@ def check_database_servers(
     for alias in databases or ():
         try:
             backend = get_backend(connections[alias])
-            product = backend.find_imitation()
+            product = backend.server.find_imitation()
         except OperationalError:  # The command that needs the connection reports that.
             continue
         if product:

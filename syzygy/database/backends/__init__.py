@@ -1,8 +1,8 @@
 """Server-specific SQL: catalog queries, locks, online DDL, triggers and replicas.
 
 The other packages ask :func:`get_backend` for a ``Backend``. Begin with ``base.py``,
-which documents the questions that each server has to answer, some of them in components
-such as ``backend.triggers`` and ``backend.locks``. ``postgresql/``, ``mysql/`` and
+which documents the questions that each server has to answer, in components such as
+``backend.features`` and ``backend.catalog``. ``postgresql/``, ``mysql/`` and
 ``sqlite/`` answer them. The other modules serve all three, such as ``editor.py``, which
 extends Django's schema editor, and ``timeouts.py``, which retries a statement after a
 lock timeout. ``readiness.py`` is ``check --deploy``.

@@ -67,7 +67,7 @@ def _examine_triggers(
     if not remedies:
         return
     loss = '"migrate --pre-deploy" refuses a ConvertFields'
-    if backend.builds_online:
+    if backend.features.builds_online:
         loss += ", and a column's type can't be changed online"
     yield ReadinessWarning(
         code="syzygy.W011",
@@ -77,7 +77,7 @@ def _examine_triggers(
 
 
 def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
-    remedies = backend.advise_on_probes()
+    remedies = backend.analyzer.advise_on_probes()
     if not remedies:
         return
     yield ReadinessWarning(

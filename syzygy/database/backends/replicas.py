@@ -56,7 +56,8 @@ def find_replicas(connection: BaseDatabaseWrapper) -> list[str]:
 
     A test database has no replicas.
     """
-    if is_test_database(connection) or not get_backend(connection).has_replication:
+    features = get_backend(connection).features
+    if is_test_database(connection) or not features.has_replication:
         return []
     aliases = []
     for alias, settings_dict in connections.settings.items():

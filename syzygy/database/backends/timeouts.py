@@ -27,7 +27,7 @@ from django.db import DatabaseError, InternalError, OperationalError, transactio
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from syzygy.analysis.sql.locks import locks_shared_table, locks_table
-from syzygy.analysis.sql.text import matches, parse, unquote
+from syzygy.analysis.sql.text import parse, unquote
 from syzygy.analysis.sql.transactions import Scope, TransactionControl, get_control
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker
@@ -51,8 +51,6 @@ _SLOW_AFTER = 0.3
 # After a slower one, a table would stay locked during the slow work, and PostgreSQL
 # would end a client that has waited for a second as the victim of a deadlock.
 _REORDER_WITHIN = 0.7
-# MySQL commits the open transaction before such a statement waits.
-_DDL = r"(^|; )(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) (?!(OR REPLACE )?TEMPORARY)"
 
 
 class LockNotGranted(CommandError):
@@ -144,7 +142,7 @@ class OwnTransactions:
         has_timeout: bool,
     ) -> T:
         """Call ``run``, and note the scopes. ``context`` is the execute wrapper's."""
-        if self.connection.vendor != "mysql":
+        if self.backend.locks.reports_own_transactions:
             return run()
         if control.commits_midway:
             # Any of the statements may be the one that fails.
@@ -222,7 +220,8 @@ class LockTimeouts:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        self._timeout = backend.locks.get_lock_timeout() or 0.0
+        self.locks = backend.locks
+        self._timeout = self.locks.get_lock_timeout() or 0.0
         self.exempt_tables: set[str] = set()
         self.give_up_after: float = GIVE_UP_AFTER
         self.statement = ""
@@ -300,7 +299,7 @@ class LockTimeouts:
             return Handling.UNCHANGED
         if self._is_transaction_limited:
             return Handling.UNDER_SET_TIMEOUT
-        in_transaction = self._is_in_transaction()
+        in_transaction = self.locks.is_in_transaction()
         if in_transaction and not self._handles_timeout(sql):
             return Handling.WITHOUT_TIMEOUT
         can_roll_back = self.connection.features.can_rollback_ddl
@@ -326,7 +325,7 @@ class LockTimeouts:
         if control.ends_transaction:
             return True
         has_committed = any(migration.has_committed for migration in self._migrations)
-        return has_committed and self.backend.locks.has_left_transaction()
+        return has_committed and self.locks.has_left_transaction()
 
     def _run_as_written(
         self,
@@ -342,8 +341,7 @@ class LockTimeouts:
         run = partial(execute, sql, *args)
         if has_timeout:
             self.statement = sql
-            if connection.vendor == "mysql" and not control.commits_midway:
-                # A timeout rolls back only the statement.
+            if self.locks.timeout_keeps_transaction and not control.commits_midway:
                 run = partial(self.retry, run)
         timeout = self.timeout if has_timeout else 0
         with self.own_transactions.limiting_lock_waits(timeout, control):
@@ -364,21 +362,14 @@ class LockTimeouts:
             # Inside Syzygy's transaction, Django's schema editor has a savepoint.
             internals.forget_savepoints(self.connection)
 
-    def _is_in_transaction(self) -> bool:
-        connection = self.connection
-        if connection.vendor == "postgresql" and not connection.autocommit:
-            # Code may have called set_autocommit(False) in place of atomic().
-            return True
-        return connection.in_atomic_block
-
     def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
         """Return a function that also limits the idle time, and reports a delay."""
         # The server can't tell a process that is frozen from code that is slow.
-        may_be_idle = self._is_in_transaction() and self._may_be_slow()
+        may_be_idle = self.locks.is_in_transaction() and self._may_be_slow()
 
         def run() -> T:
             if self.connection.in_atomic_block and not may_be_idle:
-                self.backend.locks.limit_idle_time(IDLE_SECONDS)
+                self.locks.limit_idle_time(IDLE_SECONDS)
             with self._reporting_delay(sql):
                 return execute()
 
@@ -388,8 +379,7 @@ class LockTimeouts:
         """Return whether a statement may time out in the transaction that is open."""
         if self._is_retrying:
             return True
-        if self.connection.vendor == "mysql" and not matches(str(sql), _DDL, "mysql"):
-            # A retry would hide that a deadlock has rolled back the transaction.
+        if not self.locks.can_retry_in_transaction(str(sql)):
             return False
         if self._is_in_callers_transaction or not self._migrations:
             return False
@@ -406,8 +396,7 @@ class LockTimeouts:
 
     def _retry_statement(self, run: Callable[[], T]) -> T:
         """Call ``run`` with the lock timeout, for a statement that commits at once."""
-        # Only PostgreSQL needs a transaction for the timeout.
-        if self.connection.vendor == "postgresql":
+        if self.locks.timeout_needs_transaction:
             try:
                 return self.retry(partial(self.limit, run))
             except InternalError as error:
@@ -434,7 +423,7 @@ class LockTimeouts:
     def _limit_without_transaction(self, run: Callable[[], T]) -> T:
         if not self.timeout:
             return run()
-        with self.backend.locks.limiting_lock_waits(self.timeout):
+        with self.locks.limiting_lock_waits(self.timeout):
             return run()
 
     def _limit_in_savepoint(self, run: Callable[[], T]) -> T:
@@ -468,7 +457,7 @@ class LockTimeouts:
             return run()
         with (
             transaction.atomic(self.connection.alias, savepoint=False),
-            self.backend.locks.limiting_lock_waits(self.timeout),
+            self.locks.limiting_lock_waits(self.timeout),
         ):
             return run()
 
@@ -482,11 +471,11 @@ class LockTimeouts:
         # The timeouts would stay for the rest of an enclosing transaction.
         is_outermost = self.connection.autocommit and not self.own_transactions.is_open
         is_wanted = is_outermost and not self.is_database_new
-        with self.backend.migration_transaction(sees_commits=False):
+        with self.backend.ddl.migration_transaction(sees_commits=False):
             if is_wanted and self.connection.in_atomic_block:
-                self.backend.locks.limit_idle_time(IDLE_SECONDS)
+                self.locks.limit_idle_time(IDLE_SECONDS)
                 if self.timeout:
-                    self.backend.locks.set_local_lock_timeout(self.timeout)
+                    self.locks.set_local_lock_timeout(self.timeout)
                 self._is_transaction_limited = True
             try:
                 yield
@@ -543,7 +532,7 @@ class LockTimeouts:
         if self.statement in migration.first_locks:
             failed = [self.statement]
         else:
-            failed = self.backend.locks.get_early_lock_sql(self.statement)
+            failed = self.locks.get_early_lock_sql(self.statement)
         others = [lock for lock in migration.first_locks if lock not in failed]
         migration.first_locks = failed + others
 
@@ -599,7 +588,7 @@ class LockTimeouts:
             migration.deadline = time.monotonic() + GIVE_UP_AFTER_CODE
         if time.monotonic() >= migration.deadline:
             return False
-        return not self.backend.locks.blocks_clients(migration.new_tables)
+        return not self.locks.blocks_clients(migration.new_tables)
 
     def _investigate(self, timeout: OperationalError) -> Blocker:
         """Cancel any autovacuum, and return why a lock wasn't granted."""
@@ -609,10 +598,10 @@ class LockTimeouts:
             # A query would come between the statements of that transaction.
             return Blocker("Another session holds it.")
         try:
-            blocker = self.backend.locks.find_blocker(self.statement)
+            blocker = self.locks.find_blocker(self.statement)
             if blocker is None:
                 return Blocker("The table is constantly in use.")
-            self.backend.locks.cancel_autovacuum(blocker.table)
+            self.locks.cancel_autovacuum(blocker.table)
         except DatabaseError as error:
             if errors.is_cancellation(error):
                 raise
@@ -651,7 +640,7 @@ def _describe_stop(migration: RunningMigration) -> str:
 
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
     """Give the statements of a connection lock timeouts, if the server has them."""
-    if not backend.has_lock_timeout:
+    if not backend.features.has_lock_timeout:
         return nullcontext()
     # A migration that calls "migrate" shares the retries of the outer command.
     if get_lock_timeouts(backend.connection):

@@ -521,7 +521,7 @@ def backfill_table(
     verify the result.
     """
     backend = get_backend(connection)
-    key_columns = backend.find_key_columns(table)
+    key_columns = backend.catalog.find_key_columns(table)
     model = _make_model(table, key_columns)
     quoted_table = backend.quote(table)
     statement = escape_percent(f"UPDATE {quoted_table} SET {values}")

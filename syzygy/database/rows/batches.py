@@ -141,13 +141,13 @@ def without_indexes(rows: Rows) -> Rows:
 
 def count_rows(rows: Rows) -> int:
     """Return the number of rows, however long that takes."""
-    with get_backend(connections[rows.db]).reading_all_rows():
+    with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.count()
 
 
 def has_rows(rows: Rows) -> bool:
     """Return whether there is any row, however long that takes."""
-    with get_backend(connections[rows.db]).reading_all_rows():
+    with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.exists()
 
 
@@ -178,7 +178,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         return
     rows = _between(without_indexes(rows), within.after, within.last)
     connection = connections[rows.db]
-    get_backend(connection).prepare_backfill()
+    get_backend(connection).rows.prepare_backfill()
 
     table = get_db_table(rows).strip('"`')
     all_rows = _between(_get_all_rows(rows), within.after, within.last)
@@ -320,8 +320,8 @@ def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> 
     """Process a batch in a transaction, or raise :class:`_RowIsLocked`."""
     backend = get_backend(connections[batch.db])
     try:
-        with backend.refusing_row_waits():
-            if backend.always_waits_for_rows:
+        with backend.rows.refusing_row_waits():
+            if backend.features.always_waits_for_rows:
                 # Lock the rows with NOWAIT, and let no later statement come across
                 # other rows, as it might in a range or in another index.
                 keys = _lock_keys(select_for_update(batch))
@@ -360,7 +360,7 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
     timeouts.statement = f'"{table}"'
 
     def attempt() -> object:
-        with backend.read_committed():
+        with backend.rows.read_committed():
             return timeouts.limit(run)
 
     if connection.in_atomic_block:
@@ -390,7 +390,7 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
             if parent:
                 tables.append(parent)
     return batch.select_for_update(
-        nowait=get_backend(connection).always_waits_for_rows and not waits,
+        nowait=get_backend(connection).features.always_waits_for_rows and not waits,
         no_key=features.has_select_for_no_key_update,
         of=tuple(tables),
     )

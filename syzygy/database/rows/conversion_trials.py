@@ -120,7 +120,7 @@ def refuse_edited_fields(conversion: Conversion) -> None:
     Its ``AddField`` was edited after it had run, for example to avoid a loss. A sync
     trigger would copy the rounded values back.
     """
-    columns = conversion.backend.read_table(conversion.table).columns
+    columns = conversion.backend.catalog.read_table(conversion.table).columns
     for field in conversion.get_fields(conversion.forwards):
         column = columns.get(get_column(field))
         if column and _may_round(conversion, column, field):
@@ -156,7 +156,7 @@ def require_repeatable(conversion: Conversion, side: Side) -> None:
     backend = conversion.backend
     table = conversion.table
     values = _compile_as_stored(conversion, side)
-    conditions = [backend.sql_is_same.format(value, value) for value in values]
+    conditions = [backend.rows.sql_is_same.format(value, value) for value in values]
     key_columns = get_key_columns(conversion.model)
     key = find_unverified_row(
         conversion.connection, table, key_columns, " AND ".join(conditions)
@@ -178,7 +178,7 @@ def require_storable_backwards(conversion: Conversion) -> None:
     """
     backend = conversion.backend
     columns = {
-        backend.quote(get_column(field)): backend.find_column_type(field)
+        backend.quote(get_column(field)): backend.catalog.find_column_type(field)
         for field in conversion.get_fields(conversion.backwards)
     }
     values = ", ".join(conversion.compile(conversion.backwards, alias="converted"))
@@ -187,7 +187,7 @@ def require_storable_backwards(conversion: Conversion) -> None:
         condition = conversion.compile_condition(batch)
         rows = _get_converted_rows_sql(conversion, conversion.forwards, condition)
         query = f"SELECT {values} FROM {rows} AS converted"
-        backend.store_temporarily(conversion.table, columns, query)
+        backend.rows.store_temporarily(conversion.table, columns, query)
 
     try:
         batches.run_in_batches(
@@ -236,10 +236,10 @@ def _find_loss(
     backend = conversion.backend
     column = backend.quote(get_column(field))
     keys = ", ".join(map(backend.quote, get_key_columns(conversion.model)))
-    is_restored = backend.get_is_restored_sql(column, restored, field)
+    is_restored = backend.rows.get_is_restored_sql(column, restored, field)
     lossy_rows = f"{rows} AS converted WHERE ({is_restored}) IS NOT TRUE"
-    stored = backend.get_stored_sql(restored, field)
-    with backend.reading_all_rows():
+    stored = backend.rows.get_stored_sql(restored, field)
+    with backend.rows.reading_all_rows():
         examples = backend.query_rows(
             f"SELECT {keys}, {column}, {stored} FROM {lossy_rows} LIMIT 1"
         )
@@ -268,4 +268,4 @@ def _get_converted_rows_sql(
 def _compile_as_stored(conversion: Conversion, side: Side) -> list[str]:
     values = conversion.compile(side, alias=conversion.table)
     fields = conversion.get_fields(side)
-    return list(map(conversion.backend.get_stored_sql, values, fields))
+    return list(map(conversion.backend.rows.get_stored_sql, values, fields))

@@ -264,7 +264,7 @@ class Conversion:
         if only_empty:
             rows = filter_nulls(rows, side)
         require_exact_key(rows)
-        warning = self.backend.conversion_warning
+        warning = self.backend.triggers.conversion_warning
         if warning and batches.count_rows(rows) > batches.STRETCH:
             say(warning.format(table=self.table))
         try_batch = partial(self._store_temporarily, side)
@@ -286,7 +286,7 @@ class Conversion:
 
     def has_rows(self) -> bool:
         """Return whether the table exists, and isn't empty."""
-        return self.backend.has_table(self.table) and self.get_rows().exists()
+        return self.backend.catalog.has_table(self.table) and self.get_rows().exists()
 
     def require_time_zones(self) -> None:
         """Raise ``CommandError`` if an expression needs a time zone that is missing."""
@@ -313,7 +313,7 @@ class Conversion:
             if self._has_any_trigger():
                 # It would copy back any value that it wouldn't have computed itself.
                 self._require_same_expressions(side)
-                stack.enter_context(self.backend.storing_strictly())
+                stack.enter_context(self.backend.rows.storing_strictly())
             batches.run_in_batches(rows, update_batch)
 
     def _require_same_expressions(self, side: Side) -> None:
@@ -350,7 +350,7 @@ class Conversion:
         table = self.backend.quote(self.table)
         where = self.compile_condition(batch)
         query = f"SELECT {select_list} FROM {table} WHERE {where}"
-        self.backend.store_temporarily(self.table, definitions, query)
+        self.backend.rows.store_temporarily(self.table, definitions, query)
 
     def _get_column_definitions(self, side: Side) -> dict[str, str]:
         """Return the SQL that defines each column of a side, by its quoted name."""
@@ -486,7 +486,7 @@ class Conversion:
 
     def _get_all_same_sql(self, values: list[str], other_values: list[str]) -> str:
         """Return the condition that two lists of values are the same, pair by pair."""
-        conditions = _format_pairs(self.backend.sql_is_same, values, other_values)
+        conditions = _format_pairs(self.backend.rows.sql_is_same, values, other_values)
         return " AND ".join(conditions)
 
     def get_is_computed_sql(self, side: Side, alias: str) -> str:
@@ -497,7 +497,7 @@ class Conversion:
         columns = self.compile_columns(side, alias)
         values = self.compile(side, alias)
         fields = self.get_fields(side)
-        conditions = map(self.backend.get_is_stored_sql, columns, values, fields)
+        conditions = map(self.backend.rows.get_is_stored_sql, columns, values, fields)
         return " AND ".join(conditions)
 
     def compile_columns(self, side: Side, alias: str) -> list[str]:

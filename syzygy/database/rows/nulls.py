@@ -112,7 +112,7 @@ def _get_unpredictable_names(
         if _is_generated_from(field, backfilled_names):
             unpredictable_names.add(field.name)
     # MySQL's COALESCE turns JSON into text.
-    if get_backend(connection).coalesces_json_to_text:
+    if get_backend(connection).features.coalesces_json_to_text:
         for field in backfilled:
             if isinstance(field, JSONField):
                 unpredictable_names.add(field.name)

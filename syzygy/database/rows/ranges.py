@@ -33,7 +33,7 @@ def divide(rows: Rows) -> list[KeyRange]:
         remaining_rows = rows
         if bounds:
             remaining_rows = rows.filter(pk__gt=bounds[-1])
-        with backend.reading_all_rows():
+        with backend.rows.reading_all_rows():
             bound = batches.find_nth_key(remaining_rows, range_size)
         # Clients may have deleted rows since the count.
         if bound is not None:

@@ -52,7 +52,7 @@ def find_timestamps(
     The columns of the ``assigned`` fields are left out, because the UPDATE sets them.
     """
     backend = get_backend(connection)
-    columns = backend.find_automatic_timestamps(model._meta.db_table)
+    columns = backend.catalog.find_automatic_timestamps(model._meta.db_table)
     if not columns:
         return []
     assigned_columns = {get_field(model, name).column for name in assigned}

@@ -24,7 +24,7 @@ _FIND_UNVERIFIED_ROW = (
 def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
     """Raise ``CommandError`` if row-level security may hide rows from this session."""
     backend = get_backend(connection)
-    role = backend.find_restricted_role(table)
+    role = backend.catalog.find_restricted_role(table)
     if role:
         raise make_error(
             "row-level-security",
@@ -37,7 +37,7 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
 def require_exact_key(rows: Rows) -> None:
     """Raise ``CommandError`` if batches may skip some of these rows."""
     table = rows.model._meta.db_table
-    inexact = get_backend(connections[rows.db]).find_inexact_columns(table)
+    inexact = get_backend(connections[rows.db]).catalog.find_inexact_columns(table)
     for column in get_key_columns(rows.model):
         if column in inexact and rows.exists():
             raise make_error(
@@ -68,7 +68,7 @@ def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -
 
     No verification could tell the resulting NULL from one that is intended.
     """
-    zones = get_backend(connection).find_missing_time_zones(sql)
+    zones = get_backend(connection).rows.find_missing_time_zones(sql)
     if zones:
         raise make_error(
             "missing-time-zones",
@@ -97,7 +97,7 @@ def find_unverified_row(
         table=backend.quote(table),
         condition=condition,
     )
-    with backend.reading_all_rows():
+    with backend.rows.reading_all_rows():
         rows = backend.query_rows(sql)
     if not rows:
         return None

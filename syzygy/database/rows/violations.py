@@ -411,7 +411,7 @@ def try_to_count(query: str, connection: BaseDatabaseWrapper) -> int | NotCounte
     started = time.monotonic()
     try:
         with backend.optional():
-            count = backend.count_rows(query, COUNT_TIMEOUT)
+            count = backend.rows.count_rows(query, COUNT_TIMEOUT)
     except Declined as reason:
         return NotCounted(f" ({reason})")
     except DatabaseError as error:

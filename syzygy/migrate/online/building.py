@@ -213,7 +213,7 @@ class Builder:
         statements += privileges.get_function_sql(
             self.backend, shadow.function, shadow.table
         )
-        size = self.backend.read_size(self.forecast.get_current_name(table))
+        size = self.backend.catalog.read_size(self.forecast.get_current_name(table))
         disk_space = format_bytes(size.total_bytes or 0) if size else "as much"
         description = (
             f"Add a shadow column for the new type of {table}.{column} "

@@ -257,7 +257,7 @@ def clean_up(
 
 
 def _find_prebuilt(database: Database) -> list[Entry]:
-    if not database.backend.builds_online:
+    if not database.backend.features.builds_online:
         return []
     entries = database.journal.get_entries()
     return [entry for entry in entries if entry.key.kind.is_prebuilt]
@@ -271,7 +271,7 @@ def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     """Return the statements that drop a prebuilt object, or none if it is missing."""
     backend = database.backend
     kind, table, name = entry.key
-    if not backend.builds_online:
+    if not backend.features.builds_online:
         return []
     quoted_table = backend.quote(table)
     if kind is not EntryKind.PREBUILT_COLUMN:

@@ -85,7 +85,7 @@ class SwapSteps:
     def _verify(self, shadow: ShadowColumn) -> None:
         """Raise ``CommandError`` if a shadow column differs from its column."""
         table = unquote(shadow.table)
-        key_columns = self.backend.find_key_columns(table)
+        key_columns = self.backend.catalog.find_key_columns(table)
         condition = shadow.is_equal_sql
         row_key = find_unverified_row(self.connection, table, key_columns, condition)
         if row_key is not None:

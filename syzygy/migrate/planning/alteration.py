@@ -95,7 +95,7 @@ class AlterationPlanner:
 
     def _read_journal(self) -> list[Entry]:
         database = self.database
-        if database.is_in_use or database.backend.resumes_operations:
+        if database.is_in_use or database.backend.features.resumes_operations:
             return database.journal.get_entries()
         return []
 
@@ -107,7 +107,7 @@ class AlterationPlanner:
         has_large_table = may_concern_large_table(
             database, [alteration.migration], alteration.state
         )
-        can_run_online = database.backend.backfills_online and obstacle is None
+        can_run_online = database.backend.features.backfills_online and obstacle is None
         is_online = has_large_table and can_run_online
         return _Situation(
             entries=entries,
@@ -163,14 +163,14 @@ class AlterationPlanner:
         alteration = self.alteration
         database = self.database
         # The history of a new database may drop columns that its own views use.
-        find_views = database.backend.find_views if database.is_in_use else None
+        find_views = database.backend.catalog.find_views if database.is_in_use else None
         return EditorOptions(
             find_views=find_views,
             is_temporary=alteration.migration_run is None,
             is_backward=alteration.is_backward,
             only_ends_changes=alteration.only_ends_changes,
             keeps_unknown_columns=alteration.keeps_unknown_columns,
-            separates_constraints=is_online and database.backend.builds_online,
+            separates_constraints=is_online and database.backend.features.builds_online,
             is_guarded=partial(
                 database.is_guarded, allow_long_locks=self._allow_long_locks
             ),
@@ -191,7 +191,7 @@ class AlterationPlanner:
         database = self.database
         owner = self.alteration.owner
         for table in sorted(self._find_tables_with_new_expressions()):
-            statements = database.backend.get_analyze_sql(table)
+            statements = database.backend.ddl.get_analyze_sql(table)
             if statements:
                 description = f"Analyze {table}"
                 yield database.make_sql_step(description, statements, owner, table)
@@ -333,7 +333,7 @@ class AlterationPlanner:
         level = find_isolation_level(sql)
         if not level or find_conversions([migration]):
             return []
-        return self.database.backend.get_isolation_sql(level)
+        return self.database.backend.ddl.get_isolation_sql(level)
 
     def _draft(self, statements: list[Statement]) -> None:
         """Update a preview's journal as running the migration's step would."""

@@ -294,7 +294,7 @@ class Synchronizer:
                     yield from self._check_rows(operation, conversion, owner)
 
     def _has_columns(self, conversion: Conversion, side: Side) -> bool:
-        existing = self.database.backend.read_table(conversion.table).columns
+        existing = self.database.backend.catalog.read_table(conversion.table).columns
         return set(conversion.get_columns(side)).issubset(existing)
 
     def _runs_data_migration(self) -> bool:

@@ -77,7 +77,7 @@ def _drop_in_table(
         (get_field(model, key.field_name), get_field(restored_model, key.field_name))
         for key in fields
     ]
-    statement = database.backend.get_drop_defaults_statement(model, pairs)
+    statement = database.backend.ddl.get_drop_defaults_statement(model, pairs)
     table = model._meta.db_table
     columns = [str(field.column) for field, _ in pairs]
     allow_long_locks = owner in database.allow_long_locks_in
@@ -91,7 +91,7 @@ def _drop_in_table(
     def run() -> None:
         with (
             recording(),
-            database.backend.editing(options),
+            database.backend.ddl.editing(options),
             database.connection.schema_editor() as editor,
         ):
             editor.execute(statement.sql, None)
@@ -99,7 +99,7 @@ def _drop_in_table(
     interrupted.refuse_altering(find_unfinished(database.journal), [statement])
     prebuilt = PrebuiltObjects(database, owner)
     yield from prebuilt.drop_conflicting_leftovers([statement], lambda entry: False)
-    is_atomic = database.backend.can_enclose_migrations()
+    is_atomic = database.backend.ddl.can_enclose_migrations()
     retry = timeouts.retry_atomic if is_atomic else timeouts.retry
     noun = "default" if len(columns) == 1 else "defaults"
     names = format_names(ColumnOrTable(table, column) for column in columns)

@@ -22,9 +22,9 @@ def create_tables(
     """Yield the steps that create ``django_migrations`` and the journal, if needed."""
     journal = database.journal
     if schedule.migration_plan and not recorder.has_table():
-        sql = database.backend.get_create_table_sql(recorder.Migration)
+        sql = database.backend.ddl.get_create_table_sql(recorder.Migration)
         yield _make_step("Create django_migrations", recorder.ensure_schema, sql)
-    is_needed = database.is_rollout or database.backend.resumes_operations
+    is_needed = database.is_rollout or database.backend.features.resumes_operations
     if is_needed and _may_create_journal(database, schedule) and not journal.exists():
         sql = journal.get_create_sql()
         if _is_journal_optional(database, stage):
@@ -40,7 +40,7 @@ def _is_journal_optional(database: Database, stage: Stage) -> bool:
     If a later step needs an entry after all, it fails before it changes anything.
     Online work is then left to Django's statement, within the limit on long locks.
     """
-    if database.backend.resumes_operations:
+    if database.backend.features.resumes_operations:
         # Besides, MySQL hides an existing journal from a user who may not read it.
         return False
     return stage is Stage.POST_DEPLOY

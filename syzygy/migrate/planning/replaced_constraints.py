@@ -157,7 +157,9 @@ def check_rows(
                 continue
             migration = replacement.addition.migration
             # Reverse code may correct the rows, in the transaction of the exchange.
-            is_atomic = migration.atomic and database.backend.can_enclose_migrations()
+            is_atomic = (
+                migration.atomic and database.backend.ddl.can_enclose_migrations()
+            )
             has_code = replacement.is_in_one_file and find_reversed_code(migration)
             if not (is_atomic and has_code):
                 raise make_error(

@@ -464,8 +464,8 @@ class _EffectTracker:
     def _measure(self, table: str) -> TableEffect:
         """Return an effect that has only the size of a table."""
         current_name = self.forecast.get_current_name(table)
-        size = self.backend.read_size(current_name)
-        is_large = size is not None and self.backend.is_large(current_name)
+        size = self.backend.catalog.read_size(current_name)
+        is_large = size is not None and self.backend.catalog.is_large(current_name)
         return TableEffect(table, size, is_large)
 
 
@@ -476,7 +476,7 @@ def _analyze_statements(
     forecast = database.forecast.copy()
     for script in step.statements:
         for statement in _split(script):
-            yield statement, database.backend.analyze(statement, forecast)
+            yield statement, database.backend.analyzer.analyze(statement, forecast)
             forecast.add(statement)
 
 
@@ -578,9 +578,9 @@ def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Ob
     # Such a statement would also block in a migration of its own.
     obstacle = None
     if statement and statement.change:
-        obstacle = backend.predict_obstacle(statement.change)
+        obstacle = backend.analyzer.predict_obstacle(statement.change)
     if statement and not obstacle:
-        obstacle = backend.explain_long_lock(statement)
+        obstacle = backend.analyzer.explain_long_lock(statement)
     if obstacle:
         return obstacle
     is_own_sql = statement and not (statement.placeholders or statement.needs_no_scan)
@@ -612,7 +612,7 @@ def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
             statement.table, allow_long_locks=step.allow_long_locks
         )
         if is_guarded:
-            online_sql = database.backend.get_online_sql(statement, forecast)
+            online_sql = database.backend.analyzer.get_online_sql(statement, forecast)
             statements.append(replace(statement, sql=online_sql))
         else:
             statements.append(statement)

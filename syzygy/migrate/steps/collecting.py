@@ -82,7 +82,7 @@ class Collector:
         )
         guarded = self._guard_migration(bound.migration)
         with (
-            self.backend.collecting(self.options) as editor,
+            self.backend.ddl.collecting(self.options) as editor,
             internals.filtering_constraints(self.connection, self._look_up_constraints),
         ):
             if is_backward:
@@ -99,7 +99,7 @@ class Collector:
         """Return the constraints of a table, which an earlier step may yet create."""
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
-            if not self.backend.has_table(table):
+            if not self.backend.catalog.has_table(table):
                 return {}
         return read()
 
@@ -108,7 +108,7 @@ class Collector:
         operations = []
         for operation in migration.operations:
             operations.append(self._guard(operation))
-            if self.backend.resumes_operations:
+            if self.backend.features.resumes_operations:
                 # A resumable operation runs its deferred SQL before the next operation.
                 flush = RunPython(_flush_deferred_sql, reverse_code=_flush_deferred_sql)
                 operations.append(flush)
@@ -188,7 +188,7 @@ class Collector:
         ]
 
     def _is_interruption(self, error: Exception) -> bool:
-        if not self.backend.backfills_online:
+        if not self.backend.features.backfills_online:
             return False
         return isinstance(error, DatabaseError) and is_interruption(error)
 

@@ -39,7 +39,7 @@ def may_concern_large_table(
     ``state`` is the state without the migrations. The size of a table includes its
     partitions. The tables of Python code aren't known, and no guard asks for them.
     """
-    if not database.is_in_use or not database.backend.backfills_online:
+    if not database.is_in_use or not database.backend.features.backfills_online:
         return False
     tables: set[str] = set()
     for migration in migrations:
@@ -48,8 +48,8 @@ def may_concern_large_table(
                 return True
             tables.update(_find_tables(info, state))
             if info.is_sql:
-                tables.update(database.backend.find_named_tables(info.sql))
-                tables.update(database.backend.find_named_tables(info.reverse_sql))
+                for sql in (info.sql, info.reverse_sql):
+                    tables.update(database.backend.analyzer.find_named_tables(sql))
     return any(database.is_large(table) for table in sorted(tables))
 
 
@@ -58,7 +58,7 @@ def has_change_of_large_table(database: Database, state: ProjectState) -> bool:
 
     ``state`` is the state of the applied migrations.
     """
-    if not database.is_in_use or not database.backend.backfills_online:
+    if not database.is_in_use or not database.backend.features.backfills_online:
         return False
     entries = database.journal.get_entries()
     return any(_is_about_large_table(database, entry, state) for entry in entries)

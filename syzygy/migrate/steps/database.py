@@ -117,14 +117,14 @@ class Database:
     def is_large(self, table: str) -> bool:
         """Return whether a table is too large to lock while the server scans it."""
         current_name = self.forecast.get_current_name(table)
-        return self.backend.is_large(current_name)
+        return self.backend.catalog.is_large(current_name)
 
     def exceeds_lock_limit(self, table: str) -> bool:
         """Return whether a table is larger than ``MIGRATION_LONG_LOCK_LIMIT``."""
         if not self.is_large(table):
             return False
         current_name = self.forecast.get_current_name(table)
-        size = self.backend.read_size(current_name)
+        size = self.backend.catalog.read_size(current_name)
         return is_above_lock_limit(size)
 
     def is_guarded(self, table: str, *, allow_long_locks: bool) -> bool:
@@ -134,7 +134,7 @@ class Database:
         """
         if allow_long_locks or self.allow_long_locks or not self.is_in_use:
             return False
-        if not self.backend.enforces_online_ddl:
+        if not self.backend.features.enforces_online_ddl:
             return False
         if not conf.get("MIGRATION_ONLINE_DDL"):
             return False

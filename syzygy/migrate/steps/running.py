@@ -36,7 +36,7 @@ class Runner:
     @property
     def is_atomic(self) -> bool:
         """Whether the alteration runs in one transaction."""
-        can_enclose = self.database.backend.can_enclose_migrations()
+        can_enclose = self.database.backend.ddl.can_enclose_migrations()
         return self.alteration.migration.atomic and can_enclose
 
     @property
@@ -94,7 +94,7 @@ class Runner:
         if alteration.new_changes:
             self.database.journal.ensure_tables()
         try:
-            with backend.editing(options):
+            with backend.ddl.editing(options):
                 timeouts.run_migration(connection, attempt, running)
         except DatabaseError as error:
             if is_atomic and errors.is_late_isolation_level(error):
@@ -110,7 +110,7 @@ class Runner:
         # With an older snapshot, a conversion would neither copy nor verify the rows
         # that clients have written before it got the table's lock.
         converts = bool(find_conversions([migration]))
-        return self.database.backend.migration_transaction(sees_commits=converts)
+        return self.database.backend.ddl.migration_transaction(sees_commits=converts)
 
     def _run_operations(
         self, bound: states.BoundMigration, running: timeouts.RunningMigration

@@ -36,7 +36,7 @@ def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefau
     key = entry.key
     definition = entry.definition
     purpose = DefaultPurpose(definition["purpose"])
-    column = backend.read_default(key.table, key.column, field)
+    column = backend.catalog.read_default(key.table, key.column, field)
     if column is None or column.default is None or definition["is_null"]:
         return TemporaryValue(NULL, purpose)
     if column.is_sql:
@@ -63,7 +63,7 @@ def find_discrepancy(
     field = get_field(model, element)
     if field.many_to_many:
         return _compare_join_table(backend, field)
-    column = backend.read_column(key.table, key.column)
+    column = backend.catalog.read_column(key.table, key.column)
     if column is None:
         return "the column doesn't exist"
     return _compare_column(backend, entry, field, column)
@@ -102,7 +102,7 @@ def _compare_column(
 
 
 def _read_table(backend: Backend, model: type[Model]) -> Table:
-    return backend.read_table(model._meta.db_table)
+    return backend.catalog.read_table(model._meta.db_table)
 
 
 def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bool:
@@ -118,7 +118,10 @@ def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bo
             continue
         if not constraint["unique"] or constraint["columns"] != columns:
             continue
-        if backend.has_unique_constraints_as_indexes or not constraint["index"]:
+        if (
+            backend.features.has_unique_constraints_as_indexes
+            or not constraint["index"]
+        ):
             return True
     return False
 
@@ -136,7 +139,7 @@ def _compare_join_table(backend: Backend, field: Field) -> str | None:
     """Return what contradicts that a many-to-many field has lost its foreign keys."""
     relation: Any = field.remote_field  # The stubs don't know the kind of relation.
     options = relation.through._meta
-    if backend.read_column(options.db_table, options.pk.column) is None:
+    if backend.catalog.read_column(options.db_table, options.pk.column) is None:
         return "the join table doesn't exist"
     constraints = _read_table(backend, relation.through).constraints.values()
     if sum(1 for constraint in constraints if constraint["foreign_key"]) > 1:
@@ -147,9 +150,9 @@ def _compare_join_table(backend: Backend, field: Field) -> str | None:
 def _is_narrower(backend: Backend, field: Field, definition: Definition) -> bool:
     """Return whether a column is known not to have the widened type."""
     table = field.model._meta.db_table
-    columns = backend.read_table(table).columns
+    columns = backend.catalog.read_table(table).columns
     is_array = "base_field" in definition  # inspectdb doesn't recognize arrays.
-    if not backend.has_sized_types or is_array:
+    if not backend.features.has_sized_types or is_array:
         return False
     if field.column not in columns:
         return False

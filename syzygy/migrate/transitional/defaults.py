@@ -97,7 +97,7 @@ def _get_distinct_default(
     """
     backend = get_backend(connection)
     column_type = field.db_type(connection) or ""
-    sql = backend.sql_random_uuid.get(column_type)
+    sql = backend.rows.sql_random_uuid.get(column_type)
     if sql:
         return TemporaryExpression(Func(template=sql), purpose)
     return TemporaryValue(NULL, purpose)

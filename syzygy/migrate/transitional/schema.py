@@ -178,7 +178,7 @@ class TransitionalSchema:
 
     def _has_column(self, key: EntryKey) -> bool:
         """Return whether the catalog has the column of an entry."""
-        column = self.backend.read_column(key.table, key.column)
+        column = self.backend.catalog.read_column(key.table, key.column)
         return column is not None
 
     def find_discrepancies(

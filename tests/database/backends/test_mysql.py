@@ -193,7 +193,7 @@ def test_probe_knows_what_the_plan_does_after_it_renames_a_table(large: Books) -
     forecast = Forecast(renamed_tables={"books": "shop_book"})
     forecast.add(Statement("ALTER TABLE books MODIFY n bigint"))
     statement = Statement("ALTER TABLE books MODIFY n integer")
-    [access] = get_backend(connection).analyze(statement, forecast)
+    [access] = get_backend(connection).analyzer.analyze(statement, forecast)
     assert access.work is Work.REWRITE
 
 
@@ -253,11 +253,11 @@ def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(large: Books) -
 def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> None:
     books.deploy("'a', ''", note=TextField())
     backend = get_backend(connection)
-    assert not backend.is_large("shop_book")
+    assert not backend.catalog.is_large("shop_book")
     execute("UPDATE shop_book SET note = repeat('x', 2000000)")
     # InnoDB measures a rebuilt table at once. ANALYZE would also refresh the cache.
     execute("ALTER TABLE shop_book FORCE")
-    assert backend.is_large("shop_book")
+    assert backend.catalog.is_large("shop_book")
 
 
 def test_locks_of_another_session_are_not_granted(database: None) -> None:
@@ -279,8 +279,8 @@ def test_replica_that_is_running_but_behind_has_not_replayed(
 
 def test_values_that_differ_only_in_case_are_different(database: None) -> None:
     backend = get_backend(connection)
-    is_stored = backend.get_is_stored_sql("'a'", "'A'", char())
-    is_same = backend.sql_is_same.format("'a'", "'A'")
+    is_stored = backend.rows.get_is_stored_sql("'a'", "'A'", char())
+    is_same = backend.rows.sql_is_same.format("'a'", "'A'")
     assert query(f"SELECT 'a' = 'A', {is_stored}, {is_same}") == [(1, 0, 0)]
 
 

@@ -186,7 +186,8 @@ def test_policy_may_hide_the_rows_of_partitions(partitioned: Books) -> None:
     execute(
         f"GRANT USAGE ON SCHEMA public TO {ORDINARY_ROLE}; SET ROLE {ORDINARY_ROLE}"
     )
-    assert get_backend(connection).find_restricted_role("shop_book") == ORDINARY_ROLE
+    catalog = get_backend(connection).catalog
+    assert catalog.find_restricted_role("shop_book") == ORDINARY_ROLE
 
 
 def test_violation_in_the_last_partition_leaves_nothing_behind(

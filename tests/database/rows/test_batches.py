@@ -202,7 +202,7 @@ def test_batch_gives_way_in_the_table_of_a_parent_model(
 @only_mysql
 def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None:
     """That is a second on MySQL, during which the batch would hold its other rows."""
-    if not get_backend(connection).always_waits_for_rows:
+    if not get_backend(connection).features.always_waits_for_rows:
         pytest.skip("MariaDB's shortest lock timeout is 0.")
     value, operations = BACKFILLS["conversion"]
     books.deploy(*[f"'a', {value}"] * 3, n=IntegerField(null=True))

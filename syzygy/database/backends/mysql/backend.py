@@ -10,16 +10,22 @@ from typing import Any
 from django.db import ProgrammingError
 from django.db.models import CharField, Field, TextField
 
+from syzygy.analysis.sql.text import matches
 from syzygy.analysis.table_changes import TableChange
 from syzygy.database.backends import errors
 from syzygy.database.backends.base import (
     PROBE_TABLE,
+    Analyzer,
     Backend,
     Blocker,
+    Catalog,
     Column,
+    Features,
     Locks,
     MigrationLock,
     Remedy,
+    Rows,
+    Server,
     StatementProgress,
     Triggers,
 )
@@ -100,6 +106,8 @@ _RANDOM_UUID = (
 )
 _READ_LOCK_TIMEOUTS = "SELECT @@lock_wait_timeout, @@innodb_lock_wait_timeout"
 _SET_LOCK_TIMEOUTS = "SET SESSION lock_wait_timeout = {}, innodb_lock_wait_timeout = {}"
+# MySQL commits the open transaction before such a statement waits.
+_DDL = r"(^|; )(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) (?!(OR REPLACE )?TEMPORARY)"
 # ``old`` and ``new`` are each a SyncedSide.
 _CREATE_INSERT_TRIGGER = (
     "CREATE TRIGGER {name} BEFORE INSERT ON {table} FOR EACH ROW "
@@ -130,6 +138,7 @@ class MySQLLocks(Locks):
     """The timeouts are settings of the session."""
 
     default_lock_timeout = 1  # The server accepts only whole seconds.
+    timeout_keeps_transaction = True
 
     def limiting_lock_waits(self, seconds: float) -> AbstractContextManager[object]:
         return _using_lock_timeout(self.backend, max(1, round(seconds)))
@@ -141,6 +150,10 @@ class MySQLLocks(Locks):
             f"SET SESSION lock_wait_timeout = {max(1, round(seconds))}"
         )
         return f"SET SESSION lock_wait_timeout = {original}"
+
+    def can_retry_in_transaction(self, sql: str) -> bool:
+        # Otherwise a retry would hide that a deadlock has rolled back the transaction.
+        return matches(sql, _DDL, "mysql")
 
     def roll_back_own_transaction(self) -> None:
         # In this order, because the last two statements commit.
@@ -197,6 +210,9 @@ class MySQLTriggers(Triggers):
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sees_generated_keys = False
+    conversion_warning = (
+        "Writes to {table} may wait for a second while its columns and triggers change."
+    )
 
     def find_on(self, table: str) -> list[str]:
         return self.backend.query_values(_FIND_TRIGGERS, table)
@@ -244,63 +260,31 @@ class MySQLTriggers(Triggers):
         )
 
 
-class MySQLBackend(Backend):
-    """See :class:`~syzygy.database.backends.base.Backend` for what each method does."""
+class MySQLFeatures(Features):
+    """The server has online DDL of its own, and can't roll back DDL."""
 
-    editor_class = MySQLEditor
-    locks_class = MySQLLocks
-    migration_lock_class = MySQLMigrationLock
-    triggers_class = MySQLTriggers
-    statistics_class = digests.MySQLStatistics
-    replication_class = binlog.MySQLReplication
     has_lock_timeout = True
-    has_replication = True
     backfills_online = True
     enforces_online_ddl = True
     resumes_operations = True
     drops_defaults_together = True
     coalesces_json_to_text = True
-    # A collation may ignore case, and the text of a "float" is rounded.
-    sql_is_same = "(CAST({0} AS BINARY) <=> CAST({1} AS BINARY) AND {0} <=> {1})"
-    conversion_warning = (
-        "Writes to {table} may wait for a second while its columns and triggers change."
-    )
+    has_replication = True
 
-    @property
-    def is_mariadb(self) -> bool:
-        """Whether the server is MariaDB."""
-        return server.is_mariadb(self.connection)
-
-    # In the base class, the next three are attributes. Nothing assigns to them.
+    # In the base class, the next two are attributes. Nothing assigns to them.
     @property
     def can_index_text(self) -> bool:  # type: ignore[override]
         # MariaDB shortens the index to a prefix of the column.
-        return self.is_mariadb
+        return server.is_mariadb(self.connection)
 
     @property
     def always_waits_for_rows(self) -> bool:  # type: ignore[override]
         # MySQL's shortest lock timeout is a second, and MariaDB's is 0.
-        return not self.is_mariadb
+        return not server.is_mariadb(self.connection)
 
-    @property
-    def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
-        if self.is_mariadb and server.get_version(self.connection) < (10, 10):
-            # These versions have no random_bytes().
-            return {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
-        return {"uuid": _RANDOM_UUID, "char(32)": _RANDOM_UUID}
 
-    def interpolate(self, sql: str, params: Sequence[object]) -> str:
-        with self.connection.cursor() as cursor:
-            return str(cursor.mogrify(sql, params))
-
-    def count_rows(self, query: str, timeout: float) -> int:
-        count = f"COUNT(*) FROM ({query}) AS found"
-        if self.is_mariadb:
-            sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
-        else:
-            milliseconds = round(timeout * 1000)
-            sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
-        return int(self.query_value(sql))
+class MySQLCatalog(Catalog):
+    """Queries of ``information_schema``, for the current database."""
 
     def read_definition(self, table: str) -> str:
         # The name may come from the journal, so each of its identifiers is quoted
@@ -308,7 +292,7 @@ class MySQLBackend(Backend):
         identifiers = re.findall(r"`[^`]+`|[\w$]+", table)
         name = ".".join(self.quote(identifier) for identifier in identifiers)
         try:
-            [row] = self.query_rows(f"SHOW CREATE TABLE {name}")
+            [row] = self.backend.query_rows(f"SHOW CREATE TABLE {name}")
         except ProgrammingError as error:
             if errors.get_code(error) not in _NO_TABLE:
                 raise
@@ -318,14 +302,14 @@ class MySQLBackend(Backend):
         return re.sub(r" AUTO_INCREMENT=\d+", "", definition)
 
     def read_column(self, table: str, name: str) -> Column | None:
-        rows = self.query_rows(_FIND_COLUMN, table, name)
+        rows = self.backend.query_rows(_FIND_COLUMN, table, name)
         if not rows:
             return None
         is_nullable, default, is_sql = rows[0]
         if is_sql and default == "NULL":
             default = None
         is_expression = is_sql and default
-        if is_expression and not self.is_mariadb:
+        if is_expression and not server.is_mariadb(self.connection):
             # MySQL's catalog escapes the quotes in an expression once more.
             default = re.sub(r"\\(.)", r"\1", default)
         return Column(
@@ -359,7 +343,7 @@ class MySQLBackend(Backend):
 
     def _sample_large_values(self, table: str) -> int:
         """Return the average bytes of text, JSON and binary data in the first rows."""
-        columns = self.query_values(_FIND_LARGE_COLUMNS, table)
+        columns = self.backend.query_values(_FIND_LARGE_COLUMNS, table)
         if not columns:
             return 0
         lengths = [f"coalesce(length({self.quote(column)}), 0)" for column in columns]
@@ -367,25 +351,36 @@ class MySQLBackend(Backend):
             f"SELECT {' + '.join(lengths)} AS bytes FROM {self.quote(table)} "
             f"LIMIT {_SAMPLED_ROWS}"
         )
-        return int(self.query_value(f"SELECT avg(bytes) FROM ({sample}) sample") or 0)
+        average = self.backend.query_value(f"SELECT avg(bytes) FROM ({sample}) sample")
+        return int(average or 0)
 
     def _query_statistics(self, sql: str, *params: object) -> list[Any]:
         """Return the rows of a query for the current sizes of tables."""
-        if self.is_mariadb:
-            return self.query_rows(sql, *params)
+        if server.is_mariadb(self.connection):
+            return self.backend.query_rows(sql, *params)
         # By default, MySQL answers from a cache that is up to a day old.
-        self.execute("SET SESSION information_schema_stats_expiry = 0")
-        rows = self.query_rows(sql, *params)
-        self.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
+        self.backend.execute("SET SESSION information_schema_stats_expiry = 0")
+        rows = self.backend.query_rows(sql, *params)
+        self.backend.execute("SET SESSION information_schema_stats_expiry = DEFAULT")
         return rows
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        candidates = self.query_rows(_FIND_VIEWS, f"`{table}`")
+        candidates = self.backend.query_rows(_FIND_VIEWS, f"`{table}`")
         for name, definition, database in candidates:
             if _view_uses(definition, database, table, column):
                 views.append(name)
         return sorted(views)
+
+    def find_automatic_timestamps(self, table: str) -> list[str]:
+        return self.backend.query_values(_FIND_TIMESTAMPS, table)
+
+    def find_inexact_columns(self, table: str) -> list[str]:
+        return self.backend.query_values(_FIND_INEXACT_COLUMNS, table)
+
+
+class MySQLAnalyzer(Analyzer):
+    """A statement on a large table is tried on an empty copy of the table."""
 
     def predict_obstacle(self, change: TableChange) -> Obstacle | None:
         return predictions.predict_obstacle(change)
@@ -396,7 +391,8 @@ class MySQLBackend(Backend):
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         prober = None
         current_name = forecast.get_current_name(statement.table)
-        if self.is_large(current_name) and not forecast.creates(statement.table):
+        is_large = self.backend.catalog.is_large(current_name)
+        if is_large and not forecast.creates(statement.table):
             prober = self._prober
         access = locks.analyze(statement, forecast, prober)
         if access is None:
@@ -405,15 +401,15 @@ class MySQLBackend(Backend):
 
     def advise_on_probes(self) -> list[Remedy]:
         remedies = []
-        if privileges.find_missing(self, probe.COPY, probe.PRIVILEGES):
+        if privileges.find_missing(self.backend, probe.COPY, probe.PRIVILEGES):
             needed = [*probe.PRIVILEGES, "INDEX"]
-            remedies.append(privileges.make_grant(self, needed, probe.COPY))
-        # For store_temporarily().
+            remedies.append(privileges.make_grant(self.backend, needed, probe.COPY))
+        # For Rows.store_temporarily().
         missing = privileges.find_missing(
-            self, PROBE_TABLE, ["CREATE TEMPORARY TABLES"]
+            self.backend, PROBE_TABLE, ["CREATE TEMPORARY TABLES"]
         )
         if missing:
-            remedies.append(privileges.make_grant(self, missing))
+            remedies.append(privileges.make_grant(self.backend, missing))
         return remedies
 
     def get_online_sql(self, statement: Statement, forecast: Forecast) -> str:
@@ -430,7 +426,32 @@ class MySQLBackend(Backend):
 
     @cached_property
     def _prober(self) -> probe.Prober:
-        return probe.Prober(self)
+        return probe.Prober(self.backend)
+
+
+class MySQLRows(Rows):
+    """The settings for a batch are those of the session, and are reset after it."""
+
+    # A collation may ignore case, and the text of a "float" is rounded.
+    sql_is_same = "(CAST({0} AS BINARY) <=> CAST({1} AS BINARY) AND {0} <=> {1})"
+
+    # In the base class, this is an attribute. Nothing assigns to it.
+    @property
+    def sql_random_uuid(self) -> Mapping[str, str]:  # type: ignore[override]
+        is_mariadb = server.is_mariadb(self.connection)
+        if is_mariadb and server.get_version(self.connection) < (10, 10):
+            # These versions have no random_bytes().
+            return {"uuid": "uuid()", "char(32)": "replace(uuid(), '-', '')"}
+        return {"uuid": _RANDOM_UUID, "char(32)": _RANDOM_UUID}
+
+    def count_rows(self, query: str, timeout: float) -> int:
+        count = f"COUNT(*) FROM ({query}) AS found"
+        if server.is_mariadb(self.connection):
+            sql = f"SET STATEMENT max_statement_time = {timeout} FOR SELECT {count}"
+        else:
+            milliseconds = round(timeout * 1000)
+            sql = f"SELECT /*+ MAX_EXECUTION_TIME({milliseconds}) */ {count}"
+        return int(self.backend.query_value(sql))
 
     def prepare_backfill(self) -> None:
         # The server scans the whole table for (a, b) > (1, 2). Make Django write the
@@ -439,36 +460,32 @@ class MySQLBackend(Backend):
 
     def _can_use_read_committed(self) -> bool:
         # At that level, InnoDB refuses to write to a statement-based binary log.
-        return not self.query_value(
+        return not self.backend.query_value(
             "SELECT @@log_bin AND @@binlog_format = 'STATEMENT'"
         )
 
     @contextmanager
     def refusing_row_waits(self) -> Iterator[None]:
-        seconds = 1 if self.always_waits_for_rows else 0
-        with _using_lock_timeout(self, seconds), self.read_committed():
+        seconds = 1 if self.backend.features.always_waits_for_rows else 0
+        with _using_lock_timeout(self.backend, seconds), self.read_committed():
             yield
-
-    def find_automatic_timestamps(self, table: str) -> list[str]:
-        return self.query_values(_FIND_TIMESTAMPS, table)
 
     @contextmanager
     def storing_strictly(self) -> Iterator[None]:
-        original = self.query_value("SELECT @@sql_mode")
+        original = self.backend.query_value("SELECT @@sql_mode")
         set_mode = "SET SESSION sql_mode = %s"
-        self.execute(set_mode, f"{original},STRICT_ALL_TABLES".lstrip(","))
+        self.backend.execute(set_mode, f"{original},STRICT_ALL_TABLES".lstrip(","))
         try:
             yield
         finally:
             server.clean_up_session(self.connection, set_mode, [original])
 
-    def find_inexact_columns(self, table: str) -> list[str]:
-        return self.query_values(_FIND_INEXACT_COLUMNS, table)
-
     def find_missing_time_zones(self, sql: str) -> list[str]:
         convert = "SELECT CONVERT_TZ('2000-01-01', '+00:00', %s)"
         zones = values.find_time_zones(sql)
-        return [zone for zone in zones if self.query_value(convert, zone) is None]
+        return [
+            zone for zone in zones if self.backend.query_value(convert, zone) is None
+        ]
 
     def get_stored_sql(self, value: str, field: Field) -> str:
         return values.get_stored_sql(self.connection, value, field)
@@ -485,28 +502,33 @@ class MySQLBackend(Backend):
         definition_list = ", ".join(definitions)
         column_list = ", ".join(columns)
         # Without the word TEMPORARY, DROP TABLE would end the transaction.
-        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+        self.backend.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
         # The database's default may have other characters than the real table.
-        collations = self.query_values(_READ_TABLE_COLLATION, table)
+        collations = self.backend.query_values(_READ_TABLE_COLLATION, table)
         collation = collations[0] if collations else "utf8mb4_bin"
-        self.execute(
+        self.backend.execute(
             f"CREATE TEMPORARY TABLE {PROBE_TABLE} ({definition_list}) COLLATE "
             f"{collation}"
         )
-        self.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
-        self.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+        self.backend.execute(f"INSERT INTO {PROBE_TABLE} ({column_list}) {query}")
+        self.backend.execute(f"DROP TEMPORARY TABLE IF EXISTS {PROBE_TABLE}")
+
+
+class MySQLServer(Server):
+    """The process list reports the progress of a statement."""
 
     def find_work_id(self, table: str) -> int | None:
-        return int(self.query_value("SELECT connection_id()"))
+        return int(self.backend.query_value("SELECT connection_id()"))
 
     def read_progress(self, work_id: int | None) -> StatementProgress:
         # Only MariaDB reports a percentage, and only for some of the phases.
-        percentage_sql = "nullif(progress, 0)" if self.is_mariadb else "NULL"
+        is_mariadb = server.is_mariadb(self.connection)
+        percentage_sql = "nullif(progress, 0)" if is_mariadb else "NULL"
         sql = (
             f"SELECT state, {percentage_sql} "
             "FROM information_schema.processlist WHERE id = %s"
         )
-        rows = self.query_rows(sql, work_id)
+        rows = self.backend.query_rows(sql, work_id)
         if not rows:
             return StatementProgress()
         phase, percentage = rows[0]
@@ -516,12 +538,32 @@ class MySQLBackend(Backend):
         return StatementProgress(phase=phase or "", fraction=fraction)
 
     def find_imitation(self) -> str | None:
-        version = self.query_value("SELECT version()")
+        version = self.backend.query_value("SELECT version()")
         # Their versions are like "8.0.11-TiDB-v8.5.0" and "8.0.40-Vitess".
         product = re.search("TiDB|Vitess", version)
         if product is None:
             return None
         return product[0]
+
+
+class MySQLBackend(Backend):
+    """See ``base.py`` for what the backend and each of its components do."""
+
+    editor_class = MySQLEditor
+    features_class = MySQLFeatures
+    catalog_class = MySQLCatalog
+    analyzer_class = MySQLAnalyzer
+    rows_class = MySQLRows
+    server_class = MySQLServer
+    locks_class = MySQLLocks
+    migration_lock_class = MySQLMigrationLock
+    triggers_class = MySQLTriggers
+    statistics_class = digests.MySQLStatistics
+    replication_class = binlog.MySQLReplication
+
+    def interpolate(self, sql: str, params: Sequence[object]) -> str:
+        with self.connection.cursor() as cursor:
+            return str(cursor.mogrify(sql, params))
 
 
 def _view_uses(definition: str, database: str, table: str, column: str | None) -> bool:

@@ -123,7 +123,7 @@ class Prober:
             raise errors.CannotProbe(f"the account needs {needed}")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
             raise errors.CannotProbe("the table's engine isn't InnoDB")
-        with closing(self.backend.copy_connection()) as connection:
+        with closing(self.backend.server.copy_connection()) as connection:
             session = Backend(connection)
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)

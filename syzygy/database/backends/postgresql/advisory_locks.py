@@ -101,7 +101,7 @@ class PostgreSQLMigrationLock(MigrationLock):
 @contextmanager
 def _connecting(backend: Backend, *, is_pooled: bool) -> Iterator[Backend]:
     """Provide the connection that holds the lock."""
-    with closing(backend.copy_connection()) as connection:
+    with closing(backend.server.copy_connection()) as connection:
         holder = Backend(connection)
         try:
             if is_pooled:

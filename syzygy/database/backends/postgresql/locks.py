@@ -128,7 +128,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
 
 def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
-    """See :meth:`Backend.get_early_lock_sql`. Only the first DDL of a script counts."""
+    """See :meth:`Locks.get_early_lock_sql`. Only the first DDL of a script counts."""
     for statement in parse(sql, "postgresql"):
         if not statement.search(r"^((ALTER|DROP) TABLE|CREATE (UNIQUE )?INDEX)\b"):
             continue

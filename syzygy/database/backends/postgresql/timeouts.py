@@ -58,6 +58,8 @@ class PostgreSQLLocks(Locks):
     # The server looks for deadlocks after a second. By then the migration has released
     # its locks.
     default_lock_timeout = 0.2
+    timeout_needs_transaction = True
+    reports_own_transactions = True
 
     @contextmanager
     def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
@@ -90,6 +92,10 @@ class PostgreSQLLocks(Locks):
         if in_transaction:
             self.set_local_lock_timeout(seconds)
         return ""
+
+    def is_in_transaction(self) -> bool:
+        # Code may have called set_autocommit(False) in place of atomic().
+        return self.connection.in_atomic_block or not self.connection.autocommit
 
     def has_own_transaction(self) -> bool:
         connection = self.connection

@@ -10,7 +10,17 @@ from django.db import OperationalError
 from django.db.models import DateTimeField, DecimalField, Field, TimeField
 
 from syzygy.analysis.sql.locks import Blocks, Lock, Work
-from syzygy.database.backends.base import Backend, Column, Triggers
+from syzygy.database.backends.base import (
+    DDL,
+    Analyzer,
+    Backend,
+    Catalog,
+    Column,
+    Features,
+    Rows,
+    Server,
+    Triggers,
+)
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.sqlite.editor import SQLiteEditor
 from syzygy.database.backends.sqlite.file_locks import SQLiteMigrationLock
@@ -60,6 +70,9 @@ class SQLiteTriggers(Triggers):
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
     resolves_bare_columns = True
+    conversion_warning = (
+        "No client can write to the database while SQLite copies {table}."
+    )
 
     def find_on(self, table: str) -> list[str]:
         return list(self.read_code(table))
@@ -82,37 +95,18 @@ class SQLiteTriggers(Triggers):
         return bool(self.backend.query_rows(_FIND_SYNC_TRIGGERS, name))
 
 
-class SQLiteBackend(Backend):
-    """See :class:`~syzygy.database.backends.base.Backend` for what each method does."""
+class SQLiteFeatures(Features):
+    """Django alters most columns by copying their table."""
 
-    editor_class = SQLiteEditor
-    migration_lock_class = SQLiteMigrationLock
-    triggers_class = SQLiteTriggers
     has_sized_types = False
     copies_tables = True
-    sql_is_same = "{} COLLATE BINARY IS {}"
-    sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
-    conversion_warning = (
-        "No client can write to the database while SQLite copies {table}."
-    )
-    scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
-    def write_transaction(self) -> AbstractContextManager[object]:
-        # A transaction that has read doesn't wait for another writer, but fails.
-        return internals.immediate_transaction(self.connection)
 
-    @contextmanager
-    def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
-        if self.connection.in_atomic_block:
-            yield
-            return
-        # The schema editor needs the foreign key checks disabled before any transaction
-        # begins.
-        with self.connection.constraint_checks_disabled(), self.write_transaction():
-            yield
+class SQLiteCatalog(Catalog):
+    """Queries of ``sqlite_master`` and of the pragmas."""
 
     def read_column(self, table: str, name: str) -> Column | None:
-        rows = self.query_rows(_FIND_COLUMN, table, name)
+        rows = self.backend.query_rows(_FIND_COLUMN, table, name)
         if not rows:
             return None
         is_nullable, default = rows[0]
@@ -127,16 +121,16 @@ class SQLiteBackend(Backend):
         if not _LITERAL.fullmatch(column.default):
             return column
         # If a literal were set again as an expression, it would get parentheses.
-        value = self.query_value(f"SELECT {column.default}")
+        value = self.backend.query_value(f"SELECT {column.default}")
         return replace(column, default=value, is_sql=False)
 
     def read_size(self, table: str) -> TableSize | None:
-        if table not in self.connection.introspection.table_names():
+        if not self.has_table(table):
             return None
         quoted_table = self.quote(table)
-        row_count = self.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
+        row_count = self.backend.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
         try:
-            total_bytes = self.query_value(_FIND_BYTES, table)
+            total_bytes = self.backend.query_value(_FIND_BYTES, table)
         except OperationalError as error:  # SQLite can be compiled without dbstat.
             if "dbstat" not in str(error):
                 raise
@@ -150,7 +144,7 @@ class SQLiteBackend(Backend):
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
-        for view in self.query_values(_FIND_VIEWS):
+        for view in self.backend.query_values(_FIND_VIEWS):
             read_columns = self._find_read_columns(view, table)
             if not read_columns:
                 continue
@@ -182,6 +176,27 @@ class SQLiteBackend(Backend):
             session.set_authorizer(None)
         return columns
 
+
+class SQLiteDDL(DDL):
+    """A migration takes the lock of the database when it begins."""
+
+    @contextmanager
+    def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
+        if self.connection.in_atomic_block:
+            yield
+            return
+        # The schema editor needs the foreign key checks disabled before any transaction
+        # begins.
+        with (
+            self.connection.constraint_checks_disabled(),
+            self.backend.write_transaction(),
+        ):
+            yield
+
+
+class SQLiteAnalyzer(Analyzer):
+    """Each statement blocks writes to the whole database."""
+
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         table = statement.table
         if table.startswith("new__"):  # Django's name for the copy of a table.
@@ -194,6 +209,13 @@ class SQLiteBackend(Backend):
         else:
             work = Work.NONE
         return [Access(table, DATABASE_LOCK, work)]
+
+
+class SQLiteRows(Rows):
+    """A column converts a value by its affinity."""
+
+    sql_is_same = "{} COLLATE BINARY IS {}"
+    sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
 
     def get_stored_sql(self, value: str, field: Field) -> str:
         # Unlike a cast, a column keeps a value that it can't convert. See "Type
@@ -225,3 +247,27 @@ class SQLiteBackend(Backend):
         else:
             return super().get_is_restored_sql(column, value, field)
         return self.sql_is_same.format(as_read.format(column), as_read.format(value))
+
+
+class SQLiteServer(Server):
+    """A rehearsal gets a database in memory."""
+
+    scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
+
+
+class SQLiteBackend(Backend):
+    """See ``base.py`` for what the backend and each of its components do."""
+
+    editor_class = SQLiteEditor
+    features_class = SQLiteFeatures
+    catalog_class = SQLiteCatalog
+    ddl_class = SQLiteDDL
+    analyzer_class = SQLiteAnalyzer
+    rows_class = SQLiteRows
+    server_class = SQLiteServer
+    migration_lock_class = SQLiteMigrationLock
+    triggers_class = SQLiteTriggers
+
+    def write_transaction(self) -> AbstractContextManager[object]:
+        # A transaction that has read doesn't wait for another writer, but fails.
+        return internals.immediate_transaction(self.connection)

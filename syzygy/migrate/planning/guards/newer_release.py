@@ -90,7 +90,7 @@ def _find_column_problem(
 ) -> str | None:
     """Return why an INSERT with the columns of a model would fail, or ``None``."""
     backend = get_backend(connection)
-    columns = backend.read_table(model._meta.db_table).columns
+    columns = backend.catalog.read_table(model._meta.db_table).columns
     if not columns:  # The table doesn't exist.
         return None
     declared = {str(field.column) for field in model._meta.local_concrete_fields}

@@ -98,7 +98,7 @@ class _Catalog:
         # db_table and db_column may be in quotes.
         table = unquote(backend.quote(name.table))
         column = unquote(backend.quote(name.column))
-        return backend.read_column(table, column) is not None
+        return backend.catalog.read_column(table, column) is not None
 
     def select_migrated(self, names: Names) -> Names:
         """Return the columns that Django creates in this database.

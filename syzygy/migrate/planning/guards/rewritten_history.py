@@ -103,8 +103,8 @@ def _get_subject(entry: Entry) -> ColumnOrTable:
 def _exists(loader: Loader, name: ColumnOrTable) -> bool:
     backend = get_backend(loader.journal.connection)
     if name.column:
-        return backend.read_column(name.table, name.column) is not None
-    return backend.has_table(name.table)
+        return backend.catalog.read_column(name.table, name.column) is not None
+    return backend.catalog.has_table(name.table)
 
 
 def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic:
@@ -262,7 +262,7 @@ def _diagnose_relaxed_column(
     name = get_name(models, model, operation.name)
     if field is None or name is None or field.many_to_many or field.generated:
         return
-    column = get_backend(loader.journal.connection).read_column(*name)
+    column = get_backend(loader.journal.connection).catalog.read_column(*name)
     subjects = {_get_subject(entry) for entry in loader.journal.get_entries()}
     if column is None or name in subjects:
         return

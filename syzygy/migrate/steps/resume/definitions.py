@@ -45,7 +45,7 @@ _PRIMARY_KEY = _DefinedObject("primary key")
 def read_lines(backend: Backend, table: str) -> list[str]:
     """Return the definition of a table, without what changes to other tables affect."""
     # The quotes depend on the session's sql_mode.
-    definition = backend.read_definition(backend.quote(table)).replace('"', "`")
+    definition = backend.catalog.read_definition(backend.quote(table)).replace('"', "`")
     lines = []
     # The first line has only the name of the table.
     for text in definition.splitlines()[1:]:

@@ -225,7 +225,7 @@ def complete(database: Database, point: ResumePoint) -> Steps:
 
     def run() -> None:
         try:
-            with database.backend.editing(EditorOptions(is_guarded=is_guarded)):
+            with database.backend.ddl.editing(EditorOptions(is_guarded=is_guarded)):
                 run_statements(point, point.progress)
         except DatabaseError as error:
             if point.progress.remaining:

@@ -289,7 +289,7 @@ class ResumePoint:
 
 def find_unfinished(journal: Journal) -> list[ResumePoint]:
     """Return the resume point of each step that was interrupted."""
-    if not get_backend(journal.connection).resumes_operations:
+    if not get_backend(journal.connection).features.resumes_operations:
         return []
     return select_unfinished(journal, journal.get_entries())
 

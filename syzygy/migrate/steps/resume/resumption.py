@@ -44,7 +44,9 @@ class Resumption:
         # A transaction of the caller protects a migration that only changes rows.
         has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
         is_protected = database.connection.in_atomic_block and not has_ddl
-        self._is_needed = database.backend.resumes_operations and not is_protected
+        self._is_needed = (
+            database.backend.features.resumes_operations and not is_protected
+        )
 
     @property
     def is_resumed(self) -> bool:

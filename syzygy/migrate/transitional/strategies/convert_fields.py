@@ -141,5 +141,5 @@ def _read_older_columns(schema: TransitionalSchema, table: str) -> set[str]:
             continue
         if entry.definition.get("is_null"):  # The temporary default is NULL.
             added_for_conversion.add(entry.key.column)
-    columns = schema.backend.read_table(table).columns
+    columns = schema.backend.catalog.read_table(table).columns
     return set(columns) - added_for_conversion
