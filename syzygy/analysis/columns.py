@@ -28,7 +28,7 @@ class ColumnOrTable(NamedTuple):
 Names: TypeAlias = set[ColumnOrTable]
 
 
-def format_names(names: Iterable[ColumnOrTable]) -> str:
+def describe_names(names: Iterable[ColumnOrTable]) -> str:
     """Return tables and columns in alphabetical order, separated by commas."""
     descriptions = sorted(name.describe() for name in names)
     return ", ".join(descriptions)

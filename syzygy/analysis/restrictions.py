@@ -131,9 +131,9 @@ class RestrictionLog:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
     def _alter_field(
-        self, alteration: OperationInfo, life: Life, old_field: Field | None
+        self, altering: OperationInfo, life: Life, old_field: Field | None
     ) -> None:
-        new_field = _get_field(alteration)
+        new_field = _get_field(altering)
         history = self._fields[life]
         for earlier, added in history.items():
             # The restrictions that the earlier field has, and the new field doesn't.
@@ -141,7 +141,7 @@ class RestrictionLog:
             lifted = added & absent
             if lifted:
                 is_complete = lifted == added
-                self._record_reversal(earlier, alteration, is_complete=is_complete)
+                self._record_reversal(earlier, altering, is_complete=is_complete)
             else:
                 # The new release has the restriction, even if another operation had
                 # lifted it.
@@ -149,15 +149,15 @@ class RestrictionLog:
 
         if old_field is None:
             return
-        history[alteration] = find_restrictions(old_field, new_field)
+        history[altering] = find_restrictions(old_field, new_field)
         for earlier, lifted in self._lifted[life].items():
-            if lifted & history[alteration]:
-                self.reinstated[alteration] = earlier
+            if lifted & history[altering]:
+                self.reinstated[altering] = earlier
         # Unique fields are a matter of replaced_constraints.py. A default rejects no
         # value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
-        self._lifted[life][alteration] = lifted - ignored
+        self._lifted[life][altering] = lifted - ignored
 
     def _remove_field(self, removal: OperationInfo, life: Life) -> None:
         history = self._fields.pop(life, {})
@@ -179,7 +179,7 @@ class RestrictionLog:
 
     def _alter_unique_together(
         self,
-        alteration: OperationInfo,
+        altering: OperationInfo,
         model: Life,
         old_sets: UniqueSets,
         new_sets: UniqueSets,
@@ -190,10 +190,10 @@ class RestrictionLog:
             lifted = added & removed
             if lifted:
                 is_complete = added.isdisjoint(new_sets)
-                self._record_reversal(earlier, alteration, is_complete=is_complete)
-        history[alteration] = new_sets - old_sets
+                self._record_reversal(earlier, altering, is_complete=is_complete)
+        history[altering] = new_sets - old_sets
 
 
-def _get_field(alteration: OperationInfo) -> Field:
+def _get_field(altering: OperationInfo) -> Field:
     """Return the field that an ``AlterField`` defines."""
-    return cast("ops.AlterField", alteration.operation).field
+    return cast("ops.AlterField", altering.operation).field

@@ -127,8 +127,8 @@ def identify_change(change: TableChange) -> tuple[type, str, str]:
 
     Unlike the changes, the results are equal if two states describe one operation.
     """
-    subject = change.definition if isinstance(change, NewIndexOrConstraint) else change
-    return type(change), change.table, getattr(subject, "name", "")
+    changed = change.definition if isinstance(change, NewIndexOrConstraint) else change
+    return type(change), change.table, getattr(changed, "name", "")
 
 
 def find_table_changes(
@@ -152,7 +152,7 @@ def _find_own_changes(
         has_expressions = any(map(is_index_on_expression, definitions))
         yield NewColumn(table, operation.name, operation.field, has_expressions)
     elif isinstance(operation, ops.AlterField):
-        yield from _find_alterations(operation, model, state)
+        yield from _find_field_changes(operation, model, state)
     elif isinstance(operation, ops.RenameField):
         yield from _find_renamed_column(operation, model, state)
     elif isinstance(operation, ops.RenameModel):
@@ -206,7 +206,7 @@ def _find_renamed_column(
     yield AlteredColumn(table, operation.new_name, field, field, is_renamed=True)
 
 
-def _find_alterations(
+def _find_field_changes(
     operation: ops.AlterField, model: ModelKey, state: ProjectState
 ) -> Iterator[TableChange]:
     name = operation.name

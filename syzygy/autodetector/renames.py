@@ -145,27 +145,27 @@ def _update_meta(
     model_name = new_model.name_lower
     updates: list[Operation] = []
     for option in ("indexes", "constraints"):
-        elements = {old.name: old for old in old_model.options[option]}
+        by_name = {old.name: old for old in old_model.options[option]}
         for new in new_model.options[option]:
-            old = elements.get(new.name)
+            old = by_name.get(new.name)
             if old is None or old == new:
                 continue
             if _get_definition(old, new_names) != _get_definition(new, {}):
                 continue
-            elements[new.name] = new
+            by_name[new.name] = new
             if isinstance(new, Index):
                 updates.append(ops.RemoveIndex(model_name, new.name))
                 updates.append(ops.AddIndex(model_name, new))
             else:
                 updates.append(ops.AlterConstraint(model_name, new.name, new))
-        old_model.options[option] = list(elements.values())
+        old_model.options[option] = list(by_name.values())
     return updates
 
 
-def _get_definition(element: Any, new_names: Mapping[str, str]) -> object:
+def _get_definition(declaration: Any, new_names: Mapping[str, str]) -> object:
     """Return what the database knows of an index or a constraint, for comparison."""
-    path, expressions, options = element.deconstruct()
-    for option in getattr(element, "non_db_attrs", ()):
+    path, expressions, options = declaration.deconstruct()
+    for option in getattr(declaration, "non_db_attrs", ()):
         options.pop(option, None)
     for option in options.keys() & {"fields", "include"}:
         options[option] = [F(name) for name in options[option] or ()]
@@ -217,11 +217,11 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
     table twice. For such a many-to-many field, it would drop the join table with its
     rows, and create it again.
     """
-    table_alterations = {}
+    alter_tables = {}
     additions_by_table = {}
     for operation in migration.operations:
         if isinstance(operation, ops.AlterModelTable):
-            table_alterations[operation.name_lower] = operation
+            alter_tables[operation.name_lower] = operation
         elif isinstance(operation, ops.AddField):
             join_table = getattr(operation.field, "db_table", None)
             additions_by_table[join_table] = operation
@@ -229,9 +229,9 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
     rewritten = list(migration.operations)
     for operation in migration.operations:
         if isinstance(operation, ops.RenameModel):
-            alteration = table_alterations.get(operation.new_name_lower)
-            if alteration is not None:
-                _set_table_before_rename(rewritten, operation, alteration)
+            alter_table = alter_tables.get(operation.new_name_lower)
+            if alter_table is not None:
+                _set_table_before_rename(rewritten, operation, alter_table)
         elif isinstance(operation, ops.RemoveField):
             model = (migration.app_label, operation.model_name_lower)
             old_field = find_field(state, *model, operation.name)
@@ -247,12 +247,12 @@ def keep_tables(migration: Migration, state: ProjectState) -> list[Operation]:
 def _set_table_before_rename(
     rewritten: list[Operation],
     rename: ops.RenameModel,
-    alteration: ops.AlterModelTable,
+    alter_table: ops.AlterModelTable,
 ) -> None:
     """Move a change of ``db_table`` before the rename, which then keeps the table."""
-    rewritten.remove(alteration)
+    rewritten.remove(alter_table)
     position = rewritten.index(rename)
-    moved = ops.AlterModelTable(rename.old_name, alteration.table)
+    moved = ops.AlterModelTable(rename.old_name, alter_table.table)
     rewritten.insert(position, moved)
 
 

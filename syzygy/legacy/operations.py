@@ -76,10 +76,10 @@ class PreRemoveField(operations.AlterField):
     @cached_property
     def migration_name_fragment(self) -> str:
         """The name of a migration that does nothing else."""
-        subject = f"{self.model_name_lower}_{self.name_lower}"
+        suffix = f"{self.model_name_lower}_{self.name_lower}"
         if self.field.has_db_default():
-            return f"set_db_default_{subject}"
-        return f"set_nullable_{subject}"
+            return f"set_db_default_{suffix}"
+        return f"set_nullable_{suffix}"
 
 
 get_pre_add_field_operation = AddField

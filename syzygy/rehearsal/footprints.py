@@ -59,19 +59,19 @@ class _TableObject(NamedTuple):
 
 def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
     """Return the difference between the states around an operation."""
-    old = dict(_list_elements(before))
-    new = dict(_list_elements(after))
+    old = dict(_list_objects(before))
+    new = dict(_list_objects(after))
     added = new.keys() - old.keys()
     removed = old.keys() - new.keys()
     altered = {name for name in old.keys() & new.keys() if old[name] != new[name]}
     references: set[Reference] = set()
     for name in added | removed | altered:
-        element = new.get(name) or old[name]
-        references |= element.references
+        table_object = new.get(name) or old[name]
+        references |= table_object.references
     return Footprint(added, removed, altered, references)
 
 
-def _list_elements(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableObject]]:
+def _list_objects(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableObject]]:
     for model, model_state in state.models.items():
         options = model_state.options
         if not has_table(options):

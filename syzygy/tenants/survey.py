@@ -95,7 +95,7 @@ def list_tenants(name: str | None = None) -> list[Schema]:
     backend = get_backend(connection)
     public = utils.get_public_schema_name()
     with utils.schema_context(public):
-        if not backend.catalog.has_table(model._meta.db_table):
+        if not backend.catalog.table_exists(model._meta.db_table):
             # The database is new.
             return []
     tenants = model.objects.exclude(schema_name=public)

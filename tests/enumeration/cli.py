@@ -29,7 +29,7 @@ from tests.enumeration.cases import Case, Family, get_cases, scramble
 from tests.enumeration.databases import Database
 from tests.enumeration.expected import find_faults
 from tests.enumeration.pipelines import Setting, Tables, play
-from tests.enumeration.project import APPS, Project, create_apps
+from tests.enumeration.project import APPS, EnumeratedProject, create_apps
 from tests.enumeration.results import Finding, Kind, Result
 from tests.enumeration.summary import list_refusals, summarize
 from tests.enumeration.writers import Writers, answer_questions
@@ -126,7 +126,7 @@ def read_results(path: Path | None, setting: str) -> dict[str, Result]:
     return {result.name: result for result in results if result.setting == setting}
 
 
-def set_up_project(stack: ExitStack) -> Project:
+def set_up_project(stack: ExitStack) -> EnumeratedProject:
     """Set up Django with the apps and a new database, until the stack closes."""
     folder = Path(stack.enter_context(TemporaryDirectory(prefix="enumeration-")))
     create_apps(folder, test_settings.VENDOR)
@@ -147,7 +147,7 @@ def set_up_project(stack: ExitStack) -> Project:
     answer_questions()
     use_small_batches()
     save_time()
-    return Project(folder, database)
+    return EnumeratedProject(folder, database)
 
 
 def use_small_batches() -> None:

@@ -12,7 +12,7 @@ from tests.enumeration import rows
 from tests.enumeration.actions import Trial, Trials, try_actions
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.project import (
-    Project,
+    EnumeratedProject,
     define_models,
     forget_migrations,
     using_models,
@@ -57,7 +57,7 @@ class Deployment:
     # Many cases begin with the same tables and rows.
     _beginnings: dict[Hashable, Checkpoint] = {}
 
-    def __init__(self, project: Project, rollout: Rollout) -> None:
+    def __init__(self, project: EnumeratedProject, rollout: Rollout) -> None:
         self.project = project
         self.database = project.database
         self.rollout = rollout

@@ -92,7 +92,7 @@ def _install(models: Sequence[type[Model]]) -> None:
     apps.clear_cache()
 
 
-class Project:
+class EnumeratedProject:
     """The apps, whose code can be replaced, and their database."""
 
     def __init__(self, folder: Path, database: Database) -> None:

@@ -11,7 +11,7 @@ from tests.enumeration.actions import Trial, Trials
 from tests.enumeration.alphabet import ONE_OFF_DEFAULT
 from tests.enumeration.coexistence import Baseline
 from tests.enumeration.deployment import Deployment, Run
-from tests.enumeration.project import Project
+from tests.enumeration.project import EnumeratedProject
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, Row, get_ordinary_value
 from tests.enumeration.writers import Rollout
 from tests.simulator import plain_operations
@@ -55,7 +55,7 @@ def using_plain_operations() -> Iterator[None]:
 class Reference:
     """Answers each question once. A new question replaces all tables."""
 
-    def __init__(self, project: Project, rollout: Rollout) -> None:
+    def __init__(self, project: EnumeratedProject, rollout: Rollout) -> None:
         self._deployment = Deployment(project, rollout)
         self.removes_field = any(
             "RemoveField" in text for text in rollout.files.values()

@@ -16,7 +16,7 @@ from django.db.models import NOT_PROVIDED
 from tests.enumeration.alphabet import NOTHING, ONE_OFF_DEFAULT, UNMANAGED
 from tests.enumeration.cases import Case, Family, Writer
 from tests.enumeration.design import Design, add_argument, render, render_state
-from tests.enumeration.project import Files, Project, forget_migrations
+from tests.enumeration.project import EnumeratedProject, Files, forget_migrations
 from tests.enumeration.rows import get_ordinary_value
 from tests.enumeration.scripts import Release
 from tests.simulator.commands import Report, Status
@@ -74,7 +74,7 @@ def answer_questions() -> None:
 class Writers:
     """Runs ``makemigrations``, but only once for the files that cases share."""
 
-    def __init__(self, project: Project) -> None:
+    def __init__(self, project: EnumeratedProject) -> None:
         self.project = project
         self._written: dict[tuple[str, ...], tuple[str, Files]] = {}
 

@@ -32,7 +32,7 @@ from syzygy.analysis.fields import has_one_default_for_all_rows
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.checks.codes.nulls_not_filled import (
-    get_alteration_without_backfill,
+    get_alter_field_without_backfill,
     suggest_backfill,
 )
 from syzygy.stages.rules.verdicts import Trait
@@ -40,7 +40,7 @@ from syzygy.stages.rules.verdicts import Trait
 
 def check_duplicate_default(subject: LintedOperation) -> Iterator[Finding]:
     """Yield a warning if the NULLs of a unique field get one default."""
-    operation = get_alteration_without_backfill(subject)
+    operation = get_alter_field_without_backfill(subject)
     if operation is None or not subject.verdict.has(Trait.FORBIDS_NULL):
         return
     if subject.verdict.has(Trait.NEEDS_BACKFILL):

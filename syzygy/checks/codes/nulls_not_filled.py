@@ -34,7 +34,7 @@ from syzygy.stages.rules.verdicts import Trait
 
 def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     """Yield an error if a new field becomes required without a backfill."""
-    operation = get_alteration_without_backfill(subject)
+    operation = get_alter_field_without_backfill(subject)
     if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
         return
     reason = (
@@ -45,7 +45,7 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     yield Finding(reason, fix, is_error=True)
 
 
-def get_alteration_without_backfill(subject: LintedOperation) -> AlterField | None:
+def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | None:
     """Return an ``AlterField`` on a table in use, unless a backfill precedes it."""
     if not isinstance(subject.operation, AlterField) or not subject.table:
         return None

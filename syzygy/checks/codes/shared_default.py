@@ -24,7 +24,7 @@ from syzygy.analysis.code_text import read_names
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.checks.codes.nulls_not_filled import (
-    get_alteration_without_backfill,
+    get_alter_field_without_backfill,
     suggest_backfill,
 )
 from syzygy.diagnostics import Prose
@@ -40,11 +40,11 @@ _RANDOM = re.compile(
 def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
     """Yield a warning if the rows share a default that seems to be random."""
     operation = subject.operation
-    alteration = get_alteration_without_backfill(subject)
+    alter_field = get_alter_field_without_backfill(subject)
     columns = subject.altered_columns
-    if alteration and any(each.old.null and not each.new.null for each in columns):
-        field = alteration.field
-        fix: Prose = suggest_backfill(alteration, goal="Give each row its own value")
+    if alter_field and any(each.old.null and not each.new.null for each in columns):
+        field = alter_field.field
+        fix: Prose = suggest_backfill(alter_field, goal="Give each row its own value")
     elif isinstance(operation, AddField) and subject.has_effect:
         field = operation.field
         fix = (

@@ -50,7 +50,7 @@ def _examine_statistics(
             ),
             hint=_format_hint(remedies),
         )
-    for cause, remedies in backend.statistics.find_gaps(models):
+    for cause, remedies in backend.statistics.find_omissions(models):
         yield ReadinessWarning(
             code="syzygy.W010",
             message=f'{cause} So "migrate" may drop a column that a client still uses.',

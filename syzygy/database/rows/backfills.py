@@ -37,7 +37,7 @@ from syzygy.database.rows.batches import (
 from syzygy.database.rows.fields import (
     Rows,
     filter_nulls,
-    get_column,
+    get_column_name,
     get_field,
     get_key_columns,
 )
@@ -331,7 +331,7 @@ def _get_update_row_sql(
     """Return the UPDATE of one field in one row, which keeps the ``timestamps``."""
     quote = connection.ops.quote_name
     table = quote(field.model._meta.db_table)
-    column = quote(get_column(field))
+    column = quote(get_column_name(field))
     values = f"{column} = %s"
     # The server keeps a timestamp that the UPDATE assigns to itself.
     for timestamp in timestamps:
@@ -433,7 +433,7 @@ def _may_read_field(rows: Rows, name: str, value: Any) -> bool:
     expression = ExpressionWrapper(value, output_field=Field())
     query = rows.model._base_manager.order_by().values_list(expression).query
     sql, _ = query.get_compiler(rows.db).as_sql()
-    column = re.escape(get_column(get_field(rows.model, name)))
+    column = re.escape(get_column_name(get_field(rows.model, name)))
     return bool(re.search(rf"\b{column}\b", sql))
 
 

@@ -15,7 +15,7 @@ from syzygy.analysis.column_types import find_custom_classes, get_kind, get_size
 from syzygy.database.backends import errors
 from syzygy.database.rows import batches
 from syzygy.database.rows.conversions import Conversion, Side
-from syzygy.database.rows.fields import Rows, get_column, get_key_columns
+from syzygy.database.rows.fields import Rows, get_column_name, get_key_columns
 from syzygy.database.rows.verification import find_unverified_row, format_key
 from syzygy.diagnostics import make_error
 from syzygy.utils import internals
@@ -122,7 +122,7 @@ def refuse_edited_fields(conversion: Conversion) -> None:
     """
     columns = conversion.backend.catalog.read_table(conversion.table).columns
     for field in conversion.get_fields(conversion.forwards):
-        column = columns.get(get_column(field))
+        column = columns.get(get_column_name(field))
         if column and _may_round(conversion, column, field):
             raise make_error(
                 "edited-converted-field",
@@ -178,7 +178,7 @@ def require_storable_backwards(conversion: Conversion) -> None:
     """
     backend = conversion.backend
     columns = {
-        backend.quote(get_column(field)): backend.catalog.find_column_type(field)
+        backend.quote(get_column_name(field)): backend.catalog.find_column_type(field)
         for field in conversion.get_fields(conversion.backwards)
     }
     values = ", ".join(conversion.compile(conversion.backwards, alias="converted"))
@@ -234,7 +234,7 @@ def _find_loss(
 ) -> Loss | None:
     """Compare an old field with the SQL ``restored``, in a table or a subquery."""
     backend = conversion.backend
-    column = backend.quote(get_column(field))
+    column = backend.quote(get_column_name(field))
     keys = ", ".join(map(backend.quote, get_key_columns(conversion.model)))
     is_restored = backend.rows.get_is_restored_sql(column, restored, field)
     lossy_rows = f"{rows} AS converted WHERE ({is_restored}) IS NOT TRUE"
@@ -247,7 +247,9 @@ def _find_loss(
             return None
         row_count = backend.query_value(f"SELECT COUNT(*) FROM {lossy_rows}")
     *key, before, after = examples[0]
-    return Loss(get_column(field), row_count, format_key(tuple(key)), before, after)
+    return Loss(
+        get_column_name(field), row_count, format_key(tuple(key)), before, after
+    )
 
 
 def _get_converted_rows_sql(

@@ -26,7 +26,7 @@ from syzygy.database.rows import batches, timestamps
 from syzygy.database.rows.fields import (
     Rows,
     filter_nulls,
-    get_column,
+    get_column_name,
     get_field,
     get_key_columns,
 )
@@ -75,7 +75,7 @@ class Conversion:
 
     def get_columns(self, names: Collection[str]) -> list[str]:
         """Return the unquoted columns of the fields with these names."""
-        return [get_column(field) for field in self.get_fields(names)]
+        return [get_column_name(field) for field in self.get_fields(names)]
 
     def get_other_side(self, side: Side) -> Side:
         """Return ``backwards`` for ``forwards``, and the reverse."""
@@ -286,7 +286,8 @@ class Conversion:
 
     def has_rows(self) -> bool:
         """Return whether the table exists, and isn't empty."""
-        return self.backend.catalog.has_table(self.table) and self.get_rows().exists()
+        catalog = self.backend.catalog
+        return catalog.table_exists(self.table) and self.get_rows().exists()
 
     def require_time_zones(self) -> None:
         """Raise ``CommandError`` if an expression needs a time zone that is missing."""
@@ -466,7 +467,7 @@ class Conversion:
     # Fragments of statements.
 
     def _quote_column(self, field: Field) -> str:
-        return self.backend.quote(get_column(field))
+        return self.backend.quote(get_column_name(field))
 
     def _quote_columns(self, side: Side, prefix: str = "") -> list[str]:
         """Return the quoted columns of a side, each after a prefix such as "NEW."."""

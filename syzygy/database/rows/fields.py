@@ -16,14 +16,14 @@ def get_field(model: type[Model], name: str) -> Field:
     return cast("Field", model._meta.get_field(name))
 
 
-def get_column(field: Field) -> str:
+def get_column_name(field: Field) -> str:
     """Return the unquoted name of a field's column."""
     return cast("str", field.column)
 
 
 def get_key_columns(model: type[Model]) -> list[str]:
     """Return the unquoted names of the columns of a model's primary key."""
-    return [get_column(field) for field in model._meta.pk_fields]
+    return [get_column_name(field) for field in model._meta.pk_fields]
 
 
 def filter_nulls(rows: Rows, names: Iterable[str]) -> Rows:

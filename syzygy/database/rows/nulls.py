@@ -27,7 +27,7 @@ from django.db.models.functions import Coalesce
 from syzygy.database.backends import get_backend
 from syzygy.database.rows.backfills import escape_percent
 from syzygy.database.rows.batches import has_rows
-from syzygy.database.rows.fields import Rows, filter_nulls, get_column
+from syzygy.database.rows.fields import Rows, filter_nulls, get_column_name
 from syzygy.database.rows.violations import (
     CannotCheck,
     Violation,
@@ -182,7 +182,7 @@ def _fails_check(
 ) -> bool:
     """Return whether the check of a field's column rejects the value ``sql``."""
     backend = get_backend(connection)
-    column = backend.quote(get_column(field))
+    column = backend.quote(get_column_name(field))
     one_row = f"SELECT {sql} AS {column}"
     query = f"SELECT 1 FROM ({one_row}) AS filled WHERE NOT ({check})"
     return bool(backend.query_rows(query))

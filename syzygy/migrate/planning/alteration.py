@@ -31,7 +31,7 @@ from syzygy.migrate.steps.collecting import CollectedSQL, Collector
 from syzygy.migrate.steps.concerned_tables import may_concern_large_table
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.drafting import draft_journal
-from syzygy.migrate.steps.gaps import QUEUEING, find_gaps, guarding
+from syzygy.migrate.steps.gaps import QUEUEING, find_nonatomic, guarding
 from syzygy.migrate.steps.running import Runner
 from syzygy.migrate.steps.step import (
     Begin,
@@ -115,7 +115,7 @@ class AlterationPlanner:
             is_online=is_online,
             obstacle=obstacle,
             options=self._get_editor_options(is_online=is_online),
-            gaps=find_gaps(database, alteration),
+            gaps=find_nonatomic(database, alteration),
         )
 
     def _resume(self, situation: _Situation) -> Steps:

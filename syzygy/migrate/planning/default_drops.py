@@ -13,7 +13,7 @@ from functools import partial
 from django.db.migrations.operations.base import Operation
 from django.db.models import Field
 
-from syzygy.analysis.columns import ColumnOrTable, format_names
+from syzygy.analysis.columns import ColumnOrTable, describe_names
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.states import ModelKey, get_model
 from syzygy.database.backends import timeouts
@@ -102,7 +102,7 @@ def _drop_in_table(
     is_atomic = database.backend.ddl.can_enclose_migrations()
     retry = timeouts.retry_atomic if is_atomic else timeouts.retry
     noun = "default" if len(columns) == 1 else "defaults"
-    names = format_names(ColumnOrTable(table, column) for column in columns)
+    names = describe_names(ColumnOrTable(table, column) for column in columns)
     yield Step(
         kind=StepKind.SCHEMA,
         description=f"Drop the temporary {noun} of {names}",

@@ -95,13 +95,13 @@ class LongLock:
     @property
     def sentence(self) -> str:
         """The locked tables, and the cause."""
-        locked, subject = f"{format_names(self.tables)} is", "it is"
+        locked, slow = f"{format_names(self.tables)} is", "it is"
         if len(self.tables) > 1:
-            locked, subject = f"{format_names(self.tables)} are", "they are"
+            locked, slow = f"{format_names(self.tables)} are", "they are"
         if self.other_table:
-            subject = f"{self.other_table} is"
+            slow = f"{self.other_table} is"
         verb = "rewritten" if self.work is Work.REWRITE else "scanned"
-        return f"{locked} locked while {subject} {verb}: {self.cause}."
+        return f"{locked} locked while {slow} {verb}: {self.cause}."
 
     def diagnose(self) -> Diagnostic:
         """Return the warning about the lock, without its place."""
@@ -200,8 +200,8 @@ def _assess_preview(preview: Planner, *, validates: bool) -> list[PlannedStep]:
     plan = []
     with closing(_preview(preview, validates=validates)) as steps, erasing_progress():
         for step in steps:
-            subject = step.migration or step.description
-            show_progress(f"Planning {subject}", in_log="  Planning the steps...")
+            label = step.migration or step.description
+            show_progress(f"Planning {label}", in_log="  Planning the steps...")
             plan.append(assess(preview.database, step))
     return plan
 

@@ -99,7 +99,7 @@ class Collector:
         """Return the constraints of a table, which an earlier step may yet create."""
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
-            if not self.backend.catalog.has_table(table):
+            if not self.backend.catalog.table_exists(table):
                 return {}
         return read()
 

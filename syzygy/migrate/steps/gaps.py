@@ -18,10 +18,10 @@ from syzygy.stages.unsupported import is_unsupported
 
 QUEUEING = "Clients may queue: there is no lock timeout while a constraint is replaced."
 # No query may follow a script, whose results haven't been read yet.
-_ALTERATION = re.compile(r"(ALTER TABLE|CREATE UNIQUE INDEX|DROP INDEX) [^;]*")
+_TABLE_DDL = re.compile(r"(ALTER TABLE|CREATE UNIQUE INDEX|DROP INDEX) [^;]*")
 
 
-def find_gaps(database: Database, alteration: Alteration) -> list[Replacement]:
+def find_nonatomic(database: Database, alteration: Alteration) -> list[Replacement]:
     """Return the replacements in an alteration that the server can't make atomic."""
     if database.connection.vendor != "mysql" or not database.is_in_use:
         return []
@@ -45,7 +45,7 @@ def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
 
     def run(execute: Callable[..., object], sql: str, *args: object) -> object:
         result = execute(sql, *args)
-        if _ALTERATION.fullmatch(str(sql)) and not timeouts.own_transactions.is_open:
+        if _TABLE_DDL.fullmatch(str(sql)) and not timeouts.own_transactions.is_open:
             update()
         return result
 

@@ -13,7 +13,7 @@ from syzygy.analysis.fields import has_constraint, has_db_index
 from syzygy.analysis.restrictions import UniqueSets, get_unique_sets
 from syzygy.analysis.states import ModelKey
 from syzygy.database.rows.defaults import get_purpose
-from syzygy.database.rows.fields import get_column, get_field
+from syzygy.database.rows.fields import get_column_name, get_field
 from syzygy.utils.provenance import are_djangos
 
 # Identifies an element within its model. It is one of:
@@ -206,4 +206,4 @@ def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
 
 def get_model_column(model: type[Model], name: str) -> str:
     """Return the column of a concrete field of a model class."""
-    return get_column(get_field(model, name))
+    return get_column_name(get_field(model, name))

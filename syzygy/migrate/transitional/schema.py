@@ -332,7 +332,7 @@ class TransitionalSchema:
         """Yield the operations that turn an element of ``state`` into ``target``."""
         if isinstance(target, Field):
             field = get_state_field(self.state, key)
-            yield from _get_alterations(key, field, target)
+            yield from _get_field_operations(key, field, target)
             return
         current = get_element(self.state, key)
         element = current or target
@@ -356,7 +356,7 @@ class TransitionalSchema:
         return ops.AlterUniqueTogether(key.model_name, unique_sets)
 
 
-def _get_alterations(
+def _get_field_operations(
     key: ElementKey, current: Field, target: Field
 ) -> Iterator[Operation]:
     """Yield the operations that turn the field ``current`` into ``target``."""

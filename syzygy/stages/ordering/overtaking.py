@@ -227,7 +227,7 @@ def _may_take_name(addition: Operation, app_label: str, name: str) -> bool:
     table = options.get("db_table") or default_table
     names = [get_plain_name(table)]
     for option in ("indexes", "constraints"):
-        names += [element.name for element in options.get(option, ())]
+        names += [member.name for member in options.get(option, ())]
     if name in map(str.lower, names):
         return True
     return any(
@@ -342,14 +342,14 @@ class _OperationScope(NamedTuple):
     """What an operation changes: a field, index, constraint or option of a model."""
 
     model_name: str
-    element: str | None  # None stands for the whole model.
+    member: str | None  # None stands for the whole model.
 
     def overlaps(self, other: "_OperationScope") -> bool:
         if self.model_name != other.model_name:
             return False
-        if self.element is None or other.element is None:
+        if self.member is None or other.member is None:
             return True
-        return self.element == other.element
+        return self.member == other.member
 
 
 def _get_scope(operation: Any) -> _OperationScope:
@@ -362,7 +362,7 @@ def _get_scope(operation: Any) -> _OperationScope:
         index_name = _find_index_name(operation)
         return _OperationScope(operation.model_name_lower, index_name)
     if isinstance(operation, (ops.CreateModel, ops.DeleteModel)):
-        return _OperationScope(operation.name_lower, element=None)
+        return _OperationScope(operation.name_lower, member=None)
     # Each option of a model has an operation class of its own.
     option = type(operation).__name__
     return _OperationScope(operation.name_lower, option)

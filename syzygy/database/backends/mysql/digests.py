@@ -101,7 +101,7 @@ class MySQLStatistics(Statistics):
             instruction = "Don't disable these consumers in the server's configuration."
             yield Remedy(_ENABLE_CONSUMERS, instruction)
 
-    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
+    def find_omissions(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
         max_length = self._read_max_length()
         if not max_length:
             return

@@ -40,13 +40,13 @@ def analyze(
 ) -> Access | None:
     """Return what a statement does to its table, or ``None`` if it changes no table.
 
-    ``prober`` tries an alteration on an empty copy of the table. Without a prober, the
+    ``prober`` tries a statement on an empty copy of the table. Without a prober, the
     result is estimated from the text of the statement.
     """
     table = statement.table
     locking = statement.locking
     if statement.matches(r"^(ALTER (\w+ )?TABLE|CREATE (\w+ )?INDEX)\b"):
-        return _analyze_alteration(statement, forecast, prober)
+        return _analyze_alter_table(statement, forecast, prober)
     if locking.has_timeout:
         return Access(table, METADATA_LOCK)
     if locking.lock == ROW_LOCKS:
@@ -55,7 +55,7 @@ def analyze(
     return None
 
 
-def _analyze_alteration(
+def _analyze_alter_table(
     statement: Statement, forecast: Forecast, prober: probe.Prober | None
 ) -> Access:
     access = _analyze_without_probe(statement)

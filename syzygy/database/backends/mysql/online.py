@@ -98,7 +98,7 @@ def matches(sql: str, pattern: str) -> bool:
 
 
 def takes_algorithm(sql: str) -> bool:
-    """Return whether SQL is a single alteration to which an algorithm may be added."""
+    """Return whether SQL is a single statement to which an algorithm may be added."""
     # A comment could swallow the added clauses.
     unmarked_sql = sql.replace(find_marker(sql), "")
     if text.remove_comments(unmarked_sql, "mysql") != unmarked_sql:

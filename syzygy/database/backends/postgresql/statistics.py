@@ -78,7 +78,7 @@ class PostgreSQLStatistics(Statistics):
         elif not may_read:
             yield make_grant(self.backend, f"SELECT ON {schema}.pg_stat_statements")
 
-    def find_gaps(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
+    def find_omissions(self, models: Sequence[type[Model]]) -> Iterator[StatisticsGap]:
         if any(self.advise_on_missing()):
             return
         roles = self.backend.query_values(_FIND_HIDDEN_ROLES)

@@ -104,7 +104,7 @@ def find_history_schema(backend: Backend) -> str:
     return str(backend.query_value(FIND_BESIDE_HISTORY, [], tenant) or "")
 
 
-def has_table(backend: Backend, schema: str, table: str) -> bool:
+def table_exists(backend: Backend, schema: str, table: str) -> bool:
     """Return whether a schema has a table."""
     return bool(backend.query_rows(_FIND_TABLE, schema, table))
 

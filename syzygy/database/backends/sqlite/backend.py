@@ -125,7 +125,7 @@ class SQLiteCatalog(Catalog):
         return replace(column, default=value, is_sql=False)
 
     def read_size(self, table: str) -> TableSize | None:
-        if not self.has_table(table):
+        if not self.table_exists(table):
             return None
         quoted_table = self.quote(table)
         row_count = self.backend.query_value(f"SELECT COUNT(*) FROM {quoted_table}")

@@ -22,8 +22,8 @@ from django.db.migrations.state import ProjectState
 from syzygy.analysis.columns import (
     ColumnOrTable,
     Names,
+    describe_names,
     find_declared_columns,
-    format_names,
     get_name,
 )
 from syzygy.analysis.graph import MigrationKey
@@ -78,7 +78,7 @@ class _DamagedPart(NamedTuple):
     def describe(self) -> str:
         return (
             f"{format_migration(self.key)} is partially applied, but "
-            f"{format_names(self.missing)} is missing"
+            f"{describe_names(self.missing)} is missing"
         )
 
 
@@ -130,7 +130,7 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
     catalog = _Catalog(loader)
     # On MySQL, an interrupted rollback may have dropped some of the columns.
     points = interrupted.find_pending(loader.journal, loader.applied_migrations)
-    half_reverted = {point.entry.owner for point in points if point.subject.is_backward}
+    half_reverted = {point.entry.owner for point in points if point.target.is_backward}
     for key, recorded in loader.journal.get_first_parts().items():
         if key not in loader.graph.nodes or key in loader.applied_migrations:
             continue
@@ -220,7 +220,7 @@ def _advise_on_partial(part: _DamagedPart) -> str:
     """Advise on a first part that can count neither as applied nor as pending."""
     return (
         f"Otherwise, the database has only some columns of "
-        f"{format_migration(part.key)}. Either create {format_names(part.missing)} by "
-        f"hand, or drop {format_names(part.existing)} with the data. Then run the "
-        "command again."
+        f"{format_migration(part.key)}. Either create {describe_names(part.missing)} "
+        f"by hand, or drop {describe_names(part.existing)} with the data. Then run "
+        "the command again."
     )

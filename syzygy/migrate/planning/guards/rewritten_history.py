@@ -13,9 +13,9 @@ from django.db.migrations.state import ProjectState
 from syzygy.analysis.columns import (
     ColumnOrTable,
     Names,
+    describe_names,
     find_declared_columns,
     find_tables_and_columns,
-    format_names,
     get_name,
 )
 from syzygy.analysis.fields import find_field
@@ -93,10 +93,10 @@ def _will_end(history: History, entry: Entry) -> bool:
     if find_element(loader.replay(applied), entry.key):
         return True  # A pending migration removes or renames the field.
     is_own = entry.owner in loader.get_known()
-    return is_own and not _exists(loader, _get_subject(entry))
+    return is_own and not _exists(loader, _get_column_or_table(entry))
 
 
-def _get_subject(entry: Entry) -> ColumnOrTable:
+def _get_column_or_table(entry: Entry) -> ColumnOrTable:
     return ColumnOrTable(entry.key.table, entry.key.column)
 
 
@@ -104,7 +104,7 @@ def _exists(loader: Loader, name: ColumnOrTable) -> bool:
     backend = get_backend(loader.journal.connection)
     if name.column:
         return backend.catalog.read_column(name.table, name.column) is not None
-    return backend.catalog.has_table(name.table)
+    return backend.catalog.table_exists(name.table)
 
 
 def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic:
@@ -128,7 +128,9 @@ def diagnose_stranded(loader: Loader, stranded: Collection[Entry]) -> Diagnostic
     owners = {entry.owner for entry in stranded}
     statements += _get_closing_sql(loader, owners)
 
-    names = format_names(unused or {_get_subject(entry) for entry in stranded})
+    names = describe_names(
+        unused or {_get_column_or_table(entry) for entry in stranded}
+    )
     migrations = ", ".join(format_migration(owner) for owner in sorted(owners))
     fix = "run this"
     if unused:
@@ -185,7 +187,7 @@ def _find_unused(loader: Loader, stranded: Collection[Entry]) -> Names:
     tables = {name.table for name in declared}
     unused = set()
     for entry in stranded:
-        name = _get_subject(entry)
+        name = _get_column_or_table(entry)
         if normalize(name).table not in tables:
             name = ColumnOrTable(name.table)
         if normalize(name) not in declared and _exists(loader, name):
@@ -263,8 +265,8 @@ def _diagnose_relaxed_column(
     if field is None or name is None or field.many_to_many or field.generated:
         return
     column = get_backend(loader.journal.connection).catalog.read_column(*name)
-    subjects = {_get_subject(entry) for entry in loader.journal.get_entries()}
-    if column is None or name in subjects:
+    recorded = {_get_column_or_table(entry) for entry in loader.journal.get_entries()}
+    if column is None or name in recorded:
         return
     if column.default is not None and not field.has_db_default():
         symptom, fix = "has a default", "drop the default"

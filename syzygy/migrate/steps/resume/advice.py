@@ -69,7 +69,7 @@ def refuse(
     cause = reason.format(tables=", ".join(changed))
     return make_error(
         "not-resumed",
-        f"{point.subject.describe()} was interrupted, and isn't resumed, because "
+        f"{point.target.describe()} was interrupted, and isn't resumed, because "
         f"{cause}. It stays as it was left.",
         (fix, _advise_option(point, outline)),
         reason=_format_rows(point, outline, progress),
@@ -94,7 +94,7 @@ def refuse_half_done(point: ResumePoint, outline: Outline) -> CommandError:
     number = point.progress.place.position + 1
     return make_error(
         "half-done-operation",
-        f"Operation {number} of {point.subject.label} has run in part. Nothing was "
+        f"Operation {number} of {point.target.label} has run in part. Nothing was "
         "changed.",
         "Continue at one of its statements, with the operation as it was in the file. "
         "Or first complete or revert that operation by hand.",
@@ -109,19 +109,19 @@ def refuse_altered_table(
 
     ``dependency`` names the step's migration if the interrupted one depends on it.
     """
-    subject = point.subject
-    app_label, _, name = subject.label.partition(".")
+    target = point.target
+    app_label, _, name = target.label.partition(".")
     if dependency:
         finishing = (
             f"repeat the interrupted command if that has postponed {dependency}. If "
             f"you have added {dependency} since, move its operations into "
-            f"{subject.label}, directly before the operation that has failed. Then "
+            f"{target.label}, directly before the operation that has failed. Then "
             f"delete {dependency}, correct the dependencies, and run this command "
             "again."
         )
-    elif subject.is_backward:
+    elif target.is_backward:
         finishing = "repeat the interrupted command."
-    elif subject.key != point.entry.owner:
+    elif target.key != point.entry.owner:
         # Only that stage runs the first part of a migration by itself.
         finishing = f'run migrate with the arguments "--pre-deploy {app_label} {name}".'
     else:
@@ -134,21 +134,21 @@ def refuse_altered_table(
         finishing += f" Its tables are unknown, because {reason}."
     return make_error(
         "interrupted-table",
-        f"{subject.describe()} was interrupted, and no other step may alter {table} "
+        f"{target.describe()} was interrupted, and no other step may alter {table} "
         "until it has finished. The steps before this one have run.",
         (
             f"To finish it, {finishing}",
             "To abandon it, revert its changes by hand, and run this command again "
-            f"with --resume-at {subject.label}:1.",
+            f"with --resume-at {target.label}:1.",
         ),
     )
 
 
 def refuse_abandoned_drop(point: ResumePoint, progress: Progress) -> CommandError:
     """Return the error for a command that turns back from an interrupted drop."""
-    command = '"migrate --undo"' if point.subject.is_backward else '"migrate"'
+    command = '"migrate --undo"' if point.target.is_backward else '"migrate"'
     headline = (
-        f"{point.subject.describe()} was interrupted, and may have dropped a column or "
+        f"{point.target.describe()} was interrupted, and may have dropped a column or "
         "a table. This command doesn't complete that drop. Nothing was changed."
     )
     keeping: Prose = ()
@@ -171,7 +171,7 @@ def refuse_abandoned_drop(point: ResumePoint, progress: Progress) -> CommandErro
 def describe_failure(point: ResumePoint) -> str:
     """Return a note for a statement of an interrupted step that fails again."""
     lines = [
-        f"{point.subject.describe()} was interrupted, and these statements of one of "
+        f"{point.target.describe()} was interrupted, and these statements of one of "
         "its operations remain:",
         *[f"  {_format_statement(sql)}" for sql in point.progress.remaining],
         "Correct the cause, and run the command again. To edit that operation, first "
@@ -182,13 +182,13 @@ def describe_failure(point: ResumePoint) -> str:
 
 def describe_remains(point: ResumePoint, *, is_withdrawn: bool) -> str:
     """Return what an interrupted migration has left, after another command."""
-    heading = f"Interrupted, and only partially applied: {point.subject.name}"
+    heading = f"Interrupted, and only partially applied: {point.target.name}"
     lines = [join_prose(_list_effects(heading, point.progress))]
-    if is_withdrawn and not point.subject.is_backward:
+    if is_withdrawn and not point.target.is_backward:
         lines.append(
             "The rollback doesn't revert these changes, and the old release may fail "
             "on them. Revert them by hand, and run this command again with "
-            f"--resume-at {point.subject.label}:1."
+            f"--resume-at {point.target.label}:1."
         )
     return "\n".join(lines)
 
@@ -203,7 +203,7 @@ def _advise_option(point: ResumePoint, outline: Outline) -> str:
     # PLACE isn't filled in, because a user who pastes it may repeat half of a script.
     end = len(outline.operations) + 1
     return (
-        f"To continue, add --resume-at {point.subject.label}:PLACE to this command, "
+        f"To continue, add --resume-at {point.target.label}:PLACE to this command, "
         f"where PLACE is the first number above that has to run, or {end} if none "
         "does. All later operations run too, so first revert by hand those that are "
         "done."

@@ -111,8 +111,8 @@ def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
         return not after[table]
     old, new = set(before), set(after[table])
     for action in _list_actions(sql):
-        created, dropped = _find_elements(action)
-        had, has = _list_elements(before), _list_elements(after[table])
+        created, dropped = _find_objects(action)
+        had, has = _list_objects(before), _list_objects(after[table])
         if created and (created in had or created not in has):
             return False
         if dropped and dropped in has:
@@ -129,10 +129,10 @@ def _list_actions(sql: str) -> list[ParsedStatement]:
     return actions
 
 
-def _find_elements(
+def _find_objects(
     action: ParsedStatement,
 ) -> tuple[_DefinedObject | None, _DefinedObject | None]:
-    """Return the element that an action creates, and the one that it drops."""
+    """Return the object that an action creates, and the one that it drops."""
     if action.search(rf"^ADD CONSTRAINT {NAME} PRIMARY KEY\b"):
         return _PRIMARY_KEY, None
     if action.search(r"^DROP PRIMARY KEY\b"):
@@ -156,7 +156,7 @@ def _remove_effect(
     action: ParsedStatement, old: set[str], new: set[str]
 ) -> tuple[set[str], set[str]]:
     """Return two definitions of a table without what an action may have changed."""
-    created, dropped = _find_elements(action)
+    created, dropped = _find_objects(action)
     if created and dropped:
         names = dropped.quoted_name, created.quoted_name
         return _replace(old, *names), _replace(new, *names)
@@ -164,11 +164,11 @@ def _remove_effect(
         column = action.unmask(match[1])
         return _without_default(old, column), _without_default(new, column)
     affected = set()
-    if element := created or dropped:
-        affected.add(element)
-        if element.kind == "column":
-            users = [line for line in old | new if element.quoted_name in line]
-            affected |= _list_elements(users)
+    if defined := created or dropped:
+        affected.add(defined)
+        if defined.kind == "column":
+            users = [line for line in old | new if defined.quoted_name in line]
+            affected |= _list_objects(users)
     elif match := action.search(rf"^MODIFY ({NAME})"):
         affected.add(_DefinedObject("column", action.unmask(match[1])))
     elif action.search(r"^COMMENT\b"):
@@ -176,7 +176,7 @@ def _remove_effect(
     return _omit(old, affected), _omit(new, affected)
 
 
-def _get_element(line: str) -> _DefinedObject:
+def _get_object(line: str) -> _DefinedObject:
     if match := _NAMED_LINE.match(line):
         return _DefinedObject("key" if match["key"] else "column", match["name"])
     if line.startswith("PRIMARY KEY"):
@@ -184,12 +184,12 @@ def _get_element(line: str) -> _DefinedObject:
     return _OPTIONS
 
 
-def _list_elements(lines: Collection[str]) -> set[_DefinedObject]:
-    return {_get_element(line) for line in lines}
+def _list_objects(lines: Collection[str]) -> set[_DefinedObject]:
+    return {_get_object(line) for line in lines}
 
 
-def _omit(lines: set[str], elements: set[_DefinedObject]) -> set[str]:
-    return {line for line in lines if _get_element(line) not in elements}
+def _omit(lines: set[str], objects: set[_DefinedObject]) -> set[str]:
+    return {line for line in lines if _get_object(line) not in objects}
 
 
 def _replace(lines: Collection[str], old: str, new: str) -> set[str]:

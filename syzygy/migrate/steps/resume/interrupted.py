@@ -43,27 +43,27 @@ def find_pending(
 ) -> list[ResumePoint]:
     """Return the resume points, except those of migrations that have finished since."""
     points = find_unfinished(journal)
-    return [point for point in points if not _is_recorded(point.subject, applied)]
+    return [point for point in points if not _is_recorded(point.target, applied)]
 
 
-def _is_recorded(subject: ResumeTarget, applied: Container[MigrationKey]) -> bool:
+def _is_recorded(target: ResumeTarget, applied: Container[MigrationKey]) -> bool:
     """Return whether Django has recorded a migration as applied, or as reverted."""
-    if subject.key is None:
+    if target.key is None:
         return False
-    return split.is_applied(subject.key, applied) != subject.is_backward
+    return split.is_applied(target.key, applied) != target.is_backward
 
 
-def find_point(journal: Journal, subject: ResumeTarget) -> ResumePoint | None:
-    """Return the resume point of a subject, or ``None`` if it wasn't interrupted."""
+def find_point(journal: Journal, target: ResumeTarget) -> ResumePoint | None:
+    """Return the resume point of a target, or ``None`` if it wasn't interrupted."""
     for point in find_unfinished(journal):
-        if point.subject == subject:
+        if point.target == target:
             return point
     return None
 
 
 def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Migration]:
     """Return pending migrations without the operations that have already finished."""
-    progresses = {point.subject: point.progress for point in find_unfinished(journal)}
+    progresses = {point.target: point.progress for point in find_unfinished(journal)}
     remainders = []
     for migration in migrations:
         remainder = migration
@@ -82,7 +82,7 @@ def refuse_unknown_option(database: Database, loader: Loader) -> None:
     if database.resume_at is None:
         return
     points = find_pending(database.journal, loader.applied_migrations)
-    labels = [point.subject.label for point in points]
+    labels = [point.target.label for point in points]
     if database.resume_at.label not in labels:
         hint = "Run the command without --resume-at."
         if labels:
@@ -108,16 +108,16 @@ def refuse_altering(
         for statement in statements:
             for table in find_altered_tables(statement.sql):
                 if table in point.progress.tables or not point.is_trusted:
-                    dependency = _name_dependency(point.subject, migration)
+                    dependency = _name_dependency(point.target, migration)
                     raise advice.refuse_altered_table(point, table, dependency)
 
 
-def _name_dependency(subject: ResumeTarget, other: MigrationKey | None) -> str:
-    """Return the name of ``other`` if the subject can't run before it, or else ""."""
+def _name_dependency(target: ResumeTarget, other: MigrationKey | None) -> str:
+    """Return the name of ``other`` if the target can't run before it, or else ""."""
     graph = Loader(None).graph
-    if other is None or subject.is_backward or subject.key not in graph.nodes:
+    if other is None or target.is_backward or target.key not in graph.nodes:
         return ""
-    return format_migration(other) if other in graph.forwards_plan(subject.key) else ""
+    return format_migration(other) if other in graph.forwards_plan(target.key) else ""
 
 
 def settle(
@@ -144,34 +144,34 @@ def settle(
     resume_at = database.resume_at
     located = []
     for point in find_unfinished(database.journal):
-        subject = point.subject
-        is_named = resume_at is not None and resume_at.label == subject.label
+        target = point.target
+        is_named = resume_at is not None and resume_at.label == target.label
         progress: Progress | None
-        if _is_recorded(subject, loader.applied_migrations):
+        if _is_recorded(target, loader.applied_migrations):
             progress = Progress()
-        elif is_named or subject in continued or subject.key is None:
-            outline = _get_outline(subject, running.get(subject), loader)
+        elif is_named or target in continued or target.key is None:
+            outline = _get_outline(target, running.get(target), loader)
             progress = find_progress(point, outline, resume_at)
         else:
             progress = compare_with_catalog(point)
-        if subject.key and subject not in running:
+        if target.key and target not in running:
             _refuse_abandoned_drop(point, progress, loader, withdraws=withdraws)
         if progress is not None:
             located.append((point, progress))
     for point, progress in located:
-        if progress.is_empty and point.subject in continued and not database.is_preview:
-            say(describe_continuation(point.subject, Progress()))
+        if progress.is_empty and point.target in continued and not database.is_preview:
+            say(describe_continuation(point.target, Progress()))
         yield from _record(database, point, progress)
 
 
 def _get_outline(
-    subject: ResumeTarget, migration: Migration | None, loader: Loader
+    target: ResumeTarget, migration: Migration | None, loader: Loader
 ) -> Outline:
     """Return the outline of a migration, which is empty without its file."""
-    if migration is None and subject.key and subject.key in loader.graph.nodes:
-        migration = loader.get_node(subject.key)
+    if migration is None and target.key and target.key in loader.graph.nodes:
+        migration = loader.get_node(target.key)
     operations = migration.operations if migration else []
-    return Outline(operations, is_backward=subject.is_backward)
+    return Outline(operations, is_backward=target.is_backward)
 
 
 def _refuse_abandoned_drop(
@@ -184,7 +184,7 @@ def _refuse_abandoned_drop(
         return
     # The pre-deploy stage of a newer release postpones the migration again.
     is_known = point.entry.owner in loader.get_known()
-    if withdraws or not is_known or point.subject.is_backward:
+    if withdraws or not is_known or point.target.is_backward:
         raise advice.refuse_abandoned_drop(point, progress)
 
 
@@ -195,7 +195,7 @@ def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps
         return
     database.forecast.is_resumed = True
     yield JournalUpdate(partial(point.save, progress))
-    if point.subject.key is not None:
+    if point.target.key is not None:
         return
     if point.progress.remaining:
         try:
@@ -208,12 +208,12 @@ def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps
     yield JournalUpdate(point.forget)
 
 
-def describe_continuation(subject: ResumeTarget, progress: Progress) -> str:
+def describe_continuation(target: ResumeTarget, progress: Progress) -> str:
     """Return the line that says where an interrupted migration continues."""
     place = str(progress.place.position + 1)
     if progress.remaining:
         place += f".{progress.done + 1}"
-    return f"{subject.describe()} was interrupted, and continues at operation {place}."
+    return f"{target.describe()} was interrupted, and continues at operation {place}."
 
 
 def complete(database: Database, point: ResumePoint) -> Steps:

@@ -22,7 +22,7 @@ def find_progress(
 
     Raises ``CommandError`` if there is no proof, unless ``resume_at`` names a place.
     """
-    if resume_at and resume_at.label == point.subject.label:
+    if resume_at and resume_at.label == point.target.label:
         return _take_users_word(point, outline, resume_at)
     if not point.is_trusted:
         raise advice.refuse(point, outline, point.progress, Doubt.SIGNATURE)

@@ -45,14 +45,14 @@ class ResumeTarget:
 
     @classmethod
     def of(cls, run: MigrationRun | None) -> "ResumeTarget":
-        """Return the subject of a step. ``run`` is ``None`` for a temporary change."""
+        """Return the target of a step. ``run`` is ``None`` for a temporary change."""
         if run is None:
             return cls(None)
         return cls(get_graph_key(run.migration), run.is_backward)
 
     @classmethod
     def from_name(cls, name: str) -> "ResumeTarget":
-        """Return the subject that has this :attr:`name`."""
+        """Return the target that has this :attr:`name`."""
         if name == _TEMPORARY:
             return cls(None)
         verb, _, label = name.partition(" ")
@@ -69,13 +69,13 @@ class ResumeTarget:
 
     @property
     def label(self) -> str:
-        """What ``--resume-at`` calls the subject, such as "shop.0002_order"."""
+        """What ``--resume-at`` calls the target, such as "shop.0002_order"."""
         if self.key is None:
             return "temporary"
         return format_migration(get_whole_key(self.key))
 
     def describe(self) -> str:
-        """Return the subject of a sentence, such as "Applying shop.0002_order"."""
+        """Return the start of a sentence, such as "Applying shop.0002_order"."""
         if self.key is None:
             return "A temporary change"
         verb = "Reverting" if self.is_backward else "Applying"
@@ -216,7 +216,7 @@ class Progress:
 
 
 class ResumePoint:
-    """The entry of a subject, which needn't exist yet.
+    """The entry of a target, which needn't exist yet.
 
     Unless the entry ``is_trusted``, its ``progress`` is empty.
     """
@@ -226,7 +226,7 @@ class ResumePoint:
         self.connection = journal.connection
         self.backend = get_backend(self.connection)
         self.entry = entry
-        self.subject = ResumeTarget.from_name(entry.key.column)
+        self.target = ResumeTarget.from_name(entry.key.column)
         self.progress = Progress()
         self.is_trusted = True
         if entry.id is not None:
@@ -234,17 +234,17 @@ class ResumePoint:
 
     @classmethod
     def new(
-        cls, journal: Journal, subject: ResumeTarget, owner: MigrationKey | None
+        cls, journal: Journal, target: ResumeTarget, owner: MigrationKey | None
     ) -> "ResumePoint":
         """Return a resume point whose entry, once it is saved, belongs to ``owner``."""
-        key = EntryKey(EntryKind.UNFINISHED_STATEMENT, table="", column=subject.name)
+        key = EntryKey(EntryKind.UNFINISHED_STATEMENT, table="", column=target.name)
         return cls(journal, Entry(key, owner or ("", ""), {}, EntryStatus.DONE))
 
     def _load(self) -> None:
         stored = dict(self.entry.definition)
         signature = stored.pop("signature", None)
         self.is_trusted = _is_signature(signature, self._get_signed_value(stored))
-        if self.is_trusted and self.subject.key is None:
+        if self.is_trusted and self.target.key is None:
             self.is_trusted = stored["history"] == read_history(self.journal)
         if self.is_trusted:
             stored["place"] = Place(*stored["place"])

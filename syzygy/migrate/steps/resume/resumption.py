@@ -34,13 +34,13 @@ class Resumption:
     def __init__(self, database: Database, alteration: Alteration) -> None:
         self.database = database
         self.adapted = alteration.migration
-        subject = ResumeTarget.of(alteration.migration_run)
+        target = ResumeTarget.of(alteration.migration_run)
         self.outline = Outline(
             alteration.written_migration.operations,
             alteration.piece_counts,
-            is_backward=subject.is_backward,
+            is_backward=target.is_backward,
         )
-        self.point = ResumePoint.new(database.journal, subject, alteration.owner)
+        self.point = ResumePoint.new(database.journal, target, alteration.owner)
         # A transaction of the caller protects a migration that only changes rows.
         has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
         is_protected = database.connection.in_atomic_block and not has_ddl
@@ -67,7 +67,7 @@ class Resumption:
         database = self.database
         others = []
         for point in select_unfinished(database.journal, entries):
-            if point.subject == self.point.subject:
+            if point.target == self.point.target:
                 self.point = point
             else:
                 others.append(point)
@@ -76,12 +76,12 @@ class Resumption:
             point.progress = find_progress(point, self.outline, database.resume_at)
         if others:
             statements = collect(self.get_remaining()).statements
-            interrupted.refuse_altering(others, statements, point.subject.key)
+            interrupted.refuse_altering(others, statements, point.target.key)
         if not self.is_resumed:
             return
         yield JournalUpdate(partial(point.save, point.progress))
         if not database.is_preview:
-            say(interrupted.describe_continuation(point.subject, point.progress))
+            say(interrupted.describe_continuation(point.target, point.progress))
         if point.progress.remaining:
             yield from interrupted.complete(database, point)
             yield JournalUpdate(partial(point.save, point.progress.after_piece()))

@@ -80,7 +80,7 @@ class Tracker:
         if isinstance(operation, RenameContentType):
             self._run_untracked(run)
             return
-        if point.subject.key is None:
+        if point.target.key is None:
             self._run_temporary_change(run)
             return
         point.progress = self.outline.move(point.progress, place)
@@ -128,7 +128,7 @@ class Tracker:
         except ProgrammingError:
             # Before 6.1, Django looks for the join table of a renamed model by its new
             # name.
-            if django.VERSION >= (6, 1) or self.point.subject.key is None:
+            if django.VERSION >= (6, 1) or self.point.target.key is None:
                 raise
             return None
         return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
@@ -186,7 +186,7 @@ class Tracker:
         progress = self.point.progress
         if progress.is_under_way:
             return
-        is_finished = self.point.subject.key is None and not progress.remaining
+        is_finished = self.point.target.key is None and not progress.remaining
         if progress.is_empty or is_finished:
             self.point.forget()
 
@@ -219,7 +219,7 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
         except DatabaseError as error:
             is_duplicate = errors.is_duplicate_foreign_key(error)
             is_expected = is_duplicate or errors.is_caused_by_rows(error)
-            if point.subject.key is not None or not is_expected:
+            if point.target.key is not None or not is_expected:
                 raise
             # Existing rows violate the new definition of a temporary change. Skip this
             # statement, but run the later ones, which restore what was dropped for it.

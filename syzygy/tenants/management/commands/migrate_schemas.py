@@ -504,7 +504,7 @@ def _find_schema(name: str) -> Schema:
 
 
 def _has_table(connection: BaseDatabaseWrapper, table: str) -> bool:
-    return get_backend(connection).catalog.has_table(table)
+    return get_backend(connection).catalog.table_exists(table)
 
 
 def _raise_for(errors: dict[Schema, str], consequence: str) -> None:
