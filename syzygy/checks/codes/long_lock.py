@@ -58,7 +58,6 @@ from syzygy.analysis.table_changes import (
 )
 from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.operation import LintedOperation
-from syzygy.database.backends.postgresql import predictions
 from syzygy.database.backends.statements import Obstacle, Statement
 from syzygy.diagnostics import Prose
 from syzygy.migrate.online.obstacles import (
@@ -250,6 +249,9 @@ def _retypes_changed_column(subject: LintedOperation) -> bool:
     """Return whether an earlier operation of the file rules out a shadow column."""
     if not subject.backend.features.builds_online:
         return False
+    # Imported here, because only PostgreSQL needs it.
+    from syzygy.database.backends.postgresql import predictions
+
     columns = subject.altered_columns
     if not any(predictions.rewrites_column(each.old, each.new) for each in columns):
         return False

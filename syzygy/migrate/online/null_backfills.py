@@ -14,7 +14,6 @@ from django.db.models import Field
 
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.text import unquote
-from syzygy.database.backends.postgresql import shadow_columns
 from syzygy.database.backends.statements import QuotedColumn, Statement
 from syzygy.database.rows.backfills import backfill_table
 from syzygy.migrate.steps.database import Database
@@ -87,21 +86,28 @@ class NullBackfills:
             # MySQL and MariaDB redefine a column with MODIFY.
             if f"MODIFY {column} " in earlier.get_placeholder("changes"):
                 return True
-            changes_type = shadow_columns.find_retyped_column(earlier) == column
-            if changes_type and not self._fits_current_type(backfill, field, earlier):
+            if self._needs_new_type(backfill, field, earlier):
                 return True
         return False
 
-    def _fits_current_type(
-        self, backfill: Statement, field: Field, retyping: Statement
+    def _needs_new_type(
+        self, backfill: Statement, field: Field, earlier: Statement
     ) -> bool:
-        """Return whether a backfill may precede the statement that changes the type."""
+        """Return whether a backfill needs the type that a statement gives a column."""
+        if not self.backend.features.builds_online:
+            return False
+        # Imported here, because only PostgreSQL needs it.
+        from syzygy.database.backends.postgresql import shadow_columns
+
+        if shadow_columns.find_retyped_column(earlier) != backfill.quoted_column:
+            return False
         value = _get_backfill_value(backfill)
         new_type = str(field.db_type(self.connection))
         # The state's field has another type if only the database is changed.
-        if not shadow_columns.gives_type(retyping, new_type):
-            return False
-        return shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
+        if not shadow_columns.gives_type(earlier, new_type):
+            return True
+        fits = shadow_columns.fits_current_type(self.backend, backfill, value, new_type)
+        return not fits
 
     def make_step(self, backfill: Statement) -> Step:
         """Return the step that runs a backfill in batches."""

@@ -18,8 +18,6 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.graph import MigrationKey
 from syzygy.database.backends import errors, timeouts
-from syzygy.database.backends.postgresql import online
-from syzygy.database.backends.postgresql.timeouts import limiting_all_lock_waits
 from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.migrate.online import conflicts
@@ -113,7 +111,7 @@ class PrebuiltObjects:
         try:
             with (
                 timeouts.giving_up_after(connection, CLEANUP_SECONDS),
-                limiting_all_lock_waits(self.database.backend, CLEANUP_SECONDS),
+                self.database.backend.locks.limiting_all_lock_waits(CLEANUP_SECONDS),
             ):
                 entries = self._read_entries()
                 if _is_interruption(error):
@@ -133,9 +131,7 @@ class PrebuiltObjects:
         if kind is not EntryKind.PREBUILT_INDEX:
             return True
         # No query uses the invalid index of a failed build, but writes may update it.
-        backend = self.database.backend
-        indexes = online.find_objects(backend, backend.quote(table), name)
-        return all(index.is_valid for index in indexes)
+        return self.database.backend.catalog.is_prebuilt_valid(table, name)
 
     def drop_conflicting_leftovers(
         self,
@@ -196,12 +192,11 @@ def forget_taken_over_columns(
 
 
 def _unmark_column(database: Database, entry: Entry) -> Steps:
-    backend = database.backend
     _, table, column = entry.key
-    if online.find_column_mark(backend, table, column):
-        sql = online.get_unmark_column_sql(backend.quote(table), backend.quote(column))
+    statements = database.backend.ddl.get_unmark_column_sql(table, column)
+    if statements:
         description = f"Keep the prebuilt column {table}.{column}"
-        yield database.make_sql_step(description, [sql], entry.owner, table)
+        yield database.make_sql_step(description, statements, entry.owner, table)
 
 
 def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
@@ -269,16 +264,9 @@ def _make_deletion(database: Database, entry: Entry) -> JournalUpdate:
 
 def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     """Return the statements that drop a prebuilt object, or none if it is missing."""
-    backend = database.backend
+    ddl = database.backend.ddl
     kind, table, name = entry.key
-    if not backend.features.builds_online:
-        return []
-    quoted_table = backend.quote(table)
-    if kind is not EntryKind.PREBUILT_COLUMN:
-        # database/journal/validation.py has made sure that this is a temporary name.
-        objects = online.find_objects(backend, quoted_table, name)
-        return [prebuilt.drop_sql for prebuilt in objects]
-    if not online.find_column_mark(backend, table, name):
-        return []
-    quoted_column = backend.quote(name)
-    return [online.get_drop_column_sql(quoted_table, quoted_column)]
+    if kind is EntryKind.PREBUILT_COLUMN:
+        return ddl.get_drop_prebuilt_column_sql(table, name)
+    # database/journal/validation.py has made sure that this is a temporary name.
+    return ddl.get_drop_prebuilt_sql(table, name)

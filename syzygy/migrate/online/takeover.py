@@ -1,10 +1,11 @@
 """What a migration still has to run after its slow work was done online."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
 from syzygy.database.backends.statements import Obstacle, Statement
+from syzygy.migrate.steps.step import Begin, JournalUpdate, Step
 
 # Returns the SQL that runs in place of one of Django's statements, or None.
 _Confirm: TypeAlias = Callable[[], Iterable[str] | None]
@@ -60,3 +61,6 @@ class Takeover:
             placeholders = {"table": statement.quoted_table}
             for sql in substitute.planned:
                 yield Statement(sql, placeholders=placeholders, needs_no_scan=True)
+
+
+StepsToTakeover: TypeAlias = Generator[Step | JournalUpdate | Begin, None, Takeover]

@@ -1,6 +1,6 @@
 """Plans the steps that run one migration, or one operation of a temporary change."""
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -25,7 +25,7 @@ from syzygy.migrate.online.obstacles import (
 )
 from syzygy.migrate.online.planner import OnlinePlanner
 from syzygy.migrate.online.prebuilt import forget_taken_over_columns
-from syzygy.migrate.online.takeover import Takeover
+from syzygy.migrate.online.takeover import StepsToTakeover, Takeover
 from syzygy.migrate.steps.alteration import Alteration
 from syzygy.migrate.steps.collecting import CollectedSQL, Collector
 from syzygy.migrate.steps.concerned_tables import may_concern_large_table
@@ -34,8 +34,6 @@ from syzygy.migrate.steps.drafting import draft_journal
 from syzygy.migrate.steps.gaps import QUEUEING, find_nonatomic, guarding
 from syzygy.migrate.steps.running import Runner
 from syzygy.migrate.steps.step import (
-    Begin,
-    JournalUpdate,
     Step,
     StepKind,
     Steps,
@@ -68,7 +66,7 @@ class AlterationPlanner:
         self.database = database
         self.alteration = alteration
         self.runner = Runner(database, alteration)
-        self.online_planner = OnlinePlanner(database, alteration.owner)
+        self.online_planner = _make_online_planner(database, alteration)
 
     def steps(self) -> StepsToState:
         """Yield the steps that do the slow work, and then the migration's own step.
@@ -137,7 +135,7 @@ class AlterationPlanner:
 
     def _prebuild(
         self, situation: _Situation, collected: CollectedSQL
-    ) -> Generator[Step | JournalUpdate | Begin, None, Takeover]:
+    ) -> StepsToTakeover:
         """Yield the steps of the online work, and return the SQL that remains."""
         takeover = Takeover(obstacle=situation.obstacle)
         if situation.is_online:
@@ -366,6 +364,15 @@ class AlterationPlanner:
             default = model_field.db_default
             if get_purpose(model_field) and isinstance(default, Expression):
                 defaults[column] = default
+
+
+def _make_online_planner(database: Database, alteration: Alteration) -> OnlinePlanner:
+    if not database.backend.features.builds_online:
+        return OnlinePlanner(database, alteration.owner)
+    # Imported here, because only PostgreSQL needs it.
+    from syzygy.migrate.online.prebuild_planner import PrebuildPlanner
+
+    return PrebuildPlanner(database, alteration.owner)
 
 
 def _has_leftovers(entries: Iterable[Entry]) -> bool:

@@ -64,7 +64,7 @@ class PostgreSQLLocks(Locks):
     @contextmanager
     def limiting_lock_waits(self, seconds: float) -> Iterator[None]:
         if not self.connection.in_atomic_block:
-            with limiting_all_lock_waits(self.backend, seconds):
+            with self.limiting_all_lock_waits(seconds):
                 yield
             return
         original = _read_lock_timeout(self.backend)
@@ -74,6 +74,16 @@ class PostgreSQLLocks(Locks):
         # set stays.
         if _read_lock_timeout(self.backend) == _to_milliseconds(seconds):
             self.backend.execute(f"SET LOCAL lock_timeout = {original}")
+
+    @contextmanager
+    def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
+        if advisory_locks.has_pooler(self.backend):
+            # A setting of the session could reach another client.
+            yield
+            return
+        limits = {"lock_timeout": _read_lock_timeout(self.backend)}
+        with _changing_session_limits(self.backend, limits, _to_milliseconds(seconds)):
+            yield
 
     def set_local_lock_timeout(self, seconds: float) -> None:
         # The setting is local, because a pooler may give the session to another client.
@@ -161,18 +171,6 @@ class PostgreSQLLocks(Locks):
 
     def get_block_writes_sql(self, table: str) -> list[str]:
         return [f"LOCK TABLE {self.quote(table)} IN SHARE ROW EXCLUSIVE MODE"]
-
-
-@contextmanager
-def limiting_all_lock_waits(backend: Backend, seconds: float) -> Iterator[None]:
-    """Also limit the waits that block no query, as in DROP INDEX CONCURRENTLY."""
-    if advisory_locks.has_pooler(backend):
-        # A setting of the session could reach another client.
-        yield
-        return
-    limits = {"lock_timeout": _read_lock_timeout(backend)}
-    with _changing_session_limits(backend, limits, _to_milliseconds(seconds)):
-        yield
 
 
 @contextmanager

@@ -13,8 +13,7 @@ from django.db.migrations.state import ProjectState
 from syzygy.analysis.fields import get_table
 from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.analysis.sql.actions import IndexAction, IndexVerb, find_index_actions
-from syzygy.database.backends.base import Backend
-from syzygy.database.backends.postgresql.online import InvalidIndex, find_invalid_index
+from syzygy.database.backends.base import Backend, InvalidIndex
 from syzygy.diagnostics import Paragraph, Prose
 
 _CONCURRENT_OPERATIONS = ("AddIndexConcurrently", "RemoveIndexConcurrently")
@@ -44,7 +43,8 @@ def find_invalid(
                 builds.pop(action.name, None)
             elif action.name not in dropped:
                 builds[action.name] = action.table
-    found = [find_invalid_index(backend, table, name) for name, table in builds.items()]
+    catalog = backend.catalog
+    found = [catalog.find_invalid_index(table, name) for name, table in builds.items()]
     return [index for index in found if index]
 
 

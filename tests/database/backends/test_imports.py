@@ -1,0 +1,42 @@
+"""A command imports the backend of its own server, and no other."""
+
+import subprocess
+import sys
+
+import pytest
+from django.db import connection, migrations, models
+
+from tests.support.books import migrate
+from tests.support.project import Project
+
+MIGRATE_AND_LIST_MODULES = """
+import sys
+from django.core.management import execute_from_command_line
+from syzygy.database.backends import base
+base.LARGE_TABLE_BYTES = {large_table_bytes}
+execute_from_command_line(["manage.py", "migrate", "--pre-deploy"])
+execute_from_command_line(["manage.py", "migrate"])
+print(*sys.modules)
+"""
+
+
+@pytest.mark.parametrize("large_table_bytes", [1_000_000, -1], ids=["small", "large"])
+def test_rollout_of_a_new_field_imports_no_backend_of_another_server(
+    database: None, project: Project, large_table_bytes: int
+) -> None:
+    key = models.BigAutoField(primary_key=True)
+    project.add("shop", "0001_initial", [migrations.CreateModel("Book", [("id", key)])])
+    migrate()
+    pages = models.IntegerField(default=0)
+    project.add("shop", "0002_pages", [migrations.AddField("Book", "pages", pages)])
+    # The processes of Project.run() have imported the commands already.
+    script = MIGRATE_AND_LIST_MODULES.format(large_table_bytes=large_table_bytes)
+    command = [sys.executable, "-c", script]
+    output = subprocess.check_output(command, env=project.environment(), text=True)
+    assert "Applying shop.0002_pages" in output
+    imported = [
+        vendor
+        for vendor in ("mysql", "postgresql", "sqlite")
+        if f"syzygy.database.backends.{vendor}" in output.split()
+    ]
+    assert imported == [connection.vendor]
