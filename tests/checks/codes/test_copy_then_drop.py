@@ -166,6 +166,9 @@ def formats_name(apps, editor):
 def joins_name(apps, editor, ending="es"):
     return [getattr(book, "pag" + ending) for book in books(apps)]
 
+def joins_result(apps, editor, ending="ES"):
+    books(apps).values("pag" + ending.lower())
+
 def formats_argument(apps, editor, language="en"):
     books(apps).update(title=models.functions.Lower("blurb_%s" % language))
 
@@ -220,6 +223,7 @@ UNREADABLE = [
     "m.RunPython(imports)",
     "m.RunPython(formats_name)",
     "m.RunPython(joins_name)",
+    "m.RunPython(joins_result)",
     "m.RunPython(formats_argument)",
     "m.RunPython(formats_beginning)",
     "m.RunPython(formats_sql)",
