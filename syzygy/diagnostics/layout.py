@@ -1,4 +1,4 @@
-"""Turns diagnostics into text: whole lines for a log, or wrapped for a terminal."""
+"""Turns diagnostics into whole lines for a log, text for a terminal, or JSON."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -7,7 +7,13 @@ from textwrap import indent
 
 from django.core.management.color import Style, no_style
 
-from syzygy.diagnostics.parts import Diagnostic, Level, Paragraph, get_paragraphs
+from syzygy.diagnostics.parts import (
+    Diagnostic,
+    Level,
+    Paragraph,
+    get_paragraphs,
+    join_prose,
+)
 
 # Longer lines are hard to read, even on a wide terminal.
 MAX_WIDTH = 100
@@ -78,6 +84,23 @@ def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
 def count_diagnostics(diagnostics: Iterable[Diagnostic], level: Level) -> int:
     """Return how many texts of a level :func:`render` returns."""
     return len(group_by_cause(each for each in diagnostics if each.level is level))
+
+
+def diagnostics_as_json(diagnostics: Iterable[Diagnostic]) -> list[dict[str, object]]:
+    """Return an object for each distinct diagnostic, for ``json.dumps()``."""
+    return [
+        {
+            "level": each.level.value,
+            "code": each.code or None,
+            "message": each.title,
+            "location": each.location or None,
+            "operation": each.operation or None,
+            "reason": join_prose(each.reason) or None,
+            "help": join_prose(each.help) or None,
+            "notes": [join_prose(note) for note in each.notes],
+        }
+        for each in dict.fromkeys(diagnostics)
+    ]
 
 
 def render(

@@ -24,6 +24,7 @@ from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.timeouts import lock_timeouts
 from syzygy.database.journal.tables import naming_privileges
+from syzygy.diagnostics import Diagnostic
 from syzygy.exceptions import StageError
 from syzygy.management.base import SyzygyCommand
 from syzygy.management.interrupts import terminable
@@ -48,6 +49,7 @@ from syzygy.migrate.preview.verdicts import StageLabels
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
 from syzygy.stages.schedule import MigrationPlan
 from syzygy.utils import internals
+from syzygy.utils.error_messages import diagnose_error
 from syzygy.utils.output import get_layout, printing_to
 
 # What Django's command prints if it has no target.
@@ -245,17 +247,27 @@ class Deployment(internals.ExecutorHooks):
 
     def _preview(self, options: Options) -> None:
         """Carry out ``--plan`` and ``--check``."""
-        if options["plan"] and options["format"] == "text":
+        if options["format"] == "json":
+            self._print_json_plan(options)
+        elif options["plan"]:
             self._run_django({**options, "check_unapplied": False})
             self._make_summary(options).print_preview()
         else:
             self.select_silently(options)
-        if options["format"] == "json":
-            plan = make_plan(self.planner)
-            document = reports.as_json(plan.steps, self.planner.schedule.postponed)
-            self.command.stdout.write(json.dumps(document, indent=2))
         if options["check_unapplied"] and has_pending_changes(self.planner):
             sys.exit(1)
+
+    def _print_json_plan(self, options: Options) -> None:
+        """Print the plan. If it is refused, print one without steps, and raise."""
+        diagnostics: list[Diagnostic] = []
+        try:
+            self.select_silently(options)
+            document = self._make_summary(options).get_json_plan(diagnostics)
+        except Exception as error:
+            refusal = reports.as_json([], {}, [*diagnostics, *diagnose_error(error)])
+            self.command.stdout.write(json.dumps(refusal, indent=2))
+            raise
+        self.command.stdout.write(json.dumps(document, indent=2))
 
     def select_silently(self, options: Options) -> None:
         """Run Django's command only so far that the migrations are scheduled."""

@@ -19,6 +19,7 @@ from django.db.migrations.operations.base import Operation
 from django.db.transaction import TransactionManagementError
 
 from syzygy.diagnostics import DiagnosedError, Diagnostic, Level, make_refusal
+from syzygy.diagnostics.errors import DiagnosedNote
 from syzygy.exceptions import QuorumDissolved, StageError
 
 # A frame in any other top-level package counts as the project's code.
@@ -105,11 +106,18 @@ def get_short_message(error: Exception) -> str:
 
 
 def diagnose_error(error: Exception) -> list[Diagnostic]:
-    """Return the diagnostics of an error. A plain message becomes a headline."""
-    for each in (error, error.__cause__):
-        if isinstance(each, DiagnosedError) and each.diagnostics:
-            return each.diagnostics
-    return [Diagnostic(Level.ERROR, str(error))]
+    """Return the diagnostics of an error and of its notes.
+
+    A plain message becomes a headline.
+    """
+    explanation = error if isinstance(error, DiagnosedError) else _explain(error)
+    if explanation is None:
+        return [Diagnostic(Level.ERROR, get_short_message(error))]
+    if not explanation.diagnostics:
+        return [Diagnostic(Level.ERROR, str(explanation))]
+    notes = [*explanation.notes, *_get_notes(explanation)]
+    diagnosed = [note.diagnostic for note in notes if isinstance(note, DiagnosedNote)]
+    return [*explanation.diagnostics, *diagnosed]
 
 
 def _move_notes_into_message(error: CommandError) -> None:

@@ -44,6 +44,8 @@ class _Output:
     last_progress_at: float = field(default_factory=time.monotonic)
     # The topics that say_once() has printed a message about.
     topics: set[str] = field(default_factory=set)
+    # What report() has printed.
+    diagnostics: list[Diagnostic] = field(default_factory=list)
 
     def begin_line(self) -> None:
         """Move to the beginning of an empty line."""
@@ -78,11 +80,15 @@ def get_layout(stream: OutputWrapper) -> Layout:
 
 
 @contextmanager
-def printing_to(stream: OutputWrapper) -> Iterator[None]:
-    """Make :func:`say` print to ``stream``. Outside of the block, it prints nothing."""
-    token = _current.set(_Output(stream))
+def printing_to(stream: OutputWrapper) -> Iterator[list[Diagnostic]]:
+    """Make :func:`say` print to ``stream``. Outside of the block, it prints nothing.
+
+    The block gets a list of the diagnostics that it has printed.
+    """
+    output = _Output(stream)
+    token = _current.set(output)
     try:
-        yield
+        yield output.diagnostics
     finally:
         _current.reset(token)
 
@@ -169,6 +175,8 @@ def report(diagnostics: Iterable[Diagnostic]) -> None:
     output = _current.get()
     if output is None:
         return
+    diagnostics = list(diagnostics)
+    output.diagnostics += diagnostics
     margin = _STEP_INDENT if output.is_in_step else 0
     for text in render(diagnostics, get_layout(output.stream), margin=margin):
         output.begin_line()

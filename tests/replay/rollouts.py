@@ -87,9 +87,9 @@ def migrate_project(*arguments: str) -> str:
 def print_long_locks(*arguments: str) -> None:
     """Print the long locks of a plan. Raises ``CommandError`` if it is refused."""
     plan = json.loads(migrate_project(*arguments, "--plan", "--format=json"))
-    for step in plan["steps"]:
-        for warning in step["warnings"]:
-            say(f"    LONG LOCK: {step['migration']}: {warning}")
+    for each in plan["diagnostics"]:
+        if each["code"] == "long-lock":
+            say(f"    LONG LOCK: {each['location']}: {each['reason']}")
 
 
 def read_used_columns() -> set[Column]:

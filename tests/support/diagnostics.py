@@ -3,6 +3,7 @@
 ``tests/management/test_diagnostics.py`` verifies that each kind is found.
 """
 
+import json
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -82,3 +83,23 @@ def read_offer(output: str) -> tuple[str, dict[int, str]]:
     price, _, edits = offer.partition("To accept these risks")
     found = re.findall(r"(\d+)_step.py:((?:\n {6}.*)+)", edits)
     return price, {int(number): indent(dedent(code), "    ") for number, code in found}
+
+
+def assert_same_diagnostics(text: str, document: str) -> None:
+    """Assert that an output in JSON has the diagnostics of the text, and no others."""
+    diagnostics = json.loads(document)["diagnostics"]
+    printed = find_diagnostics(text)
+    for each in diagnostics:
+        label = f"{each['level']}[{each['code']}]" if each["code"] else each["level"]
+        heading = f"{label}: {each['message']}"
+        related = "\n".join(one for one in printed if one.lstrip().startswith(heading))
+        assert related, heading
+        parts = [each["operation"], each["reason"], each["help"], *each["notes"]]
+        for line in "\n".join(filter(None, parts)).splitlines():
+            assert line.strip() in related
+        if "-->" in related:
+            assert f"--> {each['location']}" in related
+    messages = {each["message"].partition("\n")[0] for each in diagnostics}
+    for one in printed:
+        heading, _, _ = one.partition("\n")
+        assert heading.partition(": ")[2] in messages

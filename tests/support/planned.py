@@ -26,13 +26,23 @@ def _migrate(*arguments: str, **options: Any) -> None:
 
 
 def read_plan(*arguments: str) -> list[Step]:
-    """Return the steps that ``migrate`` plans. Planning must not send any DDL."""
+    """Return the steps that ``migrate`` plans."""
+    return read_document(*arguments)["steps"]
+
+
+def read_long_locks(*arguments: str) -> list[dict[str, Any]]:
+    """Return the warnings about long locks in the plan of ``migrate``."""
+    diagnostics = read_document(*arguments)["diagnostics"]
+    return [each for each in diagnostics if each["code"] == "long-lock"]
+
+
+def read_document(*arguments: str) -> dict[str, list[dict[str, Any]]]:
+    """Return the JSON of a plan. Planning must not send any DDL."""
     output = StringIO()
     with recording_ddl() as sent:
         _migrate(*arguments, "--plan", "--format", "json", stdout=output)
     assert not sent, f"--plan has sent {sent[0]}"
-    steps: list[Step] = json.loads(output.getvalue())["steps"]
-    return steps
+    return dict(json.loads(output.getvalue()))
 
 
 @contextmanager

@@ -12,14 +12,13 @@ from syzygy.checks.review.report import MigrationSummary, Report
 from syzygy.checks.rollout.accepting import diagnose_offers
 from syzygy.diagnostics import Diagnostic, Layout, Level, render
 from syzygy.diagnostics.codes import get_headline
-from syzygy.diagnostics.layout import MAX_WIDTH, count_diagnostics
+from syzygy.diagnostics.layout import MAX_WIDTH, count_diagnostics, diagnostics_as_json
 from syzygy.utils.output import pluralize
 
 
 def as_text(report: Report, layout: Layout) -> str:
     """Return the findings by cause, how to accept the errors, and the totals."""
-    diagnostics = [*_get_notes(report), *diagnose_findings(report.findings)]
-    diagnostics += diagnose_offers(report.stage_offers, report.acceptances)
+    diagnostics = _diagnose(report)
     count = len(report.summaries) + len(report.third_party_migrations)
     migrations = pluralize(count, "migration")
     errors = pluralize(count_diagnostics(diagnostics, Level.ERROR), "error")
@@ -27,6 +26,17 @@ def as_text(report: Report, layout: Layout) -> str:
     totals = f"{migrations} checked. {errors}, {warnings}."
     ending = "\n".join([*render(_explain_silencing(report.warnings), layout), totals])
     return "\n\n".join([*render(diagnostics, layout), ending])
+
+
+def as_json(report: Report) -> str:
+    """Return an object with the diagnostics of the text."""
+    diagnostics = [*_diagnose(report), *_explain_silencing(report.warnings)]
+    return json.dumps({"diagnostics": diagnostics_as_json(diagnostics)}, indent=2)
+
+
+def _diagnose(report: Report) -> list[Diagnostic]:
+    offers = diagnose_offers(report.stage_offers, report.acceptances)
+    return [*_get_notes(report), *diagnose_findings(report.findings), *offers]
 
 
 def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
@@ -125,6 +135,7 @@ def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
 
 # The formats beside the text, which ignore the terminal.
 FORMATS: dict[str, Callable[[Report], str]] = {
+    "json": as_json,
     "markdown": as_markdown,
     "github": as_github,
     "gitlab": as_gitlab,

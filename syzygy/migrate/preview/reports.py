@@ -12,7 +12,7 @@ from syzygy.analysis.operation_info import analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
 from syzygy.diagnostics import Diagnostic, Layout, Level, Prose, render
-from syzygy.diagnostics.parts import join_prose
+from syzygy.diagnostics.layout import diagnostics_as_json
 from syzygy.migrate.preview.dry_run import LongLock, PlannedStep, TableEffect
 from syzygy.migrate.steps.step import Step, StepKind
 from syzygy.utils.output import format_bytes, pluralize
@@ -197,11 +197,7 @@ def _format_details(
     if step.kind is not StepKind.JOURNAL:
         for effect in planned.effects:
             yield indent + describe_effect(effect)
-    warnings = [
-        _diagnose_long_lock(lock, shown_remedies) for lock in planned.long_locks
-    ]
-    warnings += [Diagnostic(Level.WARNING, warning) for warning in step.warnings]
-    for warning in warnings:
+    for warning in _diagnose_step(planned, shown_remedies):
         yield from render([warning], layout, margin=len(indent))
     if step.is_destructive:
         yield layout.colorize("warning", indent + _DESTROYS_DATA)
@@ -211,6 +207,15 @@ def _format_details(
     if planned.caveats:
         reasons = ", and ".join(planned.caveats)
         yield f"{indent}The SQL may differ, because {reasons}."
+
+
+def _diagnose_step(
+    planned: PlannedStep, shown_remedies: Mapping[Prose, int]
+) -> Iterator[Diagnostic]:
+    for lock in planned.long_locks:
+        yield _diagnose_long_lock(lock, shown_remedies)
+    for warning in planned.step.warnings:
+        yield Diagnostic(Level.WARNING, warning)
 
 
 def _diagnose_long_lock(
@@ -269,16 +274,31 @@ def _describe_size(size: TableSize | None) -> str:
     return f"{rows}, {disk_space}"
 
 
-def as_json(
-    plan: Sequence[PlannedStep], postponed: Sequence[Migration]
-) -> dict[str, object]:
-    """Return the steps of a plan, and the postponed migrations, for ``json.dumps()``.
+def diagnose_steps(plan: Sequence[PlannedStep]) -> Iterator[Diagnostic]:
+    """Yield the warnings that the text has below the steps, each with its place."""
+    for planned in plan:
+        location = planned.step.migration or planned.step.description
+        for warning in _diagnose_step(planned, shown_remedies={}):
+            yield replace(warning, location=location)
 
-    Each step also has the keys of its most affected table.
+
+def as_json(
+    plan: Sequence[PlannedStep],
+    postponed: Mapping[Migration, Sequence[str]],
+    diagnostics: Iterable[Diagnostic],
+) -> dict[str, object]:
+    """Return a plan for ``json.dumps()``.
+
+    ``postponed`` has the migrations that run later, each with its destructive
+    operations. Each step also has the keys of its most affected table.
     """
     return {
         "steps": [_step_as_json(planned) for planned in plan],
-        "postponed": [str(migration) for migration in postponed],
+        "postponed": [
+            {"migration": str(migration), "destructive": bool(destructive)}
+            for migration, destructive in postponed.items()
+        ],
+        "diagnostics": diagnostics_as_json(diagnostics),
     }
 
 
@@ -296,8 +316,6 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         "destructive": step.is_destructive,
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),
-        "warnings": [lock.sentence for lock in planned.long_locks],
-        "remedies": [join_prose(lock.remedy) for lock in planned.long_locks],
         "refused": planned.is_refused,
         "tables": [_effect_as_json(effect) for effect in planned.effects],
     }

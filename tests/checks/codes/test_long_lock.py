@@ -27,7 +27,7 @@ from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
 from tests.support.books import Books, execute, is_mysql_9, migrate, only_servers
 from tests.support.fields import char
-from tests.support.planned import Step, read_plan
+from tests.support.planned import Step, read_document
 from tests.support.sources import check_migrations
 
 pytestmark = only_servers
@@ -352,9 +352,17 @@ def assert_agreement(
         if finding["check_name"] == "long-lock"
     }
     locking_steps = {}
-    for step in [*read_plan(), *read_plan("--pre-deploy")]:
-        if step["warnings"]:
-            locking_steps[step["migration"]] = step
+    for arguments in ([], ["--pre-deploy"]):
+        document = read_document(*arguments)
+        for step in document["steps"]:
+            locks = [
+                each
+                for each in document["diagnostics"]
+                if (each["code"], each["location"]) == ("long-lock", step["migration"])
+                and not each["reason"].startswith("After the rollout")
+            ]
+            if locks and any(table["long_lock"] for table in step["tables"]):
+                locking_steps[step["migration"]] = {**step, "locks": locks}
 
     disagreements = []
     for number, case in enumerate(cases, start=3):
@@ -371,8 +379,10 @@ def compare_with_step(finding: str, step: Step | None) -> str:
         if not finding or may_run_online(finding):
             return ""
         return f"false alarm: {finding}"
-    [warning] = step["warnings"]
-    [remedy] = step["remedies"]
+    *_, lock = step["locks"]
+    warning = lock["reason"]
+    advice = [lock["help"], *lock["notes"]]
+    remedy = "\n".join(each for each in advice if "refuses this step" not in each)
     _, _, cause = warning.partition(": ")
     if is_mysql_9() and any("longtext DEFAULT ('')" in sql for sql in step["sql"]):
         # No other server copies for this, so it takes the plan to report it.

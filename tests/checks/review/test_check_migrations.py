@@ -23,6 +23,7 @@ from syzygy.checks.review.explanations import (
 from syzygy.diagnostics.codes import CHECK_CODES, RULE_CODES
 from tests.support.books import execute, only_postgresql
 from tests.support.diagnostics import (
+    assert_same_diagnostics,
     find_codes,
     find_diagnostics,
     find_places,
@@ -184,6 +185,9 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     for finding in find_diagnostics(report, "error") + find_warnings(report):
         assert re.search(r"--> shop_\w+/000\d_change\.py:\d+", finding)
         assert finding.count("help: ") == 1
+    status = int(kind == "bad" and is_error)
+    document = run_review("--since", "HEAD", "--format=json", status=status)
+    assert_same_diagnostics(report, document)
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:

@@ -63,7 +63,13 @@ from tests.support.fields import char
 from tests.support.interference import cancel
 from tests.support.logins import as_user
 from tests.support.moments import before, client
-from tests.support.planned import Step, migrate_as_planned, read_plan, recording_ddl
+from tests.support.planned import (
+    Step,
+    migrate_as_planned,
+    read_long_locks,
+    read_plan,
+    recording_ddl,
+)
 from tests.support.processes import wait_until
 from tests.support.schema import schema
 
@@ -149,10 +155,10 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
     ]
     assert not any(step["assumption"] for step in steps)
     if copies_online():
-        assert not steps[-1]["warnings"]
+        assert not read_long_locks()
     else:
-        [warning] = steps[-1]["warnings"]
-        assert "copies the table to change the type of n" in warning
+        [warning] = read_long_locks()
+        assert "copies the table to change the type of n" in warning["reason"]
     assert connection.introspection.table_names() == tables
 
 

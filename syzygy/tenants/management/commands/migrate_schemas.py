@@ -430,6 +430,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         """Print the plan of each schema that has work. Equal plans are printed once."""
         schemas_by_plan = defaultdict(list)
         errors = dict(survey.unreadable)
+        is_json = self.options["format"] == "json"
         for schema in self._select(survey):
             output = StringIO()
             try:
@@ -438,10 +439,10 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
                 )
             except CommandError as error:
                 errors[schema] = str(error)
-            else:
-                plan = output.getvalue()
+            plan = output.getvalue()
+            if plan and (is_json or schema not in errors):
                 schemas_by_plan[plan].append(schema)
-        if self.options["format"] == "json":
+        if is_json:
             plans = []
             for plan, members in schemas_by_plan.items():
                 names = [schema.name for schema in members]

@@ -1,0 +1,127 @@
+"""A pipeline reads in the JSON all that a person reads in the text."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from io import StringIO
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db.models import IntegerField
+
+from tests.support import ROOT
+from tests.support.books import Books, applied, execute, migrate, only_servers, roll_out
+from tests.support.diagnostics import assert_same_diagnostics
+from tests.support.example_shop import find_blocks
+from tests.support.planned import read_document
+from tests.support.sources import check_migrations, write
+
+PRE = "--pre-deploy"
+ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
+DROP = 'm.RemoveField("book", "pages")'
+RENAME = 'm.RenameField("book", "title", "name")'
+REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
+UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a', NULL", pages=IntegerField(null=True))
+    return books
+
+
+def plan(*arguments: str) -> tuple[str, str, int]:
+    """Return the output of a plan, its error, and its exit status."""
+    output = StringIO()
+    try:
+        call_command("migrate", "--plan", *arguments, stdout=output, short_errors=True)
+    except CommandError as error:
+        return output.getvalue(), str(error), error.returncode
+    return output.getvalue(), "", 0
+
+
+@pytest.mark.parametrize("operation", [ADD, DROP, RENAME, REQUIRE, UPDATE])
+def test_plan_and_review_have_the_diagnostics_of_their_text(
+    shop: Books, operation: str
+) -> None:
+    write(shop, 2, operation)
+    text, error, status = plan(PRE)
+    document, json_error, json_status = plan(PRE, "--format=json")
+    assert (json_error, json_status) == (error, status)
+    assert_same_diagnostics(text + error, document)
+    assert bool(json.loads(document)["diagnostics"]) == (operation not in {ADD, DROP})
+    assert_same_diagnostics(check_migrations(), check_migrations("--format=json"))
+
+
+def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
+    addition = 'm.AddField("book", "total", models.IntegerField(default=0))'
+    write(shop, 2, f'{addition}, m.RunSQL("UPDATE shop_book SET total = 1", "")')
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    [warning] = read_document()["diagnostics"]
+    assert (warning["level"], warning["code"]) == ("warning", "missed-rows")
+    assert_same_diagnostics(plan()[0], plan("--format=json")[0])
+
+
+@only_servers
+@pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
+def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None:
+    shop.count_as_large()
+    check = "ALTER TABLE shop_book ADD CONSTRAINT small CHECK (pages < 9)"
+    write(shop, 2, f'm.RunSQL("{check}", "")', f"stage = Stage.{stage}")
+    diagnostics = read_document(PRE)["diagnostics"]
+    [lock] = [each for each in diagnostics if each["code"] == "long-lock"]
+    assert lock["location"] == "shop.0002_step"
+    assert_same_diagnostics(plan(PRE)[0], plan(PRE, "--format=json")[0])
+
+
+def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
+    write(shop, 2, REQUIRE)
+    write(shop, 3, 'm.RemoveField("book", "title")')
+    assert read_document(PRE)["postponed"] == [
+        {"migration": "shop.0002_step", "destructive": False},
+        {"migration": "shop.0003_step", "destructive": True},
+    ]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "status"),
+    [(["--undo"], 1), (["--undo", "9"], 2), (["shop", "0009"], 1)],
+    ids=["guard", "bad input", "Django's error"],
+)
+def test_refusal_without_a_code_is_json(
+    shop: Books, arguments: list[str], status: int
+) -> None:
+    write(shop, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
+    roll_out()
+    output, error, actual_status = plan(*arguments, "--format=json")
+    document = json.loads(output)
+    assert (document["steps"], document["postponed"], actual_status) == ([], [], status)
+    [refusal] = document["diagnostics"]
+    assert (refusal["level"], refusal["code"]) == ("error", None)
+    assert error.startswith(refusal["message"])
+
+
+@pytest.mark.parametrize(
+    ("operation", "needs_approval"),
+    [(ADD, False), (DROP, True), (UPDATE, True), (RENAME, True)],
+    ids=["harmless", "postponed drop", "warning", "refused"],
+)
+def test_gate_of_the_manual(shop: Books, operation: str, needs_approval: bool) -> None:
+    page = (ROOT / "docs" / "plan.rst").read_text()
+    [gate] = [code for _, name, code in find_blocks(page) if name == "gate.py"]
+    write(shop, 2, operation)
+    arguments = "migrate", PRE, "--plan", "--format", "json"
+    planning = shop.project.run(*arguments, SYZYGY_TEST_APPS="syzygy tests.shop")
+    result = subprocess.run(
+        [sys.executable, "-c", gate],
+        input=planning.stdout,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == needs_approval
+    assert "Traceback" not in result.stderr
+    assert applied() == ["0001"]
