@@ -9,6 +9,8 @@ from tests.support.books import Books, migrate
 from tests.support.databases import empty_database
 from tests.support.sources import write
 
+pytestmark = pytest.mark.slow
+
 OPERATIONS = """
     m.RunSQL("UPDATE shop_book SET title = 'a'"),
     m.RunSQL([("UPDATE shop_book SET title = %s", ["b"])]),

@@ -19,6 +19,7 @@ from tests.support.processes import ForkServer
 from tests.support.recipes import read_release
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite."),
     pytest.mark.sampled,
 ]

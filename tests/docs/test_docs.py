@@ -69,6 +69,7 @@ def deployed(tmp_path_factory: pytest.TempPathFactory, processes: ForkServer) ->
     return shop.folder
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite.")
 @pytest.mark.parametrize("name", STORIES)
 def test_commands_of_a_page_print_what_it_shows(

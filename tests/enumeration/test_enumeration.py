@@ -14,6 +14,8 @@ from tests.enumeration.results import Finding, Kind, Result
 from tests.settings import VENDOR
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 REGRESSIONS = ROOT / "tests" / "enumeration" / "regressions.txt"
 # A sample is one of so many shards, and takes about twenty seconds.
 SHARDS = {"sqlite": 500, "postgresql": 1500, "mysql": 4000}

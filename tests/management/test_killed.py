@@ -34,7 +34,7 @@ from tests.support.resuming import ResumeRefusal
 from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
-pytestmark = pytest.mark.usefixtures("without_auth")
+pytestmark = [pytest.mark.usefixtures("without_auth"), pytest.mark.slow]
 
 OLD = BASE | {
     "Product.note": char(null=True),

@@ -93,6 +93,7 @@ def check_quorum(clusters: Clusters, settings: dict[str, Any], size: int = 2) ->
     assert len(clusters.runs) == 1
 
 
+@pytest.mark.slow
 def test_ten_clusters_reach_a_quorum(clusters: Clusters, redis: dict[str, Any]) -> None:
     check_quorum(clusters, redis, 10)
 
@@ -113,6 +114,7 @@ def test_quorum_works_with_django_redis(clusters: Clusters, redis_port: int) -> 
     check_quorum(clusters, meet("django_redis.cache.RedisCache", location))
 
 
+@pytest.mark.slow
 def test_quorum_survives_a_restart_of_memcached(clusters: Clusters) -> None:
     port = free_port()
     settings = meet(
@@ -140,6 +142,7 @@ def test_quorum_works_with_the_database_cache(
     check_quorum(clusters, shared)
 
 
+@pytest.mark.slow
 def test_restarted_cluster_counts_once(
     clusters: Clusters, redis: dict[str, Any]
 ) -> None:
@@ -153,6 +156,7 @@ def test_restarted_cluster_counts_once(
     assert end([clusters.start(THREE, **redis), first, second]) == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_another_cluster_takes_over_if_the_migrating_one_is_killed(
     clusters: Clusters, redis: dict[str, Any]
 ) -> None:
@@ -243,6 +247,7 @@ def local(settings: Any) -> Any:
     return settings
 
 
+@pytest.mark.slow
 def test_quorum_is_noticed_within_seconds(database: None, local: Any) -> None:
     """The last cluster migrates promptly, and a latecomer returns with the others."""
     times: list[float] = []
@@ -340,6 +345,7 @@ def test_parties_with_different_plans_complete_no_quorum(local: Any) -> None:
         assert not poll(party)
 
 
+@pytest.mark.slow
 def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
     local: Any,
 ) -> None:

@@ -57,6 +57,7 @@ def get_entries(history: History) -> list[Change]:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seeds", SEEDS, ids=["batch_1", "batch_2", "batch_3", "batch_4"]
 )
@@ -67,11 +68,13 @@ def test_fixed_seeds_have_no_fault(seeds: str, pytestconfig: pytest.Config) -> N
         simulate("--seeds", seeds.partition(",")[0], max_impossible=0)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(VENDOR != "postgresql", reason="It is about PostgreSQL.")
 def test_fixed_seeds_have_no_fault_with_partitions() -> None:
     simulate("--seeds", "1,3", "--partitions")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "vendor",
     [
@@ -127,6 +130,7 @@ def test_wrapped_error_is_no_refusal(cause: Exception | None, status: Status) ->
     assert classify(error) is status
 
 
+@pytest.mark.slow
 def test_shrinking_leaves_only_what_the_fault_needs() -> None:
     def play(history: History) -> Result:
         for number, rollout in enumerate(history.rollouts, start=1):

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 def test_day_is_the_same_with_and_without_syzygy(pytestconfig: pytest.Config) -> None:
     command = [sys.executable, "-m", "tests.workday"]

@@ -360,6 +360,7 @@ def spell(value: object) -> str:
     return str(value) if isinstance(value, RANGES.Range) else repr(value)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_types")
 @pytest.mark.parametrize(
     ("null", "together"), [(True, False), (False, True)], ids=["nullable", "required"]

@@ -25,7 +25,11 @@ from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
 
-pytestmark = [pytest.mark.usefixtures("database"), pytest.mark.sampled]
+pytestmark = [
+    pytest.mark.usefixtures("database"),
+    pytest.mark.sampled,
+    pytest.mark.slow,
+]
 
 
 @pytest.fixture(autouse=True)
