@@ -209,9 +209,17 @@ def find_signalled(output: str) -> list[str]:
     return re.findall(r"post_migrate in (\w+)", output)
 
 
-def test_query_for_missed_rows_selects_its_tenant(shop: Shop) -> None:
+@pytest.mark.parametrize(
+    "fill",
+    [
+        'migrations.RunSQL("UPDATE shop_customer SET email = name")',
+        'migrations.AddField("customer", "nick", models.TextField(null=True)), '
+        'migrations.RunSQL("UPDATE shop_customer SET nick = name")',
+    ],
+    ids=["temporary-default", "null"],
+)
+def test_query_for_missed_rows_selects_its_tenant(shop: Shop, fill: str) -> None:
     shop.folder.joinpath("shop/migrations/0003_phone.py").unlink()
-    fill = 'migrations.RunSQL("UPDATE shop_customer SET email = name")'
     add_migration(shop, "0003_fill", fill)
     succeed(shop, "migrate --pre-deploy")
     assert can_add_customer("name, phone", "acme")

@@ -1,38 +1,53 @@
-"""Rows have the temporary default of a field that a data migration has filled.
+"""A data migration has filled a new field, but not in the rows inserted since.
 
-The old release doesn't know a new field, so the rows that it inserts get the
-field's temporary default. A data migration that has run before the rollout misses
-these rows. Correct them with the help of the warning's query. If the default is
-right for them, put the ignore comment above the data migration. To avoid such rows,
-follow the recipe that ``check_migrations --explain initialize`` prints.
+The data migration ran before the rollout, while the old release was still inserting
+rows. That release doesn't know the field, so its rows have NULL or the default.
 
-``migrate`` and ``migrate --plan`` print this warning after the rollout, for a new
-field that a pre-deploy data migration mentions, and no post-deploy one. They count
-the rows that were inserted since the data migration began, or all rows with the
-default if the primary key isn't an ``AutoField``. They can't recognize a default
-that is the current time. ``check_migrations`` reads no rows, so it doesn't warn.
+Find these rows with the query in the warning, and update them. If their value is
+right, put ``# syzygy: ignore[missed-rows]`` above the data migration. Next time,
+fill the field after the rollout: see ``check_migrations --explain initialize``.
 
-For example, the old release's later products get an empty slug here::
+For example, this leaves NULL in the products that are inserted during the rollout::
 
-    AddField("product", "slug", SlugField(default=""), preserve_default=False),
-    RunSQL("UPDATE shop_product SET slug = id", ""),
+    AddField("product", "slug", SlugField(null=True)),
+    RunSQL("UPDATE shop_product SET slug = name", ""),
+
+To fill them too, replace the ``RunSQL`` with a second migration. It runs after the
+rollout, so the new release has to accept NULL until then::
+
+    atomic = False
+    operations = [Backfill("product", "slug", F("name"))]
+
+Only ``migrate`` and ``migrate --plan`` print this warning, after the rollout. They
+look at each new field that a pre-deploy data migration mentions, and no post-deploy
+one. They count the rows that were inserted since the data migration began, and have:
+
+- The field's temporary default, unless that is the current time. If the primary key
+  isn't an ``AutoField``, the older rows with that default count too.
+- NULL, or a ``db_default`` that is a constant. There is no warning if an older row has
+  that value too, or if the primary key isn't an ``AutoField``. Nor is there one about
+  NULL if a post-deploy migration makes the field required.
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from enum import Enum
 from functools import cached_property, partial
 
-from django.db.migrations import AddField
+from django.db.migrations import AddField, AlterField
 from django.db.migrations.state import ProjectState
 from django.db.models import AutoField, Field, JSONField
 from django.utils import timezone
 
 from syzygy import conf
+from syzygy.analysis.field_copies import with_options
 from syzygy.analysis.fields import (
     find_field,
     get_column,
     get_table,
+    has_column,
+    has_one_default_for_all_rows,
     is_automatic_timestamp,
 )
 from syzygy.analysis.lineage import Life
@@ -41,8 +56,9 @@ from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import add_locations, is_ignored
 from syzygy.checks.base.operation import LintedOperation, get_subjects
 from syzygy.constants import Stage
+from syzygy.database.backends.base import Backend
 from syzygy.database.backends.errors import Declined
-from syzygy.database.journal.records import Entry, EntryKey, EntryKind, Rollout
+from syzygy.database.journal.records import EntryKey, EntryKind, Rollout
 from syzygy.database.rows.violations import NotCounted, try_to_count
 from syzygy.diagnostics import Diagnostic, Level, Paragraph, Prose
 from syzygy.migrate.planning.ownership import find_ownership
@@ -59,6 +75,14 @@ from syzygy.utils.output import name_shell, pluralize
 MISSED_ROWS = "missed-rows"
 
 
+class Default(Enum):
+    """What a new field has in the old release's rows, in the words of the warning."""
+
+    TEMPORARY = "its temporary default"
+    DB_DEFAULT = "its db_default"
+    NULL = "NULL"
+
+
 @dataclass(frozen=True)
 class FilledField:
     """A new field, and the last pre-deploy data migration that mentions it."""
@@ -70,6 +94,10 @@ class FilledField:
     entry_key: EntryKey
     # The primary key's column if its values ascend as rows are inserted, or else "".
     serial_column: str
+    # What applies without a temporary default, if a query can find it.
+    lasting_default: Default | None
+    # For the lasting default, which has no entry: the key in the rollout's record.
+    highest_key: int | None
 
 
 class KeyRecorder:
@@ -116,13 +144,20 @@ class KeyRecorder:
         if is_resumed or not filled.serial_column:
             return
         backend = self.planner.database.backend
+        table = filled.entry_key.table
         column = backend.quote(filled.serial_column)
-        table = backend.quote(filled.entry_key.table)
-        # Without the key, the warning says that the rows can't be told apart.
-        with suppress(Declined), backend.optional():
-            key = backend.query_value(f"SELECT MAX({column}) FROM {table}")
-            if isinstance(key, int | None):  # A parent model may have any key.
-                self._unsaved[filled.entry_key] = key or 0
+        sql = f"SELECT MAX({column}) FROM {backend.quote(table)}"
+        try:
+            with backend.optional():
+                key = backend.query_value(sql) or 0
+        except Declined:
+            return  # The old release's later rows can't be told apart, then.
+        if not isinstance(key, int):  # A parent model may have any key.
+            return
+        self._unsaved[filled.entry_key] = key
+        if filled.lasting_default:
+            owner = filled.data_migration.judged.key
+            self.planner.journal.set_highest_key(owner, table, key)
 
 
 def diagnose_missed_rows(planner: Planner) -> Iterator[Diagnostic]:
@@ -132,37 +167,46 @@ def diagnose_missed_rows(planner: Planner) -> Iterator[Diagnostic]:
         if is_ignored(MISSED_ROWS, subject.migration, subject.position):
             continue
         entry = planner.journal.find_entry(filled.entry_key)
-        owned = find_ownership(planner.journal, planner.loader, planner.selection)
-        if entry and owned.owns(entry):
-            yield from _count_rows(planner, filled, entry)
+        if entry and not entry.definition["is_null"]:
+            owned = find_ownership(planner.journal, planner.loader, planner.selection)
+            if owned.owns(entry):
+                key = entry.highest_key if filled.serial_column else None
+                yield from _count_rows(planner, filled, Default.TEMPORARY, key)
+        elif filled.lasting_default and filled.serial_column:
+            # Without an entry, the command for any app may complete the rollout.
+            key = filled.highest_key
+            if key is not None:
+                yield from _count_rows(planner, filled, filled.lasting_default, key)
 
 
 def _count_rows(
-    planner: Planner, filled: FilledField, entry: Entry
+    planner: Planner, filled: FilledField, default: Default, highest_key: int | None
 ) -> Iterator[Diagnostic]:
     """Yield a warning if there are missed rows, or a note if that is unknown."""
     backend = planner.database.backend
-    _, table, name = entry.key
-    column = backend.catalog.read_default(table, name, filled.field)
-    if column is None or column.default is None:
+    comparison = _read_comparison(backend, filled, default)
+    if comparison is None:
         return
-    default = column.default
-    if not column.is_sql:
-        default = backend.interpolate("%s", [default])
-    if isinstance(filled.field, JSONField):
-        # MySQL would take the text for a JSON string.
-        default = backend.rows.get_stored_sql(default, filled.field)
-    query = (
-        f"SELECT * FROM {backend.quote(table)} WHERE {backend.quote(name)} = {default}"
+    _, table, name = filled.entry_key
+    all_rows = (
+        f"SELECT * FROM {backend.quote(table)} WHERE {backend.quote(name)} {comparison}"
     )
-    has_key = entry.highest_key is not None and bool(filled.serial_column)
-    if has_key:
-        query += f" AND {backend.quote(filled.serial_column)} > {entry.highest_key}"
+    serial_column = backend.quote(filled.serial_column)
+    query = all_rows
+    if highest_key is not None:
+        query += f" AND {serial_column} > {highest_key}"
 
     count = try_to_count(query, planner.connection)
-    subject = filled.data_migration
     if count == 0:
         return
+    if default is not Default.TEMPORARY:
+        # If the data migration has left the value in a row, it is an ordinary value.
+        # A search that runs out of time shows that the value is at least uncommon.
+        older_row = f"{all_rows} AND {serial_column} <= {highest_key} LIMIT 1"
+        if try_to_count(older_row, planner.connection) == 1:
+            return
+
+    subject = filled.data_migration
     if isinstance(count, NotCounted):
         headline = (
             f"The rows that {subject.migration} may have missed are {count}. "
@@ -171,23 +215,47 @@ def _count_rows(
         yield Diagnostic(Level.NOTE, headline, code=MISSED_ROWS)
         return
     rows = pluralize(count, "row")
-    if has_key:
+    if highest_key is not None:
         rows += " inserted since this data migration began"
         others = "the new release has"
     else:
         others = "the data migration or the new release has"
     reason = (
         Paragraph(
-            f"{filled.name} has its temporary default in {rows}. "
+            f"{filled.name} has {default.value} in {rows}. "
             f"This query finds them in {name_shell(planner.connection.alias)}:",
             code=planner.journal.format_sql([query]),
         ),
-        "The old release inserts rows with this default. Syzygy can't tell those from "
+        "The old release inserts rows with this value. Syzygy can't tell those from "
         f"rows in which {others} stored the same value on purpose.",
     )
     finding = Finding(reason, _advise(subject), code=MISSED_ROWS)
     for located in add_locations([finding], subject.migration, subject.position):
         yield located.diagnose()
+
+
+def _read_comparison(
+    backend: Backend, filled: FilledField, default: Default
+) -> str | None:
+    """Return SQL such as "= 0" that finds a default, unless the column lacks it."""
+    if default is Default.NULL:
+        return "IS NULL"
+    field = filled.field
+    if default is Default.DB_DEFAULT:
+        # Where the catalog garbles a text, read_default() takes the field's default.
+        constant = getattr(field.db_default, "value", field.db_default)
+        field = with_options(field, default=constant)
+    _, table, name = filled.entry_key
+    column = backend.catalog.read_default(table, name, field)
+    if column is None or column.default is None:
+        return None
+    value = column.default
+    if not column.is_sql:
+        value = backend.interpolate("%s", [value])
+    if isinstance(field, JSONField):
+        # MySQL would take the text for a JSON string.
+        value = backend.rows.get_stored_sql(value, filled.field)
+    return f"= {value}"
 
 
 def _advise(subject: LintedOperation) -> Prose:
@@ -199,11 +267,11 @@ def _advise(subject: LintedOperation) -> Prose:
         place = "above the data migration"
         code = f"# syzygy: ignore[{MISSED_ROWS}]"
     return (
-        "Check these rows, and update those in which the default is wrong. Don't run "
+        "Check these rows, and update those in which the value is wrong. Don't run "
         "the data migration again, which may overwrite what the new release has "
         "written.",
         Paragraph(
-            f"If the default is right for all new rows, add this {place}:", code=code
+            f"If the value is right for all new rows, add this {place}:", code=code
         ),
     )
 
@@ -233,13 +301,33 @@ def _find_filled_fields(planner: Planner) -> Iterator[FilledField]:
             if field and subject in early and subject.is_data_migration:
                 table = get_table(model, state.models)
                 column = get_column(name, field)
+                recorded = rollout.migrations[subject.judged.key]
                 yield FilledField(
                     name=FieldOrModel(model, name),
                     field=field,
                     data_migration=subject,
                     entry_key=EntryKey(EntryKind.TEMPORARY_DEFAULT, table, column),
                     serial_column=_find_serial_column(state.models[model].fields),
+                    lasting_default=_find_lasting_default(field, life, late),
+                    highest_key=recorded.highest_keys.get(table),
                 )
+
+
+def _find_lasting_default(
+    field: Field, life: Life, late: list[LintedOperation]
+) -> Default | None:
+    """Return what a row gets by the field's declaration, if a query can find that."""
+    if field.generated or not has_column(field):
+        return None
+    if field.has_db_default():
+        return Default.DB_DEFAULT if has_one_default_for_all_rows(field) else None
+    for subject in late:
+        operation = subject.operation
+        if not isinstance(operation, AlterField) or operation.field.null:
+            continue
+        if subject.get_name(life) == (subject.model, operation.name):
+            return None  # That operation replaces the NULLs, or reports them.
+    return Default.NULL if field.null else None
 
 
 def _get_subjects(planner: Planner, rollout: Rollout) -> list[LintedOperation]:

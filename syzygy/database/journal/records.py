@@ -42,13 +42,15 @@ class RolloutMigration:
 
     ``stage`` is ``None`` if the rollout had only one stage. While a migration is
     applied in part, ``first_part`` has the positions of the operations that have run,
-    and ``operations`` has the names of their classes.
+    and ``operations`` has the names of their classes. ``highest_keys`` has the highest
+    primary key that some tables had when the migration began, by table.
     """
 
     stage: Stage | None = None
     is_faked: bool = False
     first_part: list[int] = field(default_factory=list)
     operations: list[str] = field(default_factory=list)
+    highest_keys: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass

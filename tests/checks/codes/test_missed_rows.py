@@ -42,6 +42,8 @@ ADD_NULLABLE = 'm.AddField("book", "slug", models.CharField(max_length=20, null=
 REQUIRE = f'm.AlterField("book", "slug", {SLUG})'
 # The book "flagless" keeps the default on purpose.
 FILL = "m.RunSQL(\"UPDATE shop_book SET slug = title WHERE title <> 'flagless'\", '')"
+ADD_DB_DEFAULT = ADD.replace('default=""', 'db_default="none"')
+FILL_ALL = 'm.RunSQL("UPDATE shop_book SET slug = title", "")'
 FAILING = 'm.RunSQL("UPDATE shop_missing SET id = 1")'
 PYTHON = "m.RunPython(fill, m.RunPython.noop)"
 HEAD = """
@@ -238,6 +240,169 @@ def test_each_kind_of_default_is_recognized(shop: Books) -> None:
         assert [row[1] for row in query(sql)] == ["late"]
 
 
+lasting_defaults = pytest.mark.parametrize(
+    "addition", [ADD_NULLABLE, ADD_DB_DEFAULT], ids=["null", "db_default"]
+)
+
+
+@lasting_defaults
+def test_lasting_default_is_counted_and_the_help_ends_it(
+    shop: Books, addition: str
+) -> None:
+    pre_deploy(shop, f"{addition}, {FILL_ALL}")
+    execute("INSERT INTO shop_book (title, slug) VALUES ('new', 'new')")
+    migrate(PRE)  # Another host repeats the command.
+    insert("later")
+    plan = migrate("--plan")
+    assert find_missed(plan) == ["late", "later"]
+    value = "NULL" if addition == ADD_NULLABLE else "its db_default"
+    assert f"shop.book.slug has {value} in 2 rows inserted since" in plan
+    assert "temporary" not in read_warnings(plan, CODE)
+
+    [sql] = find_queries(plan)
+    for key, title, _ in query(sql):
+        execute(f"UPDATE shop_book SET slug = '{title}' WHERE id = {key}")
+    assert CODE not in migrate()
+    assert column("slug") == column("title")
+
+
+@lasting_defaults
+def test_no_warning_if_an_older_row_has_the_lasting_default(
+    shop: Books, addition: str
+) -> None:
+    pre_deploy(shop, addition, FILL)
+    assert CODE not in migrate()
+
+
+def test_nulls_of_a_renamed_field_in_a_table_that_was_empty(books: Books) -> None:
+    books.deploy()
+    pre_deploy(books, ADD_NULLABLE, FILL, 'm.RenameField("book", "slug", "path")')
+    assert find_missed(migrate()) == ["late"]
+    assert CODE not in migrate()
+
+
+def test_negative_key_leaves_the_journal_valid(shop: Books) -> None:
+    execute("UPDATE shop_book SET id = -id")
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
+    assert find_missed(migrate()) == ["late"]
+
+
+@pytest.mark.parametrize("is_early", [True, False])
+def test_backfill_misses_nulls_only_before_the_rollout(
+    shop: Books, is_early: bool
+) -> None:
+    attributes = "atomic = False"
+    if is_early:
+        attributes += "; stage = Stage.PRE_DEPLOY"
+    write(shop, 3, 'Backfill("book", "slug", models.F("title"))', attributes)
+    pre_deploy(shop, ADD_NULLABLE)
+    output = migrate()
+    if is_early:
+        assert find_missed(output) == ["late"]
+    else:
+        assert CODE not in output
+        assert column("slug") == column("title")
+
+
+@pytest.mark.parametrize("operation", [FILL_ALL, REQUIRE], ids=["filled", "required"])
+def test_no_warning_if_a_postponed_migration_replaces_the_nulls(
+    shop: Books, operation: str
+) -> None:
+    write(shop, 4, operation, "stage = Stage.POST_DEPLOY")
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
+    assert CODE not in migrate()
+    assert None not in column("slug")
+
+
+def test_nulls_count_from_the_last_run_of_the_data_migration(shop: Books) -> None:
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
+    assert CODE not in migrate("--undo")
+    migrate(PRE)
+    insert("later")
+    output = migrate()
+    assert find_missed(output) == ["later"]
+    assert "> 3;" in output
+
+
+@only_mysql
+def test_nulls_before_a_migration_is_resumed_count(shop: Books) -> None:
+    write_files(shop, f"{ADD_NULLABLE}, {FILL_ALL}, {FAILING}")
+    with pytest.raises((CommandError, DatabaseError)):
+        migrate(PRE)
+    insert()
+    migrate(PRE, "--resume-at=shop.0002_step:4")
+    assert find_missed(migrate()) == ["late"]
+
+
+def test_nulls_are_counted_if_another_app_completes_the_rollout(shop: Books) -> None:
+    shop.project.add("press", "0001_step", [])
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
+    assert find_missed(migrate("press")) == ["late"]
+    assert CODE not in migrate()
+
+
+def test_each_kind_of_lasting_default_is_recognized(shop: Books) -> None:
+    book = "'shop.Book', models.CASCADE, related_name='+'"
+    # Each field, what the data migration stores, and whether there is a warning.
+    kinds = [
+        ("JSONField(null=True)", "'[]'", True),
+        (f"ForeignKey({book}, null=True)", "id", True),
+        (f"ForeignKey({book}, db_default=1)", "2", True),
+        ("BooleanField(db_default=False)", "TRUE", True),
+        ("IntegerField(null=True, db_default=models.Value(0))", "1", True),
+        ("JSONField(db_default={'a': [1]})", "'[]'", True),
+        ("CharField(max_length=9, db_default='né %', default='ü')", "'a'", True),
+        ("DateTimeField(db_default=Now())", "'2020-01-02'", False),
+        ("FloatField(null=True, db_default=Random())", "2", False),
+    ]
+    additions, assignments, expected = [], [], []
+    for number, (field, value, is_named) in enumerate(kinds):
+        name = f"f{number}"
+        additions.append(f'm.AddField("book", "{name}", models.{field})')
+        suffix = "_id" if field.startswith("ForeignKey") else ""
+        assignments.append(f"{name}{suffix} = {value}")
+        if is_named:
+            expected.append(name)
+    head = "from django.db.models.functions import Now, Random"
+    write(shop, 2, ", ".join(additions), head=head)
+    update = "UPDATE shop_book SET " + ", ".join(assignments)
+    write(shop, 3, f'm.RunSQL("{update}")')
+    migrate(PRE)
+    insert()
+    output = migrate()
+    warning = read_warnings(output, CODE)
+    assert re.findall(r"shop.book.(\w+) has .* in 1 row ", warning) == expected
+    assert not find_diagnostics(output, "note", CODE)
+    for sql in find_queries(warning):
+        assert [row[1] for row in query(sql)] == ["late"]
+
+
+def read_items() -> list[dict[str, Any]]:
+    """Return the stored migrations of the open rollout."""
+    [(stored,)] = query("SELECT migrations FROM syzygy_rollout WHERE ended IS NULL")
+    return list(json.loads(stored))
+
+
+def write_items(items: list[dict[str, Any]]) -> None:
+    stored = json.dumps(items)
+    execute(f"UPDATE syzygy_rollout SET migrations = '{stored}' WHERE ended IS NULL")
+
+
+def test_rollout_without_the_key_and_with_a_forged_one(shop: Books) -> None:
+    pre_deploy(shop, f"{ADD_NULLABLE}, {FILL_ALL}")
+    extra, item = read_items()
+    # Earlier versions accept no other keys, and read only the last item.
+    keys = {"app", "name", "stage", "faked", "first_part", "operations"}
+    assert extra.keys() == item.keys() == keys
+    assert (item["name"], item["first_part"]) == (extra["name"], [])
+
+    write_items([{**extra, "first_part": ["0; DROP TABLE shop_book"]}, item])
+    with refused_with("malformed-journal"):
+        migrate()
+    write_items([item])
+    assert CODE not in migrate()
+
+
 def set_definition(**more: object) -> None:
     definition = json.dumps({"purpose": "new", "is_null": False, **more})
     execute(f"UPDATE syzygy_temporary_change SET definition = '{definition}'")
@@ -259,12 +424,15 @@ def test_rows_with_random_keys_cannot_be_told_apart(books: Books) -> None:
     books.add(CreateModel("Book", fields))
     migrate()
     execute(f"INSERT INTO shop_book VALUES ('{'1' * 32}', 'flagless')")
-    write_files(books, ADD, FILL)
+    add_code = ADD_NULLABLE.replace("slug", "code")
+    fill_code = FILL_ALL.replace("slug", "code")
+    write_files(books, f"{ADD}, {add_code}", f"{FILL}, {fill_code}")
     migrate(PRE)
     execute(f"INSERT INTO shop_book (id, title) VALUES ('{'0' * 32}', 'late')")
     output = migrate()
     assert find_missed(output) == ["flagless", "late"]
     assert "the data migration or the new release" in output
+    assert "IS NULL" not in output
 
 
 @pytest.mark.parametrize(
@@ -365,3 +533,19 @@ def test_slow_count_is_given_up(shop: Books) -> None:
     assert "because the table is large" in note
     [(_, title, _)] = query(note.partition("finds them: ")[2])
     assert title == "late"
+
+
+@only_postgresql
+def test_slow_search_among_the_older_rows_is_given_up(shop: Books) -> None:
+    pre_deploy(shop, ADD_NULLABLE, FILL)
+    shop.monkeypatch.setattr(violations, "COUNT_TIMEOUT", 0.5)
+    with as_role(shop):
+        execute(
+            "ALTER TABLE shop_book ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;"
+            "CREATE POLICY slow ON shop_book USING "
+            "(pg_sleep(CASE title WHEN 'late' THEN 0 ELSE 60 END) IS NOT NULL)"
+        )
+        output = migrate()
+    # On a busy machine, the count may be given up too.
+    assert f"[{CODE}]" in output
+    assert "IS NULL" in output
