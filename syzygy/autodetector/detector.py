@@ -351,7 +351,12 @@ def _sort_by_dependencies(
 def _get_choices(operation: Operation, verdict: Verdict) -> list[str]:
     """Return the text of each :class:`_Answer` for an unsafe operation, in order."""
     if tables := verdict.renamed_tables:
-        before = describe_failure(tables, Stage.PRE_DEPLOY)
+        kind = "model" if isinstance(operation, RenameModel) else "field"
+        # No file shows whether a migration is deployed.
+        before = (
+            f"{describe_failure(tables, Stage.PRE_DEPLOY)} If the {kind} isn't "
+            "deployed yet, neither release fails."
+        )
         after = describe_failure(tables, Stage.POST_DEPLOY)
     else:
         name = cast("AlterField", operation).name

@@ -395,6 +395,32 @@ def test_question_about_a_rename_says_which_release_fails(
     assert 'The new release fails on shop_product until "migrate"' in asked[2]
 
 
+def test_question_about_a_rename_excepts_a_field_that_is_not_deployed(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def choose(self: object, text: str, choices: list[str]) -> int:
+        assert "If the field isn't deployed yet, neither release fails." in choices[1]
+        return 2
+
+    deployed = changed(ProjectState(), SIZE)
+    make(project, deployed)
+    call_command("migrate", verbosity=0)
+    added = changed(deployed, {"Product.name": blank_char()})
+    make(project, added)
+    questioner = "django.db.migrations.questioner.InteractiveMigrationQuestioner"
+    monkeypatch.setattr(f"{questioner}._choice_input", choose)
+    monkeypatch.setattr("builtins.input", lambda *args: "y")
+    renamed = changed(added, TITLE)
+    make(project, renamed, interactive=True)
+
+    call_command("migrate", "--pre-deploy", verbosity=0)
+    for release in deployed, renamed:
+        release.apps.get_model("shop", "Product").objects.create()
+    call_command("migrate", verbosity=0)
+    products = renamed.apps.get_model("shop", "Product").objects
+    assert [product.title for product in products.all()] == ["", ""]
+
+
 def test_a_unique_field_with_a_function_needs_no_answer(
     develop: Callable[..., str],
 ) -> None:
