@@ -196,7 +196,11 @@ def _apply_rule(operation: Operation, context: Context) -> list[Verdict]:
 def _judge_both_stages(operation: Operation, verdicts: Iterable[Verdict]) -> Verdict:
     """Return the verdict on an operation that both lifts a restriction and adds one."""
     if _can_lift_temporarily(operation):
-        reason = "During the rollout, the database accepts the writes of both releases."
+        reason = next(
+            verdict.reason
+            for verdict in verdicts
+            if verdict.required_stage is Stage.POST_DEPLOY
+        )
         return post("allow-then-forbid", reason, traits=Trait.TOLERABLE)
     requirements = [verdict.reason for verdict in verdicts if verdict.required]
     reasons = " ".join(dict.fromkeys(requirements))  # Without duplicates.
