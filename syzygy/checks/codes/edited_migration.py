@@ -34,6 +34,8 @@ FINDING_CODE = "edited-migration"
 # difference.
 EXCERPT_LENGTH = 90
 EXCERPT_CONTEXT = 40
+# How many lines of differences a finding has. Git shows all of them.
+MAX_LINES = 6
 
 
 def find_edited_migrations(
@@ -82,6 +84,8 @@ def _report_edits(
     differences = list(_describe_differences(old_outline, new_outline))
     if not differences:
         return []
+    if len(differences) > MAX_LINES:
+        differences[MAX_LINES:] = ["..."]
     finding = Finding(
         reasons=Paragraph("Its operations were edited:", code="\n".join(differences)),
         advice="Restore the migration, and make the change in a new one.",
@@ -193,7 +197,12 @@ class _Normalizer(ast.NodeTransformer):
 
     def visit_Call(self, node: ast.Call) -> ast.AST:
         node.keywords.sort(key=lambda keyword: keyword.arg or "")
-        return self.generic_visit(node)
+        self.generic_visit(node)
+        match node:
+            # Linters turn the Decimal("0") that Django writes into Decimal(0).
+            case ast.Call(ast.Name("Decimal"), [ast.Constant(int(number))]):
+                node.args = [ast.Constant(str(number))]
+        return node
 
     def visit_Attribute(self, node: ast.Attribute) -> ast.AST:
         # Shorten both models.CASCADE and django.db.models.CASCADE to CASCADE.

@@ -112,6 +112,8 @@ def write_bodies(project: Project, *bodies: str) -> None:
         more = POSTGRES if "AddIndexConcurrently" in body or "Exclusion" in body else ""
         if "ArrayField" in body:
             more += ARRAY
+        if "Decimal(" in body:
+            more += "from decimal import Decimal\n"
         if "uuid." in body:
             more += "import uuid\n"
         text = textwrap.indent(textwrap.dedent(body), "    ")
@@ -296,6 +298,24 @@ def test_edited_operation_is_quoted(
     report = check_edit(shop, old, new)
     assert "0002_deployed" in read_warnings(report, "edited-migration")
     assert re.search(diff, report), report
+
+
+def test_many_edits_are_reported_briefly(shop: Project) -> None:
+    def write_defaults(argument: str) -> None:
+        field = f"models.DecimalField(null=True, default=Decimal({argument}))"
+        operations = [
+            f'migrations.AddField("brand", "f{n}", {field})' for n in range(50)
+        ]
+        write_bodies(shop, f"operations = [{', '.join(operations)}]")
+
+    write_defaults("'0'")
+    commit()
+    write_defaults("0")
+    assert not codes("--since", "HEAD")
+    write_defaults("1")
+    warning = read_warnings(run_review("--since", "HEAD"), "edited-migration")
+    assert "Decimal('1')" in warning
+    assert warning.count("\n") < 12
 
 
 def test_git_gets_its_configuration_from_the_environment(
