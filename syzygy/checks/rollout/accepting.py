@@ -291,9 +291,16 @@ def diagnose_offers(
 ) -> Iterator[Diagnostic]:
     """Yield a note for each offer. Leave out acceptances that add nothing."""
     yield from stage_offers
+    if all(map(_only_ignores_copy, acceptances)):
+        return  # The finding offers that comment, and says when it is harmless.
     offered = {offer.location for offer in stage_offers}
     if any(each.codes or each.migration not in offered for each in acceptances):
         yield _offer_acceptances(acceptances)
+
+
+def _only_ignores_copy(acceptance: Acceptance) -> bool:
+    is_declared = acceptance.needs_stage or acceptance.needs_override
+    return acceptance.codes == [COPY_THEN_DROP] and not is_declared
 
 
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:

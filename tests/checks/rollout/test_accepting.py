@@ -48,10 +48,9 @@ def shop(books: Books) -> Books:
         [f"{ADD}, {COPY}, {DROP}"],
         [REQUIRE, RENAME_REQUIRED],
         [REQUIRE, ALLOW_NULL],
-        [f"{ADD}, {COPY}", DROP],
         [ADD_AND_DROP],
     ],
-    ids=["rename", "mixed", "copy", "dependencies", "lifted", "undeclared", "sql"],
+    ids=["rename", "mixed", "copy", "dependencies", "lifted", "sql"],
 )
 def test_one_message_has_all_that_accepts_the_break(
     shop: Books, migrations: list[str]
@@ -89,6 +88,20 @@ def test_override_accepts_the_break_only_if_it_names_the_migration(
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": stage}
     assert "0 errors" in check_migrations()
     assert warning in migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_comment_for_a_copy_is_offered_once(shop: Books) -> None:
+    write(shop, 2, f"{ADD}, {COPY}")
+    write(shop, 3, DROP)
+    pattern = r"# syzygy: ignore\[copy-then-drop.*"
+    [comment] = re.findall(pattern, refusal())
+    assert re.findall(pattern, check_migrations()) == [comment]
+    write(shop, 3, f"\n{comment}\n{DROP}\n")
+    check()
+    assert "0 errors" in check_migrations()
+    migrate("--pre-deploy")
     migrate()
     shop.assert_same_as_django()
 

@@ -153,7 +153,12 @@ def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
     old = PageWriter(ledger, "Book", "pages")
     write_with_offer(shop, offer.files)
     errors = check_migrations()
-    printed_price, edits = read_offer(errors)
+    if offer.price == WRITES_LOST:
+        # The finding itself has the comment for its operation, and nothing repeats it.
+        [comment] = re.findall(r"# syzygy: ignore\[copy-then-drop.*", errors)
+        printed_price, edits = errors, {3: comment}
+    else:
+        printed_price, edits = read_offer(errors)
     assert find_diagnostics(errors, "error", offer.code)
     write_with_offer(shop, offer.files, edits)
     assert "0 errors" in check_migrations()
