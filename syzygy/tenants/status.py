@@ -11,7 +11,7 @@ _DESCRIPTIONS = {
     SchemaState.EXPANDING: (
         'where "migrate --pre-deploy" has begun, and has not succeeded yet'
     ),
-    SchemaState.EXPANDED: 'pre-deployed, waiting for "migrate"',
+    SchemaState.EXPANDED: 'pre-deployed, waiting for "migrate" to succeed',
     SchemaState.APPLYING: 'where "migrate" has begun, and has not succeeded yet',
     SchemaState.UNDOING: "being undone",
     SchemaState.RELAXED: "with temporary changes left over",

@@ -245,3 +245,12 @@ def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> 
     output = migrate("press")
     assert "Still relaxed" in output
     assert "migrate shop" not in output
+
+
+def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
+    books.deploy("'a'")
+    write(books, 2, FAILS_FORWARDS, "stage = Stage.POST_DEPLOY")
+    migrate(PRE)
+    with pytest.raises(CommandError):
+        migrate()
+    assert 'waiting for "migrate" to succeed.' in migrate("--status")
