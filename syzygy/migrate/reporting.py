@@ -242,7 +242,9 @@ class Reporter:
         self, step: Step, migration: Migration, error: DatabaseError
     ) -> Iterator[str]:
         code = errors.get_code(error)
-        if step.migration_run and code in errors.ALREADY_DONE:
+        if withdrawn := self._find_withdrawn(migration, error):
+            yield _advise_on_withdrawn(migration, withdrawn)
+        elif step.migration_run and code in errors.ALREADY_DONE:
             yield self._advise_on_existing_change(step.migration_run)
         if step.migration_run and not migration.atomic:
             yield from self._advise_on_invalid_indexes(step.migration_run)
@@ -253,6 +255,20 @@ class Reporter:
             yield from self._name_violating_rows(migration)
             if not self.planner.schedule.is_backward:
                 yield from self._advise_on_backfills(migration)
+
+    def _find_withdrawn(
+        self, migration: Migration, error: DatabaseError
+    ) -> set[MigrationKey]:
+        """Return the migrations of withdrawn releases that may have taken a name."""
+        unknown = self.loader.get_unknown(migration.app_label)
+        if not unknown or not errors.is_duplicate_name(error):
+            return set()
+        journal = self.planner.journal
+        try:
+            owners = {entry.owner for entry in journal.get_entries()}
+            return unknown & (owners | journal.get_open_migrations())
+        except Error:  # An enclosing transaction may be broken.
+            return set()
 
     def _advise_on_invalid_indexes(self, run: MigrationRun) -> Iterator[str]:
         try:
@@ -339,6 +355,16 @@ class _StatementLog:
 
     def as_text(self) -> str:
         return "".join(f"\n{statement};" for statement in self.statements)
+
+
+def _advise_on_withdrawn(migration: Migration, withdrawn: set[MigrationKey]) -> str:
+    names = output.format_names(map(output.format_migration, sorted(withdrawn)))
+    return (
+        f"Another release has applied {names}, which may have taken this name. If that "
+        f"release was withdrawn, restore its migration files, delete {migration}, and "
+        'run makemigrations. To revert its migrations instead, see "Withdrawing a '
+        'release" in the documentation.'
+    )
 
 
 def _find_required_fields(migration: Migration) -> Iterator[FieldOrModel]:

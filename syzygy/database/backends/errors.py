@@ -65,6 +65,8 @@ LOCK_NOT_GRANTED = {"55P03", 1205, 3572, *DEADLOCK}
 # MySQL's errors for a statement that runs a second time: the object that it creates
 # already exists, or the object that it drops no longer exists.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
+# A table or a column already exists. PostgreSQL has the same code for an index.
+_DUPLICATE_NAME = {"42P07", "42701", 1050, 1060}
 # The user is missing a privilege on a table, a column, a database or the server.
 ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
@@ -109,6 +111,14 @@ def is_late_isolation_level(error: Error) -> bool:
     """Return whether PostgreSQL has refused a new isolation level after a query."""
     # Other statements have the same code. No translation changes the keywords.
     return get_code(error) in ACTIVE_TRANSACTION and "ISOLATION LEVEL" in str(error)
+
+
+def is_duplicate_name(error: Error) -> bool:
+    """Return whether a statement has failed because its table or column exists."""
+    if code := get_code(error):
+        return code in _DUPLICATE_NAME
+    # SQLite has no code for that.
+    return "already exists" in str(error) or "duplicate column name" in str(error)
 
 
 def is_caused_by_rows(error: Error) -> bool:

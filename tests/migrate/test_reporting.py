@@ -1,0 +1,39 @@
+"""The error of a step names a cause that the journal knows."""
+
+import pytest
+from django.core.management import CommandError
+
+from tests.support.books import Books, migrate, roll_out
+from tests.support.sources import remove, write
+
+ADD = 'm.AddField("book", "stars", models.IntegerField(default=1))'
+ADD_AGAIN = 'm.AddField("book", "stars", models.IntegerField(null=True))'
+ALTER = 'm.AlterField("book", "stars", models.IntegerField(null=True))'
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_second_attempt_at_a_field_names_the_withdrawn_migration(
+    books: Books, is_undone: bool
+) -> None:
+    books.deploy("'a'")
+    write(books, 2, ADD)
+    migrate("--pre-deploy")
+    remove(books, 2)
+    if is_undone:
+        migrate("--undo")
+    write(books, 2, ADD_AGAIN)
+    again = books.project.path("shop", "0002_again")
+    books.project.path("shop", "0002_step").rename(again)
+    with pytest.raises(CommandError) as error:
+        migrate("--pre-deploy")
+    message = str(error.value)
+    assert "Another release has applied shop.0002_step" in message
+    assert "restore its migration files, delete shop.0002_again, and run" in message
+    assert "--fake" not in message
+
+    write(books, 2, ADD)
+    again.unlink()
+    write(books, 3, ALTER)
+    roll_out()
+    books.assert_same_as_django()
+    assert "Next: Nothing." in migrate("--status")
