@@ -24,10 +24,10 @@ from django.db.models import (
 )
 
 from syzygy import Stage
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books, applied, column, execute, migrate, roll_out
 from tests.support.changes import changed
 from tests.support.diagnostics import find_diagnostics, read_warnings, refused_with
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import check, check_migrations, refusal, remove, write
 
 ADD = "m.AddField('book', 'new', models.IntegerField(null=True))"
 REMOVE = "m.RemoveField('book', 'n')"
@@ -369,6 +369,30 @@ def test_squash_runs_if_its_post_deploy_operations_are_gone(books: Books) -> Non
     squash("0002", "0004")
     migrate("--pre-deploy")
     assert column("new") == [None]
+
+
+def test_deployed_migrations_are_squashed_as_the_manual_says(
+    books: Books, settings: Any
+) -> None:
+    write(books, 2, ADD)
+    write(books, 3, UPDATE, POST)
+    write(books, 4, REMOVE)
+    migrate()
+    squash("0002", "0004")
+    check()
+    assert "0 errors, 0 warnings" in check_migrations()
+    roll_out()
+
+    remove(books, 2, 3, 4)
+    path = books.project.path("shop", "0002_squashed")
+    path.write_text(re.sub(r"(?s)replaces = \[.*?\]", "", path.read_text()))
+    books.project.forget("shop", "0002_squashed")
+    with pytest.raises(SystemCheckError, match="E001"):
+        check()
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_squashed"}
+    check()
+    roll_out()
+    books.assert_same_as_django()
 
 
 def test_squashed_history_runs_in_a_new_database(books: Books) -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import call_command
+from django.core.management import BaseCommand, call_command
 from django.core.management.base import SystemCheckError
 from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
@@ -550,3 +550,14 @@ def test_other_distribution_of_the_same_folder_is_reported(
     (folder / "METADATA").write_text("Name: django-syzygy\nVersion: 1.2.3\n")
     monkeypatch.syspath_prepend(folder.parent)
     assert "(syzygy.W015) django-syzygy 1.2.3 is installed too" in check_project()
+
+
+def test_skip_checks_keeps_a_command_from_loading_migrations(shop: Project) -> None:
+    class Job(BaseCommand):
+        def handle(self, **options: Any) -> None:
+            pass
+
+    shop.write("shop", "0003_broken", "raise ImportError('It was loaded.')")
+    Job().run_from_argv(["manage.py", "job", "--skip-checks", "--traceback"])
+    with pytest.raises(SystemCheckError, match="It was loaded"):
+        Job().run_from_argv(["manage.py", "job", "--traceback"])
