@@ -51,14 +51,17 @@ CHECK_CODES = {
     "staged-rename": "A rename breaks one of the releases.",
     "stale-save": "save() may overwrite what clients have written.",
     "third-party": "A migration of a third-party app may break a release.",
-    "undeclared-stage": "A migration without a stage may leave wrong rows.",
+    "undeclared-stage": "A migration without a stage may run at the wrong time.",
     "unsafe": "An operation breaks a release in either stage.",
     "wrong-stage": "An operation runs in a stage that may break a release.",
 }
-CODES = RULE_CODES | CHECK_CODES
-_HEADLINES = CODES | {"rehearsal": "A query or a command would fail in the deployment."}
+CODES = {
+    **RULE_CODES,
+    **CHECK_CODES,
+    "rehearsal": "A query or a command would fail in the deployment.",
+}
 
 
 def get_headline(code: str) -> str:
     """Return the headline of a code, which may be that of a project's own rule."""
-    return _HEADLINES.get(code, _HEADLINES["unsafe"])
+    return CODES.get(code, CODES["unsafe"])

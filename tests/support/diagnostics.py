@@ -32,7 +32,7 @@ def find_diagnostics(output: str, level: str = "", code: str = "") -> list[str]:
 
     An unknown level or code is an error, because no output would ever have it.
     """
-    assert code in {"", "rehearsal", *CODES}, code
+    assert code in {"", *CODES}, code
     pattern = _DIAGNOSTIC.format(levels=Level(level) if level else "|".join(Level))
     found = []
     for match in re.finditer(pattern, output, re.MULTILINE):

@@ -13,6 +13,8 @@ from django.db.migrations import Migration
 from syzygy import conf
 from syzygy.analysis.naming import name_operation
 from syzygy.checks.base.findings import Finding
+from syzygy.diagnostics import Prose
+from syzygy.diagnostics.codes import CODES
 
 _IGNORE_COMMENT = re.compile(r"#\s*syzygy:\s*ignore\[([^\]]*)\]")
 
@@ -48,12 +50,25 @@ def add_locations(
         if not may_ignore or finding.code not in ignored_codes:
             yield replace(
                 finding,
+                advice=_with_unknown_codes(finding, ignored_codes),
                 operation=name,
                 migration=str(migration),
                 position=position,
                 path=get_path(migration.__module__),
                 line=line,
             )
+
+
+def _with_unknown_codes(finding: Finding, ignored_codes: set[str]) -> Prose:
+    """Return a finding's advice, with a note for each code that may be a typo."""
+    advice = finding.advice
+    for code in sorted(ignored_codes.difference(CODES, [finding.code])):
+        advice = (
+            advice,
+            f"The ignored code \"{code}\" isn't one of Syzygy's. This finding has the "
+            f"code {finding.code}.",
+        )
+    return advice
 
 
 def is_ignored(code: str, migration: Migration, position: int) -> bool:

@@ -53,6 +53,16 @@ _CHOOSE_BY_PURPOSE = (
     ),
     IMPORT_STAGE,
 )
+_CHOOSE_FOR_SCHEMA = (
+    Paragraph(
+        "Does the old release still work after this change?",
+        items=(
+            "Yes. Add to the migration's class: stage = Stage.PRE_DEPLOY",
+            "No. Add to the migration's class: stage = Stage.POST_DEPLOY",
+        ),
+    ),
+    IMPORT_STAGE,
+)
 CONSEQUENCES = {
     Stage.PRE_DEPLOY: (
         "It runs before the rollout, so it misses the rows that the old release writes "
@@ -94,7 +104,11 @@ def _check_own_stage(subject: LintedOperation) -> Iterator[Finding]:
         return
     if _is_reported_later(subject):
         return
-    yield Finding(CONSEQUENCES[subject.stage], _CHOOSE_BY_PURPOSE)
+    if any(info.is_about_rows for info in judged.flattened):
+        yield Finding(CONSEQUENCES[subject.stage], _CHOOSE_BY_PURPOSE)
+    else:
+        reason = "Syzygy can't tell which stage this change of the schema needs."
+        yield Finding(reason, _CHOOSE_FOR_SCHEMA)
 
 
 def _is_reported_later(subject: LintedOperation) -> bool:

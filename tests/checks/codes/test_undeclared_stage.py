@@ -193,3 +193,34 @@ def test_clean_up_with_pending_triggers_gets_its_own_file(shop: Books) -> None:
     write(shop, 4, constraint)
     migrate()
     assert column("title") == ["a", "c"]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE INDEX by_pages ON shop_book (pages)",
+        pytest.param(
+            "ALTER TABLE shop_book ALTER pages SET DEFAULT 0", marks=only_postgresql
+        ),
+    ],
+)
+def test_change_of_the_schema_is_not_said_to_miss_rows(shop: Books, sql: str) -> None:
+    operation = f'm.RunSQL("{sql}", "")'
+    write(shop, 2, operation)
+    warning = read_warnings(check_migrations(), "undeclared-stage")
+    assert "rows" not in warning
+    [declaration] = re.findall(r"Yes\. .*: (.*)", warning)
+    write(shop, 2, operation, declaration)
+    assert "0 errors, 0 warnings" in check_migrations()
+    migrate("--pre-deploy")
+    migrate()
+    shop.assert_same_as_django()
+
+
+def test_unknown_code_in_a_comment_is_named(shop: Books) -> None:
+    write(shop, 2, RUN, "# syzygy: ignore[undeclared_stage]", define("pass"))
+    warning = read_warnings(check_migrations(), "undeclared-stage")
+    assert "code \"undeclared_stage\" isn't one of Syzygy's" in warning
+    [code] = re.findall(r"This finding has the code (.*)\.", warning)
+    write(shop, 2, RUN, f"# syzygy: ignore[{code}]", define("pass"))
+    assert "0 errors, 0 warnings" in check_migrations()
