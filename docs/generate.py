@@ -46,6 +46,10 @@ GENERATED = re.compile(
     r"^(?P<end>\.\. End of the generated text\.)$",
     re.MULTILINE | re.DOTALL,
 )
+# A paragraph that introduces a migration of an example, and the indented code after it.
+EXAMPLE = re.compile(
+    r"^(?:Bad|Good|and in the next)\b(?:.+\n)*?.*::\n(?:    .*\n|\n)+", re.MULTILINE
+)
 INDENT = "   "
 # The commands of Django that Syzygy overrides, in the order of the page.
 DJANGO_COMMANDS = ["migrate", "makemigrations", "optimizemigration"]
@@ -99,8 +103,7 @@ def describe_codes(explanations: dict[str, str]) -> Iterator[str]:
     """Yield a section for each code, without its bad and good examples."""
     for code, explanation in sorted(explanations.items()):
         yield format_heading(code, "~")
-        text, _, _ = explanation.partition("\n\nBad")
-        yield text.strip()
+        yield EXAMPLE.sub("", f"{explanation}\n").strip()
 
 
 def describe_system_checks() -> Iterator[str]:

@@ -1,5 +1,7 @@
 """A ``Backfill`` is in an atomic migration, so ``migrate`` would fail on it.
 
+Add ``atomic = False`` to the class of the migration.
+
 Bad::
 
     operations = [Backfill("product", "sku", value=models.F("id"))]

@@ -1,14 +1,10 @@
 """A rollout replaces a constraint, and for a time the table has neither of the two.
 
-Rows that both releases forbid can then get in, and ``migrate`` fails on them. A
-removal and an addition count as a replacement if they share a field or the name.
-Declare the stage in which one migration exchanges the two constraints, or ignore
-the finding to accept the gap. For a check constraint and in a third-party app, the
-finding is only a warning.
+Rows that both releases forbid can then get in, and ``migrate`` fails on them.
 
-This code also warns if only other operations postpone a unique constraint on a new
-field. The new release can then store duplicates. Move the constraint to a migration
-of its own, directly after the migration that adds the field.
+Add the new constraint and remove the old constraint in one migration, and declare
+its stage. With ``Stage.POST_DEPLOY``, the old constraint holds during the rollout,
+so the new release may get an ``IntegrityError``.
 
 Bad, if the old constraint covers ``name`` and ``sku``::
 
@@ -27,6 +23,16 @@ Good::
         migrations.AddConstraint("product", new),
         migrations.RemoveConstraint("product", "old"),
     ]
+
+With ``Stage.PRE_DEPLOY``, the new constraint holds during the rollout, so the old
+release may get that error instead. To accept the gap, ignore the finding.
+
+A removal and an addition count as a replacement if they share a field or the name.
+For a check constraint and in a third-party app, the finding is only a warning.
+
+This code also warns if a unique constraint on a new field is postponed together with
+other operations. The new release can store duplicates until then. Move the constraint
+to a migration of its own, directly after the migration that adds the field.
 """
 
 from collections.abc import Iterable, Iterator

@@ -1,23 +1,13 @@
-"""A data migration mentions a field or a model that the same rollout drops.
+"""A data migration may copy a field or a model that the same rollout drops.
 
-A copy before the rollout misses what the old release writes later. A copy after it
-overwrites what the new release has written. Use one of the moves in
-``check_migrations --explain recipes``. If no value can get lost, ignore the finding
-at either operation.
+Writes can then get lost in either stage. A copy before the rollout misses what the
+old release writes later. A copy after the rollout overwrites what the new release
+has written.
 
-A third-party app is refused in the same way if the drop would run after the
-rollout. The message then prints the settings that you can choose from.
-
-The check reads the text of the SQL, or of the function and its helpers. A data
-migration that Syzygy can't read counts as using all that its app drops, and the
-models that it mentions. That is the case if it has no source file, imports the
-project's code inside a function, computes SQL, selects whole rows, calls a procedure,
-or has a ``DO`` block with more than SQL statements. If it only computes the names of
-fields, it counts as using the models that it mentions, and those of its app that are
-directly related.
-
-The check can't trace every copy. So if it finds none in a rollout that has both a
-data migration and a drop, a note names both. The same comment removes that note.
+Move the values with ``ConvertFields``, or with another recipe from
+``check_migrations --explain recipes``. If nothing is copied, or if no client changes
+the values during the rollout, add ``# syzygy: ignore[copy-then-drop]`` above the
+data migration's operation or above the drop.
 
 Bad::
 
@@ -31,7 +21,7 @@ and in the next migration::
 
     operations = [migrations.RemoveField("product", "sku")]
 
-Good::
+Good, because the database keeps both columns in sync during the rollout::
 
     operations = [
         migrations.AddField("product", "code", models.IntegerField(null=True)),
@@ -40,6 +30,20 @@ Good::
         ),
         migrations.RemoveField("product", "sku"),
     ]
+
+A third-party app is refused in the same way if the drop would run after the
+rollout. The message then prints the settings that you can choose from.
+
+The check looks for the dropped names in the SQL, or in the function and its helpers.
+It can miss a copy, so if it finds none in a rollout that has both a data migration
+and a drop, it prints a note. The same comment removes that note.
+
+If Syzygy can't read a data migration, it assumes that the migration copies whatever
+is dropped from its app, or from a model that it mentions. Syzygy can't read code
+that has no source file, imports the project's code inside a function, computes SQL,
+selects whole rows, calls a procedure, or has a ``DO`` block with more than SQL
+statements. If the code only computes the names of fields, Syzygy suspects only the
+models that it mentions, and their directly related models in its app.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,12 +1,10 @@
 """A new field gets a ``db_default``, which hides rows from its ``Backfill``.
 
-The new release relies on the default, so the column has it during the rollout. The
-rows that the old release inserts then get the default instead of NULL, and the
-backfill skips them. Add the ``db_default`` in a later rollout, after a
-``RequiredStop``.
+The column has that default during the rollout, because the new release relies on it.
+The rows that the old release inserts then get the default instead of NULL, and the
+backfill skips them.
 
-The same happens to a ``RunPython`` or a ``RunSQL`` that fills the NULLs, but the
-check doesn't find these.
+Add the ``db_default`` in a later rollout, after a ``RequiredStop``.
 
 Bad::
 
@@ -25,7 +23,7 @@ and in the next migration::
         migrations.AlterField("product", "size", models.IntegerField(db_default=0)),
     ]
 
-Good::
+Good, with the same three files, but without the ``db_default``::
 
     operations = [
         migrations.AddField("product", "size", models.IntegerField(null=True)),
@@ -39,6 +37,9 @@ and in the next migration::
 and in the next migration::
 
     operations = [migrations.AlterField("product", "size", models.IntegerField())]
+
+The same happens to a ``RunPython`` or a ``RunSQL`` that fills the NULLs, but the
+check doesn't find these.
 """
 
 from collections.abc import Iterator

@@ -1,8 +1,9 @@
 """A nullable field becomes required and unique, and its NULLs get the same default.
 
-Django evaluates the default once, even if it is a callable such as ``uuid4``. The
-migration then fails as soon as two rows are NULL. Give each row its own value
-first.
+Django evaluates the default once, even if it is a callable such as ``uuid4``. So the
+migration fails if two rows are NULL.
+
+First give each row its own value, with a ``Backfill``.
 
 Bad::
 

@@ -1,17 +1,26 @@
-"""An existing migration has other operations, or was renamed or deleted.
+"""The operations of an existing migration were edited, or its file is gone.
 
 A database that has already applied the migration never gets the edit, so it differs
-from a new database. Restore the migration, and make the change in a new one.
+from a new database.
 
-The check runs with ``--since``. It compares the operations, and the functions and
-constants in the same file that they use. Imports, comments, formatting,
-``dependencies`` and ``stage`` may change. You can delete the migrations that a
-squashed migration replaces.
+Restore the file, and make the change in a new migration.
 
-For example, a database keeps its short column after this edit::
+Bad, because existing databases keep the short column after this edit::
 
-    -    field=models.CharField(max_length=100),
-    +    field=models.CharField(max_length=200),
+    -    ("name", models.CharField(max_length=100)),
+    +    ("name", models.CharField(max_length=200)),
+
+Good, in a new migration::
+
+    name = models.CharField(max_length=200)
+    operations = [migrations.AlterField("product", "name", name)]
+
+Only ``check_migrations --since`` runs this check. It compares the operations, and the
+functions and constants of the same file that they use. A renamed file counts as
+deleted.
+
+You may change imports, comments, formatting, ``dependencies`` and ``stage``. You may
+also delete the migrations that a squashed migration replaces.
 """
 
 import ast

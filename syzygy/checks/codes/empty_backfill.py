@@ -1,12 +1,10 @@
 """A ``Backfill`` can select no row, so ``migrate`` refuses it.
 
-Without ``where``, it fills only NULLs, which a NOT NULL field doesn't have. Nor
-does a new field with a default, ``auto_now`` or ``auto_now_add``: see
-``check_migrations --explain recipes``. A field is new if the same rollout or the
-previous file adds it. The field also needs a column, and the model can't be a proxy
-or unmanaged.
+By default, a ``Backfill`` fills only NULLs, and this field has none.
 
-Bad, because ``stock`` is required::
+Choose the rows with ``where``, or add the field with ``null=True`` and no default.
+
+Bad, because ``stock`` is NOT NULL::
 
     atomic = False
     operations = [Backfill("product", "stock", 0)]
@@ -15,6 +13,14 @@ Good::
 
     atomic = False
     operations = [Backfill("product", "stock", 0, where=models.Q(stock__lt=0))]
+
+A field has no NULLs if it is NOT NULL. A new field also has none if it has a default,
+``auto_now`` or ``auto_now_add``. A field is new if the same rollout or the previous
+migration adds it. ``check_migrations --explain initialize`` shows how to add and fill
+a field.
+
+This is also the code if the field is generated or has no column, or if the model is a
+proxy or unmanaged.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,11 @@
 """The migration can't be reverted, so the release can't be rolled back.
 
+Give the ``RunPython`` or ``RunSQL`` a reverse. If there is nothing to revert, use
+``RunPython.noop`` or ``RunSQL.noop``.
+
 Bad::
 
+    stage = Stage.POST_DEPLOY
     operations = [migrations.RunSQL("DELETE FROM shop_product WHERE stock < 0")]
 
 Good::
@@ -9,7 +13,8 @@ Good::
     stage = Stage.POST_DEPLOY
     operations = [
         migrations.RunSQL(
-            "DELETE FROM shop_product WHERE stock < 0", reverse_sql=""
+            "DELETE FROM shop_product WHERE stock < 0",
+            reverse_sql=migrations.RunSQL.noop,
         ),
     ]
 """

@@ -1,23 +1,12 @@
 """The table is locked while the database scans or rewrites all its rows.
 
-MySQL and MariaDB copy a table for most new types, for a check constraint, and for a
-foreign key that has rows to check. MySQL also does so for some new columns.
-PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
-a volatile default, and a new collation of an indexed column. For its other slow
-work ``migrate`` has online DDL, unless the migration contains ``RunPython`` or
-``RunSQL``, has ``atomic = False``, renames something, creates an extension or the
-target of a new foreign key, or changes a column in another way before it changes
-the column's type. A ``RunPython`` also holds the locks of earlier operations in its
-transaction, which can take long even if the table is small.
+This is only a warning here, but ``migrate`` refuses the lock if the table is larger
+than ``MIGRATION_LONG_LOCK_LIMIT``.
 
-The finding names the cause and its remedy. If the lock depends on something that
-only the server knows, such as its version or a character set, the finding says so.
-
-This finding is only a warning, but ``migrate`` refuses the lock if the table is
-larger than ``MIGRATION_LONG_LOCK_LIMIT``. To accept the lock, run
+Follow the advice of the finding, which depends on the cause. To accept the lock, run
 ``migrate --allow-long-locks``, or set ``allow_long_locks = True`` in the migration.
 
-Bad::
+Bad on MySQL and MariaDB, and because of ``atomic = False`` also on PostgreSQL::
 
     atomic = False
     operations = [
@@ -34,7 +23,26 @@ Good on all servers, because a conversion fills a new column in batches::
         migrations.RemoveField("product", "stock"),
     ]
 
-On PostgreSQL, it is enough to remove ``atomic = False`` from the bad example.
+MySQL and MariaDB copy a table for most new types, for a check constraint, and for a
+foreign key that has rows to check. MySQL also does so for some new columns.
+
+PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
+a volatile default, and a new collation of an indexed column. Syzygy does its other
+slow work without a long lock, unless the migration:
+
+- has ``atomic = False``, a ``RunPython`` or a ``RunSQL``;
+
+- renames something;
+
+- creates an extension, or the target of a new foreign key;
+
+- changes a column in another way before it changes the column's type.
+
+In an atomic migration on PostgreSQL, the locks of earlier operations are held while a
+``RunPython`` runs. That can take long even if the table is small.
+
+If the lock depends on something that only the server knows, such as its version or a
+character set, the finding says so.
 """
 
 from collections import defaultdict

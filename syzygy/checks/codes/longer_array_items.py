@@ -1,19 +1,23 @@
 """The items of an ``ArrayField`` get longer, and the old release truncates them.
 
-When it saves a row, Django casts the array to the old type, such as
-``varchar(10)[]``. That also rounds decimals. Write longer items only from the next
-release on. Nothing enforces that order, unless you add a ``RequiredStop``.
+When the old release saves a row, Django casts the array to the old type, such as
+``varchar(10)[]``. That also rounds decimals.
 
-Bad::
+Deploy the migration with code that still writes short items, and ignore the finding.
+Write longer items only in a later release.
+
+Bad, if the new release writes longer tags::
 
     tags = ArrayField(models.CharField(max_length=50))
     operations = [migrations.AlterField("product", "tags", tags)]
 
 Good::
 
-    # syzygy: ignore[longer-array-items] Only the next release writes them.
+    # syzygy: ignore[longer-array-items] Only a later release writes them.
     tags = ArrayField(models.CharField(max_length=50))
     operations = [migrations.AlterField("product", "tags", tags)]
+
+Nothing enforces the order of the two releases, unless you add a ``RequiredStop``.
 """
 
 from collections.abc import Iterator

@@ -1,18 +1,38 @@
-"""The ``backwards`` expressions of a conversion don't restore the existing values.
+"""A ``ConvertFields`` would lose some of the existing values.
 
-So some information is lost when the old fields are dropped, such as the time of a
-datetime, the zeros of "007", or the difference between NULL and a default. Correct
-the expressions or the rows. If the loss is intended, put the ignore comment above
-``ConvertFields``.
+Converting a value forwards and then backwards doesn't give the same value. So
+something is lost when the old field is dropped, such as the time of a datetime, the
+zeros of "007", or the difference between NULL and a default.
+
+Correct the expressions or the rows. If the loss is intended, add
+``# syzygy: ignore[lossy-conversion]`` above the ``ConvertFields``.
+
+Bad, because a stock of 25 comes back as 20 or 30::
+
+    operations = [
+        migrations.AddField("product", "tens", models.IntegerField(default=0)),
+        ConvertFields(
+            "product",
+            forwards={"tens": models.F("stock") / 10},
+            backwards={"stock": models.F("tens") * 10},
+        ),
+        migrations.RemoveField("product", "stock"),
+    ]
+
+Good, because each stock comes back as it was::
+
+    operations = [
+        migrations.AddField("product", "tenths", models.IntegerField(default=0)),
+        ConvertFields(
+            "product",
+            forwards={"tenths": models.F("stock") * 10},
+            backwards={"stock": models.F("tenths") / 10},
+        ),
+        migrations.RemoveField("product", "stock"),
+    ]
 
 ``migrate --pre-deploy`` finds this error in the real rows, and ``rehearse`` in
 generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
-
-For example, a stock of 25 comes back as 20 here::
-
-    ConvertFields(
-        "product", {"tens": F("stock") / 10}, {"stock": F("tens") * 10}
-    )
 """
 
 from collections.abc import Iterator

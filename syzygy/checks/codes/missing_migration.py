@@ -1,18 +1,25 @@
 """A model has changes that aren't in any migration.
 
-The new release would use tables or columns that don't match the database. Run
-``makemigrations``, and commit the result. ``rehearse`` reports this error as well.
+The new release would use tables or columns that don't match the database.
 
-Unlike ``makemigrations --check``, it skips the changes that are known not to reach
-the database, such as a help text or choices, as well as third-party apps and apps
-without a ``models`` module. To ignore it for one model, put the comment in the
-model's class.
+Run ``makemigrations``, and commit the result.
 
-For example, each query for products fails after this change, without its
-migration::
+Bad without a migration, because each query for products fails::
 
     class Product(models.Model):
         size = models.IntegerField(null=True)  # New.
+
+Good, as ``makemigrations`` writes it::
+
+    operations = [
+        migrations.AddField("product", "size", models.IntegerField(null=True)),
+    ]
+
+Unlike ``makemigrations --check``, this check skips the changes that are known not to
+reach the database, such as a help text or choices. It also skips third-party apps,
+and apps without a ``models`` module. ``rehearse`` reports the error as well.
+
+To ignore the error for one model, put the ignore comment in the model's class.
 """
 
 import inspect

@@ -1,8 +1,11 @@
 """The old release can't delete a row that a new foreign key refers to.
 
-It doesn't know the key, so it can't apply ``on_delete``, and gets an
-``IntegrityError``. No data is lost, so ``check_migrations`` doesn't count this as a
-warning, and prints one note. See "Add a foreign key" in ``docs/changes.rst``.
+The old release doesn't know the key, so it can't apply ``on_delete``, and gets an
+``IntegrityError``.
+
+If such deletions are rare, do nothing. Otherwise add the field with
+``db_constraint=False``, and add the constraint after the rollout. "Add a foreign key"
+in ``docs/changes.rst`` has the steps.
 
 Bad, if brands are often deleted::
 
@@ -15,6 +18,9 @@ Good, if post-deploy migrations clean up the orphans and add the constraint::
         "shop.Brand", models.SET_NULL, null=True, db_constraint=False
     )
     operations = [migrations.AddField("product", "brand", key)]
+
+No data is lost, so ``check_migrations`` prints a note, and doesn't count it as a
+warning.
 """
 
 from collections.abc import Iterator

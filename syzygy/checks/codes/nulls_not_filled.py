@@ -1,6 +1,7 @@
 """A new field becomes NOT NULL, but the old release inserts rows with NULL in it.
 
-Give the field a default, or add a migration with a ``Backfill`` between the two.
+Give the field a default. Or fill it with a ``Backfill``, in a migration between the
+``AddField`` and the ``AlterField``.
 
 Bad::
 

@@ -1,21 +1,26 @@
 """A required foreign key is removed, so it is NULL in the new release's rows.
 
-If the old release follows the key of such a row, it gets ``DoesNotExist``, and
-``select_related()`` omits the row. First deploy a release that only writes the key.
-Nothing enforces that order, unless you add a ``RequiredStop``.
+If the old release reads ``product.brand`` of such a row, it gets ``DoesNotExist``.
+Its ``select_related()`` omits the row.
 
-If a foreign key or its model is removed from the state only, the constraint stays.
-The new release then can't delete the rows that the key refers to. First set
-``db_constraint=False``.
+Use two releases. The first stops reading the key, but still writes it. The second
+removes the field, and ignores this finding.
 
-Bad, while the old release follows the key::
+Bad, if the old release still reads the key::
 
     operations = [migrations.RemoveField("product", "brand")]
 
-Good::
+Good, in the second release::
 
     # syzygy: ignore[removed-foreign-key] The old release only writes it.
     operations = [migrations.RemoveField("product", "brand")]
+
+Nothing enforces the order of the two releases, unless you add a ``RequiredStop``.
+
+This code also warns if a foreign key or its model is removed from the state only, as
+with ``SeparateDatabaseAndState``. The constraint then stays in the database, so the
+new release can't delete the rows that the key refers to. Give the field
+``db_constraint=False`` in an earlier migration.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,11 +1,11 @@
-"""Django renames the model's content type, which the old release looks up by name.
+"""Renaming a model can break its permissions and the generic relations to it.
 
-For the rest of the rollout, the old release can't follow generic relations to the
-model. The generic relations that it creates meanwhile stay broken for good.
+Django renames the model's content type, which the old release looks up by name. For
+the rest of the rollout, the old release can't follow generic relations to the model.
+The generic relations that it creates meanwhile stay broken for good.
 
-Django 6.1 also renames the model's permissions, so users lose them in the old
-release. Earlier versions create new permissions instead. The new release checks
-those, and users don't have them until you grant them, even after ``migrate``.
+If you use the model's permissions or generic relations, keep the name of the class,
+and change its ``verbose_name``. Otherwise ignore the finding.
 
 Bad, even if the table keeps its name::
 
@@ -14,6 +14,10 @@ Bad, even if the table keeps its name::
 Good::
 
     operations = [migrations.AlterModelOptions("Brand", {"verbose_name": "label"})]
+
+Django 6.1 renames the model's permissions, so users lose them in the old release.
+Earlier versions create new permissions instead. Users then lack these in the new
+release until you grant them, even after ``migrate``.
 """
 
 from collections.abc import Iterator

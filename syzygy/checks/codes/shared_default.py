@@ -1,8 +1,10 @@
 """A new or newly required field has a random default, which its rows will share.
 
-The default is called once, for the existing rows and for those that the old release
-inserts. The check doesn't call it, but looks for names such as ``uuid4``,
-``secrets`` and ``random`` in its code.
+The default is called only once. The existing rows get that value, and so do the rows
+that the old release inserts.
+
+Give a new field ``unique=True``: Syzygy then calls the default for each row. If an
+existing field becomes required, first fill its NULLs with a ``Backfill``.
 
 Bad::
 
@@ -13,6 +15,9 @@ Good::
 
     token = models.UUIDField(default=uuid.uuid4, unique=True)
     operations = [migrations.AddField("product", "token", token)]
+
+The check doesn't call the default. It looks for names such as ``uuid4``, ``secrets``
+and ``random`` in its code.
 """
 
 import re

@@ -2,8 +2,10 @@
 
 Django evaluates a default once, even if it is a callable such as ``uuid4``. The
 existing rows get that value, and so do the rows that the old release inserts. The
-new release would start on these duplicates, and ``migrate`` would then fail. If the
-constraint never applies to more than one of these rows, ignore the finding.
+new release would start on these duplicates, and ``migrate`` would then fail.
+
+Add the field with ``null=True`` and no default. Give each row its own value with a
+``Backfill``, and then add the constraint.
 
 Bad::
 
@@ -32,6 +34,8 @@ and in the next migration::
         migrations.AlterField("product", "code", models.IntegerField()),
         migrations.AlterUniqueTogether("product", {("code",)}),
     ]
+
+If the constraint never applies to more than one of these rows, ignore the finding.
 """
 
 from collections.abc import Iterator

@@ -1,8 +1,11 @@
 """A rename that declares a stage breaks one of the two releases.
 
-If it runs before the rollout, the old release fails on the table until that
+If the rename runs before the rollout, the old release fails on the table until that
 release stops. If it runs after the rollout, the new release fails on the table
 until ``migrate`` has run.
+
+Rename only the field or the model. Keep the name in the database with ``db_column``
+or ``db_table``.
 
 Bad::
 

@@ -1,7 +1,10 @@
 """A data migration loads rows, and calls ``save()`` without ``update_fields``.
 
 In either stage, that overwrites what a client has changed since the row was loaded,
-and inserts a deleted row again. Code with ``select_for_update()`` isn't reported.
+and inserts a deleted row again.
+
+Use a ``Backfill``, or ``update()`` with ``F()``. Or load the rows with
+``select_for_update()`` in a transaction.
 
 Bad::
 
@@ -21,6 +24,9 @@ Good::
 
     atomic = False
     operations = [Backfill("product", "name", from_row=clean, where=models.Q())]
+
+``save(update_fields=...)`` ends the warning, but isn't enough if you compute a
+field's new value from its old value.
 """
 
 import ast

@@ -1,11 +1,12 @@
 """The migration contains ``RunPython`` or ``RunSQL``, and doesn't declare a stage.
 
-By default, it runs before the rollout, and misses the old release's later writes.
-After the rollout, it can overwrite what the new release has written. Choose the
-recipe for its purpose from ``check_migrations --explain recipes``.
+By default, it runs before the rollout, so a data migration misses the rows that the
+old release writes later.
 
-The finding is an error if the next migration is post-deploy, and changes a model or
-drops a field that the Python code or SQL mentions.
+If the migration copies, fills or rewrites rows that clients write, follow a recipe
+from ``check_migrations --explain recipes``. Otherwise declare a stage:
+``Stage.POST_DEPLOY`` if it drops something or prepares rows for a constraint, and
+``Stage.PRE_DEPLOY`` if it creates something that the new release needs.
 
 Bad::
 
@@ -19,6 +20,12 @@ Good, as in the recipe "Clean up", if the new release writes no negative stock::
     operations = [
         migrations.RunSQL("UPDATE shop_product SET stock = 0 WHERE stock < 0", ""),
     ]
+
+``Stage.POST_DEPLOY`` alone doesn't make a data migration safe. After the rollout, it
+can overwrite what the new release has written.
+
+The finding is usually a warning. It is an error if the next migration is post-deploy,
+and changes a model or drops a field that the Python code or the SQL mentions.
 """
 
 import re

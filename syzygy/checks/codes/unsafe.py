@@ -1,11 +1,15 @@
 """The operation breaks the old or the new release, whichever stage it runs in.
 
-The finding says what to write instead. It has the code of the rule that refuses the
-operation, such as ``rename-table``, and each rule has an explanation of its own.
+The finding has a more specific code, such as ``rename-table``. Follow its advice, or
+pass that code to ``check_migrations --explain``.
 
-Bad::
+Bad, because the old release still queries the table ``shop_brand``::
 
     operations = [migrations.AlterModelTable("brand", "label")]
+
+Good, if the model has ``db_table = "shop_brand"``, which keeps the table::
+
+    operations = [migrations.RenameModel("Brand", "Label")]
 """
 
 from collections.abc import Iterator

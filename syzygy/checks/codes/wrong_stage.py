@@ -1,12 +1,8 @@
-"""The migration runs in a stage in which the operation breaks a release.
+"""The migration runs in a stage in which one of its operations breaks a release.
 
-This includes pre-deploy SQL that adds a restriction which the old release may
-violate.
+Move the operation to a migration with the stage that the finding names.
 
-Syzygy uses a declared stage anyway, so ``check`` and ``migrate --pre-deploy`` only
-warn. To silence the warning, add ``# syzygy: ignore[wrong-stage]`` to the file.
-
-Bad::
+Bad, because the old release still uses the column::
 
     stage = Stage.PRE_DEPLOY
     operations = [migrations.RemoveField("product", "name")]
@@ -15,6 +11,12 @@ Good::
 
     stage = Stage.POST_DEPLOY
     operations = [migrations.RemoveField("product", "name")]
+
+This is also the code if SQL adds a constraint before the rollout, although the old
+release may still violate it.
+
+Syzygy uses a declared stage anyway, so ``check`` and ``migrate --pre-deploy`` only
+warn. To silence the warning, add ``# syzygy: ignore[wrong-stage]`` to the file.
 """
 
 from collections.abc import Iterator

@@ -11,14 +11,23 @@ from syzygy.diagnostics.codes import CHECK_CODES
 
 REHEARSAL = """\
 In the scratch database of ``rehearse``, a query of a release has failed, or ``migrate``
-itself has. The finding has the error, and names the operation if the error shows it.
-The rows are generated, so a data migration can also fail on values that no real row
-has.
+itself has. The real deployment would probably fail in the same way.
+
+Correct the migration. The finding has the error, and names the operation if the error
+shows it.
 
 Bad, because the old release still selects the column::
 
     stage = Stage.PRE_DEPLOY
-    operations = [migrations.RemoveField("product", "sku")]"""
+    operations = [migrations.RemoveField("product", "sku")]
+
+Good::
+
+    stage = Stage.POST_DEPLOY
+    operations = [migrations.RemoveField("product", "sku")]
+
+The rows are generated, so a data migration can also fail on values that no real row
+has. Supply other values with ``register_values()``, or ignore the finding."""
 
 
 def get_explanations() -> dict[str, str]:

@@ -20,8 +20,9 @@ from syzygy.checks.review.explanations import (
     read_rules,
     read_system_checks,
 )
-from syzygy.diagnostics.codes import CHECK_CODES, RULE_CODES
-from tests.support.books import execute, only_postgresql
+from syzygy.diagnostics.codes import CHECK_CODES, CODES, RULE_CODES
+from tests.support import ROOT
+from tests.support.books import execute, only_postgresql, query
 from tests.support.diagnostics import (
     assert_same_diagnostics,
     find_codes,
@@ -57,11 +58,10 @@ DEPLOYED_FIELDS = {
     "longer-array-items": '"tags", ArrayField(models.CharField(max_length=10))',
     "removed-foreign-key": BRAND,
 }
+OLD_CONSTRAINT = 'models.UniqueConstraint(fields=["name", "sku"], name="old")'
 DEPLOYED_OPERATIONS = {
-    "constraint-gap": (
-        'AddConstraint("product", models.UniqueConstraint(fields=["name", "sku"], '
-        'name="old"))'
-    ),
+    "constraint-gap": f'AddConstraint("product", {OLD_CONSTRAINT})',
+    "no-constraint": f'AddConstraint("product", {OLD_CONSTRAINT})',
     **{
         code: f'AddField("product", {field})' for code, field in DEPLOYED_FIELDS.items()
     },
@@ -140,18 +140,33 @@ def codes(*arguments: str, status: int = 0) -> set[str]:
     return set(find_codes(run_review(*arguments, status=status), "error", "warning"))
 
 
+def read_examples(code: str) -> dict[str, list[str]]:
+    """The blocks of code after "Bad" and "Good" in the documentation of a check."""
+    _, *parts = re.split(r"^(?:Bad|Good)\b", EXPLANATIONS[code], flags=re.MULTILINE)
+    return {
+        kind: re.findall(r"::\n\n((?:    .*\n?|\n)+)", text)
+        for kind, text in zip(("bad", "good"), parts, strict=False)
+    }
+
+
+# No new migration file shows these problems to check_migrations.
+OTHER_EVIDENCE = {
+    "edited-migration",
+    "lossy-conversion",
+    "missed-rows",
+    "missing-migration",
+    "third-party",
+}
+
+
 def examples() -> list[Any]:
-    """The blocks of code after "Bad" and "Good" in the documentation of each check."""
-    cases = []
-    for code, doc in EXPLANATIONS.items():
-        if "\nBad" not in doc:
-            continue
-        if connection.vendor != "sqlite" or code != "long-lock":
-            _, *parts = re.split(r"^(?:Bad|Good)\b", doc, flags=re.MULTILINE)
-            for kind, text in zip(("bad", "good"), parts, strict=False):
-                blocks = re.findall(r"::\n\n((?:    .*\n?|\n)+)", text)
-                cases.append(pytest.param(code, kind, blocks, id=f"{code}-{kind}"))
-    return cases
+    return [
+        pytest.param(code, kind, blocks, id=f"{code}-{kind}")
+        for code in EXPLANATIONS
+        if code not in OTHER_EVIDENCE
+        if connection.vendor != "sqlite" or code != "long-lock"
+        for kind, blocks in read_examples(code).items()
+    ]
 
 
 # The checks whose bad example fails the command. The others only warn.
@@ -190,6 +205,51 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     status = int(kind == "bad" and is_error)
     document = run_review("--since", "HEAD", "--format=json", status=status)
     assert_same_diagnostics(report, document)
+
+
+def test_examples_of_a_lossy_conversion_hold(shop: Project, database: None) -> None:
+    call_command("migrate", "shop", verbosity=0)
+    execute("INSERT INTO shop_product (name, stock) VALUES ('a', 25)")
+    blocks = read_examples("lossy-conversion")
+    write_bodies(shop, *blocks["bad"])
+    with pytest.raises(CommandError, match=r"25 comes back as [23]0"):
+        call_command("migrate", "--pre-deploy", verbosity=0)
+    call_command("migrate", "--undo", "--noinput", verbosity=0)
+    write_bodies(shop, *blocks["good"])
+    shop.forget("shop", "0002_change")
+    call_command("migrate", "--pre-deploy", verbosity=0)
+    call_command("migrate", verbosity=0)
+    assert query("SELECT tenths FROM shop_product") == [(250,)]
+
+
+def name_paragraph(paragraph: str) -> str:
+    if paragraph.startswith("    "):
+        return "code"
+    if match := re.match(r"(Bad|Good|For example|and)\b.*:$", paragraph):
+        return match[1]
+    return "text"
+
+
+@pytest.mark.parametrize("code", CODES)
+def test_explanation_has_problem_action_examples_and_then_details(code: str) -> None:
+    paragraphs = run_review("--explain", code).strip().split("\n\n")
+    outline = " ".join(map(name_paragraph, paragraphs))
+    # The problem may take two paragraphs, because a docstring begins with one line.
+    introduction = "(text ){2,3}"
+    files = "( code)+( and( code)+)*"
+    pair = f"Bad{files} Good{files}"
+    if code in {"missed-rows", "probable-rename", "third-party"}:
+        pair = f"({pair}|For example code( .*)?)"
+    assert re.fullmatch(f"{introduction}{pair}( text)*", outline), outline
+
+
+def test_manual_has_the_details_without_the_examples() -> None:
+    page = (ROOT / "docs/checks.rst").read_text()
+    for text in EXPLANATIONS.values():
+        for paragraph in text.split("\n\n"):
+            if name_paragraph(paragraph.replace("\n", " ")) == "text":
+                assert paragraph in page
+    assert "Bad::" not in page
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:
@@ -753,7 +813,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
         "The migration can't be reverted"
     )
     examples: list[str] = []
-    for code in [*EXPLANATIONS, "rehearsal"]:
+    for code in CODES:
         report = run_review("--explain", code)
         _, _, example = report.partition(":\n\n    ")
         assert example not in ["", *examples], code

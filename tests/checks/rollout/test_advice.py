@@ -208,6 +208,7 @@ def test_migrations_of_a_third_party_app_are_counted(shop: Books) -> None:
 def test_explain_alone_lists_the_codes() -> None:
     listed = re.findall(r"^(\S+)  ", check_migrations("--explain"), re.MULTILINE)
     assert listed == sorted(CODES)
+    assert "rehearsal" in listed
 
 
 def test_not_null_with_a_db_default_is_postponed_because_of_null(shop: Books) -> None:
