@@ -5,9 +5,9 @@ old release writes later. A copy after the rollout overwrites what the new relea
 has written.
 
 Move the values with ``ConvertFields``, or with another recipe from
-``check_migrations --explain recipes``. If nothing is copied, or if no client changes
-the values during the rollout, add ``# syzygy: ignore[copy-then-drop]`` above the
-data migration's operation or above the drop.
+``check_migrations --explain recipes``. If nothing is copied, add
+``# syzygy: ignore[copy-then-drop]`` above the data migration's operation. You can do
+the same if the copy runs before the rollout, and no client changes the values.
 
 Bad::
 

@@ -1,4 +1,4 @@
-"""A ``Backfill`` can select no row, so ``migrate`` refuses it.
+"""A ``Backfill`` would select no row, so ``migrate`` refuses it.
 
 By default, a ``Backfill`` fills only NULLs, and this field has none.
 

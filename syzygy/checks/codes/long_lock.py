@@ -1,6 +1,6 @@
 """The table is locked while the database scans or rewrites all its rows.
 
-This is only a warning here, but ``migrate`` refuses the lock if the table is larger
+``check_migrations`` only warns, but ``migrate`` refuses the lock if the table is larger
 than ``MIGRATION_LONG_LOCK_LIMIT``.
 
 Follow the advice of the finding, which depends on the cause. To accept the lock, run

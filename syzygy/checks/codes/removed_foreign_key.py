@@ -1,7 +1,7 @@
 """A required foreign key is removed, so it is NULL in the new release's rows.
 
-If the old release reads ``product.brand`` of such a row, it gets ``DoesNotExist``.
-Its ``select_related()`` omits the row.
+If the old release reads the key of such a row, as in ``product.brand``, it gets
+``DoesNotExist``. A query with ``select_related()`` omits the row.
 
 Use two releases. The first stops reading the key, but still writes it. The second
 removes the field, and ignores this finding.

@@ -822,6 +822,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
         assert report.count("\n") < 40
     assert "makemigrations" in run_review("--explain", "missing-migration")
     assert "squashed" in run_review("--explain", "edited-migration")
+    assert '"migrate --allow-long-locks"' in run_review("--explain", "long-lock")
 
 
 @pytest.mark.parametrize(
