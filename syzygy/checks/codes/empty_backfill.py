@@ -16,8 +16,8 @@ Good::
 
 A field has no NULLs if it is NOT NULL. A new field also has none if it has a default,
 ``auto_now`` or ``auto_now_add``. A field is new if the same rollout or the previous
-migration adds it. ``check_migrations --explain initialize`` shows how to add and fill
-a field.
+migration adds it. ``check_migrations --explain recipes`` lists the ways to add and
+fill a field.
 
 This is also the code if the field is generated or has no column, or if the model is a
 proxy or unmanaged.
