@@ -9,6 +9,7 @@ from django.db.migrations import Migration, RenameModel
 
 from syzygy.checks.base.operation import LintedOperation, get_subjects
 from syzygy.checks.codes.constraint_gap import report_gaps
+from syzygy.checks.codes.probable_rename import report_probable_renames
 from syzygy.checks.rollout.rows_at_stake import diagnose_renamed_models
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
@@ -64,6 +65,10 @@ def describe_stages(
             advice=(gap.advice, _OTHERS_MAY_BE_PENDING),
         )
         for gap in gaps
+    ]
+    warnings += [
+        replace(finding.diagnose(), location=finding.migration)
+        for finding in report_probable_renames(subjects)
     ]
     yield from render([*warnings, *renames], layout)
 

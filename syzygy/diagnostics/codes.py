@@ -44,6 +44,7 @@ CHECK_CODES = {
     "missing-migration": "The database won't match the new release's models.",
     "new-foreign-key": "The old release can't delete some rows.",
     "nulls-not-filled": "NULLs will stop a migration after the rollout.",
+    "probable-rename": "A field that looks renamed will lose its values.",
     "removed-foreign-key": "A release may fail to read or to delete rows.",
     "rename-content-type": "Permissions and generic relations may break.",
     "shared-default": "Many rows get the same random value.",

@@ -116,6 +116,17 @@ def find_lost_copies(subject: LintedOperation, drop: Drop) -> list[Use]:
     return _prefer_evident(uses)
 
 
+def may_be_copied(subject: LintedOperation, drop: Drop) -> bool:
+    """Return whether a conversion or a data migration may read a dropped field."""
+    life = subject.find_life(FieldOrModel(drop.model, drop.name))
+    for other in subject.earlier:
+        if conversion := other.info.conversion:
+            model, name = other.get_name(life)
+            if other.model == model and name in conversion.backwards:
+                return True
+    return bool(_find_copies(subject, drop))
+
+
 def _prefer_evident(uses: list[Use]) -> list[Use]:
     return [use for use in uses if not use.why_unreadable] or uses
 

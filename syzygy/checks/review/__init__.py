@@ -234,7 +234,7 @@ class _Review:
             if finding.runs_python or not self._is_small(finding.locked_table)
         ]
         findings += [*found.gaps, *found.gap_warnings, *found.of_guards]
-        findings += found.forgotten_keys
+        findings += [*found.forgotten_keys, *found.probable_renames]
         failing = {finding.migration for finding in findings if finding.is_error}
         for finding in found.find_problems(findings):
             fails_alone = finding.code == AMBIGUOUS and finding.migration not in failing

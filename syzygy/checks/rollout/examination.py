@@ -23,6 +23,7 @@ from syzygy.checks.codes.constraint_gap import (
 from syzygy.checks.codes.copy_then_drop import diagnose_possible_copies
 from syzygy.checks.codes.empty_backfill import report_empty_backfills
 from syzygy.checks.codes.new_foreign_key import find_referenced_tables
+from syzygy.checks.codes.probable_rename import report_probable_renames
 from syzygy.checks.codes.removed_foreign_key import report_forgotten_keys
 from syzygy.checks.codes.third_party import report_third_party_copies
 from syzygy.checks.rollout import rows_at_stake
@@ -74,6 +75,15 @@ class RolloutFindings:
         kept_fields = report_kept_fields(graph, self.checked)
         return [*kept_fields, *report_empty_backfills(graph, self.checked)]
 
+    @cached_property
+    def probable_renames(self) -> list[Finding]:
+        """The warnings about dropped fields that a new field seems to replace."""
+        if self.schedule.is_backward:
+            return []
+        backend = get_backend(self.connection)
+        subjects = get_subjects(self.checked, self.schedule.verdicts, backend)
+        return list(report_probable_renames(subjects))
+
     def is_overruled(self, finding: Finding) -> bool:
         """Return whether one of these findings only disagrees with a declared stage."""
         by_name = {str(judged.migration): judged for judged in self.checked}
@@ -117,6 +127,7 @@ class RolloutFindings:
         return [
             *rows_at_stake.diagnose_own_data_migrations(subjects),
             *rows_at_stake.diagnose_renamed_models(subjects),
+            *rows_at_stake.diagnose_probable_renames(self.probable_renames),
             *rows_at_stake.diagnose_third_party_data_migrations(subjects),
         ]
 

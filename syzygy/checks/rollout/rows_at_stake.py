@@ -1,10 +1,12 @@
 """The warnings that can cost rows, so that a deployment's log has to repeat them."""
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from syzygy import conf
 from syzygy.analysis.naming import name_operation
 from syzygy.checks.base.copies import is_being_installed
+from syzygy.checks.base.findings import Finding
 from syzygy.checks.base.ignore_comments import is_ignored
 from syzygy.checks.base.operation import LintedOperation
 from syzygy.checks.codes.rename_content_type import (
@@ -108,3 +110,14 @@ def diagnose_renamed_models(
                     reason=finding.reasons,
                     advice=finding.advice if is_own else "",
                 )
+
+
+def diagnose_probable_renames(findings: Sequence[Finding]) -> Iterator[Diagnostic]:
+    """Yield these warnings with advice for a deployment that has begun."""
+    for finding in findings:
+        advice = (
+            'If you have renamed the field, don\'t run "migrate", which drops its '
+            'values. Roll the release back with "--undo", and then follow '
+            f'"check_migrations --explain {finding.code}".'
+        )
+        yield replace(finding.diagnose(), advice=advice)

@@ -101,7 +101,7 @@ def test_stop_passes_other_pull_requests(shop: Books) -> None:
     write(shop, 2, ADD)
     write(shop, 3, 'm.RemoveIndex("book", "by_title")')
     write(shop, 4, STOP)
-    write(shop, 5, DROP)
+    write(shop, 5, DROP, "# syzygy: ignore[probable-rename]")
     shop.project.add("press", "0009_late", [m.RunSQL("", "")], stage="post_deploy")
     for _ in range(2):
         assert not find_warnings(migrate("--pre-deploy"))

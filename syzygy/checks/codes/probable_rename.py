@@ -1,0 +1,189 @@
+"""A model loses a field and gains a similar one, and nothing copies the values.
+
+If you have renamed the field, its values will be dropped. ``makemigrations`` doesn't
+recognize a rename if another option changes too, even the help text.
+
+To keep the values, give the new field the old column with ``db_column``. For a
+``ManyToManyField``, give it the old join table with ``db_table``. Then revert the two
+migrations wherever they are applied, delete their files, and run ``makemigrations``
+again. If the fields are unrelated, add ``# syzygy: ignore[probable-rename]`` above the
+``RemoveField``.
+
+Bad::
+
+    operations = [
+        migrations.AddField(
+            "product", "code", models.IntegerField(null=True, help_text="The SKU.")
+        ),
+    ]
+
+and in the next migration::
+
+    operations = [migrations.RemoveField("product", "sku")]
+
+Good, as ``makemigrations`` writes it once ``code`` has ``db_column="sku"``::
+
+    operations = [
+        migrations.AlterField(
+            "product", "sku", models.IntegerField(null=True, db_column="sku")
+        ),
+        migrations.RenameField("product", "sku", "code"),
+        migrations.AlterField(
+            "product",
+            "code",
+            models.IntegerField(null=True, db_column="sku", help_text="The SKU."),
+        ),
+    ]
+
+Two fields are similar if they have the same class, and the new field can store all
+values of the old field. Relations must also refer to the same model. The check compares
+the migrations of one rollout. It skips third-party apps, and each field that a data
+migration or a conversion mentions.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from django.db.migrations import AddField, Migration
+from django.db.models import Field
+
+from syzygy.analysis.column_types import has_capacity_of
+from syzygy.analysis.columns import ColumnOrTable
+from syzygy.analysis.fields import (
+    get_column,
+    get_join_table,
+    get_related_model,
+    get_table,
+    has_through_model,
+)
+from syzygy.analysis.lineage import Life
+from syzygy.analysis.operation_info import FieldOrModel
+from syzygy.analysis.states import ModelKey
+from syzygy.checks.base.copies import may_be_copied
+from syzygy.checks.base.findings import Finding
+from syzygy.checks.base.ignore_comments import add_locations, is_ignored
+from syzygy.checks.base.operation import LintedOperation
+from syzygy.diagnostics import Paragraph, Prose
+from syzygy.stages.data_migrations.mentions import read_mentions
+from syzygy.stages.drops import Drop
+
+PROBABLE_RENAME = "probable-rename"
+
+
+class _Rename(NamedTuple):
+    """A dropped field, and the new fields that may have been meant to replace it."""
+
+    removal: LintedOperation
+    drop: Drop
+    # The column of the dropped field, or its join table.
+    storage: ColumnOrTable
+    # The migration that adds each new field, by the field's name.
+    additions: dict[str, Migration]
+
+    @property
+    def new_names(self) -> str:
+        return " or ".join(self.additions)
+
+    @property
+    def option(self) -> str:
+        """The argument with which a new field keeps the values."""
+        if self.storage.column:
+            return f'db_column="{self.storage.column}"'
+        return f'db_table="{self.storage.table}"'
+
+
+def report_probable_renames(subjects: Sequence[LintedOperation]) -> Iterator[Finding]:
+    """Yield a warning for each such field of a rollout, all with the same fix."""
+    renames = [rename for subject in subjects for rename in _find_renames(subject)]
+    for rename in renames:
+        reason = (
+            f"This rollout removes {rename.drop}, and adds a similar field: "
+            f"{rename.new_names}. Nothing copies the values of {rename.drop.name}, so "
+            "they will be dropped."
+        )
+        finding = Finding(reason, _advise(renames), code=PROBABLE_RENAME)
+        removal = rename.removal
+        yield from add_locations([finding], removal.migration, removal.position)
+
+
+def _find_renames(subject: LintedOperation) -> Iterator[_Rename]:
+    for drop in subject.drops:
+        if drop.field is None or drop.field.generated:
+            continue
+        storage = _get_storage(subject, drop, drop.field)
+        if subject.judged.new_release.usage.stays(storage):
+            continue
+        additions = dict(_find_additions(subject, drop, drop.field))
+        if not additions or may_be_copied(subject, drop):
+            continue
+        if not is_ignored(PROBABLE_RENAME, subject.migration, subject.position):
+            yield _Rename(subject, drop, storage, additions)
+
+
+def _get_storage(subject: LintedOperation, drop: Drop, field: Field) -> ColumnOrTable:
+    models = subject.judged.models
+    if join_table := get_join_table(drop.name, field, drop.model, models):
+        return ColumnOrTable(join_table)
+    return ColumnOrTable(get_table(drop.model, models), get_column(drop.name, field))
+
+
+def _find_additions(
+    subject: LintedOperation, drop: Drop, old: Field
+) -> Iterator[tuple[str, Migration]]:
+    """Yield the last name and the migration of each new field like a dropped one."""
+    lineage = subject.judged.new_release.lineage
+    for other in subject.rollout:
+        addition = other.operation
+        if not isinstance(addition, AddField) or other.model is None:
+            continue
+        life = other.find_life(FieldOrModel(other.model, addition.name))
+        if life.removal or subject.get_name(life).model != drop.model:
+            continue
+        name = lineage.get_name(life).name
+        # The rule "replace-field" refuses a field that takes the old name or column.
+        is_same_column = get_column(name, addition.field) == get_column(drop.name, old)
+        if name == drop.name or is_same_column:
+            continue
+        if not _is_similar(old, addition.field, drop.model):
+            continue
+        if not any(_may_fill(each, life, addition.field) for each in subject.rollout):
+            yield name, other.migration
+
+
+def _may_fill(subject: LintedOperation, life: Life, field: Field) -> bool:
+    """Return whether an operation shows that a new field has a source of its own."""
+    name = subject.get_name(life)
+    if not subject.info.is_about_rows:
+        return name in subject.info.converted_fields
+    mentions = read_mentions(subject.info, subject.judged)
+    return mentions.has_drop(Drop(*name, field), subject.judged.models)
+
+
+def _is_similar(old: Field, new: Field, model: ModelKey) -> bool:
+    if type(old) is not type(new) or has_through_model(new):
+        return False
+    if old.is_relation:
+        return get_related_model(old, model) == get_related_model(new, model)
+    return has_capacity_of(new, old)
+
+
+def _advise(renames: Sequence[_Rename]) -> Prose:
+    migrations = set()
+    for rename in renames:
+        migrations.update([rename.removal.migration, *rename.additions.values()])
+    options = [f"{rename.new_names}: {rename.option}" for rename in renames]
+    steps = (
+        Paragraph(
+            "Revert these migrations in each database that has applied them:",
+            code="\n".join(sorted(map(str, migrations))),
+        ),
+        "Delete their files, and those that depend on them. Save any operation that "
+        "you wrote by hand.",
+        Paragraph("In models.py, add to the new field:", code="\n".join(options)),
+        'Run "makemigrations".',
+    )
+    return (
+        Paragraph("If you have renamed the field, keep its values:", steps=steps),
+        "If the fields are unrelated, and the values may be dropped, add "
+        f'"# syzygy: ignore[{PROBABLE_RENAME}]" above the removal.',
+    )
