@@ -1,14 +1,28 @@
 """A pending migration of a third-party app may break a release.
 
-By default, ``migrate --pre-deploy`` warns of such a migration, and applies it. Two
-cases are errors: ``copy-then-drop``, and a migration that can't be scheduled.
-Only ``check_migrations`` with a database finds these: ``--since`` and ``--all``
-can't see which migrations the upgrade of a dependency brings.
+For example, the upgrade of the app renames a column that the old release still uses.
+You can't edit the migration, so ``migrate --pre-deploy`` warns you, and applies it.
 
-For example, if an upgrade brings this operation, the old release fails on the table
-until that release stops::
+If your site uses the tables that the migration changes, upgrade the app with downtime:
+stop the old release, run ``migrate``, and start the new release. Otherwise deploy as
+usual. To find such migrations before you deploy, run ``check_migrations`` without
+``--since`` or ``--all``, against a database that has the deployed migrations.
 
-    migrations.RenameField("token", "key", "digest")
+Bad, because the old release fails on the table until that release stops::
+
+    operations = [migrations.RenameField("token", "key", "digest")]
+
+Good, because both releases work::
+
+    operations = [migrations.AddField("token", "digest", models.TextField(null=True))]
+
+The finding is an error if ``migrate --pre-deploy`` would refuse the migration. The
+message then gives the reason.
+
+An upgrade that copies a field and then drops it is reported as ``copy-then-drop``. That
+is an error if the drop would run after the rollout. It is a warning if the drop runs
+before the rollout: what the old release writes between the copy and the drop can still
+be lost. The upgrade with downtime loses nothing in either case.
 """
 
 from collections.abc import Iterator, Sequence
@@ -110,33 +124,66 @@ def report_third_party_copies(
         yield from add_locations([finding], migration, may_ignore=False)
 
 
+def report_early_drops(
+    loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
+) -> Iterator[Finding]:
+    """Yield a warning for each copy whose source is also dropped before the rollout."""
+    subjects = _get_subjects(schedule, connection)
+    dropping = [
+        each for each in subjects if not _keeps_accepting_writes(each, schedule)
+    ]
+    for pair in _find_pairs(dropping, loader):
+        if pair.is_drop_first or not _is_running(pair.copy, schedule):
+            continue
+        reason = (
+            pair.describe(),
+            "The copy and the drop run before the rollout, while the old release still "
+            "serves. What it writes between the two can be lost.",
+        )
+        finding = Finding(reason, _describe_downtime([pair]), code=COPY_THEN_DROP)
+        yield from add_locations([finding], pair.drop.migration, may_ignore=False)
+
+
 def find_refused(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[CopyAndDrop]:
     """Return the pairs of migrations that would lose data, in third-party apps.
 
-    It is enough that one of the two belongs to such an app. If both run before the
-    rollout, that is no worse than with Django: the old release fails, and can't write.
+    If both run before the rollout, that is no worse than with Django: the old release
+    can write only until the drop. :func:`report_early_drops` warns of those pairs.
     """
-    app_labels = {judged.migration.app_label for judged in schedule.judged}
-    if not any(map(conf.is_third_party, app_labels)):
-        return []
-    baseline = find_baseline(loader)
-    subjects = get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+    subjects = _get_subjects(schedule, connection)
     postponed = [each for each in subjects if not _is_running(each, schedule)]
     has_postponed_copy = any(each.is_data_migration for each in postponed)
     dropping = [
         subject
         for subject in subjects
-        if subject.judged.key not in baseline
-        and (has_postponed_copy or _keeps_accepting_writes(subject, schedule))
+        if has_postponed_copy or _keeps_accepting_writes(subject, schedule)
     ]
+    pairs = _find_pairs(dropping, loader)
+    return [pair for pair in pairs if _may_lose_data(pair, schedule)]
+
+
+def _get_subjects(
+    schedule: Schedule, connection: BaseDatabaseWrapper
+) -> list[LintedOperation]:
+    """Return the operations of a rollout, or none if it has no third-party app."""
+    app_labels = {judged.migration.app_label for judged in schedule.judged}
+    if not any(map(conf.is_third_party, app_labels)):
+        return []
+    return get_subjects(schedule.judged, schedule.verdicts, get_backend(connection))
+
+
+def _find_pairs(
+    dropping: Sequence[LintedOperation], loader: MigrationLoader
+) -> list[CopyAndDrop]:
+    """Return the pairs in which the copy or the drop belongs to a third-party app."""
+    baseline = find_baseline(loader)
+    checked = [subject for subject in dropping if subject.judged.key not in baseline]
     return [
         pair
-        for pair in find_copies_and_drops(dropping)
-        if pair.has_third_party
-        and _may_lose_data(pair, schedule)
-        and not _continues_installation(pair.drop, loader)
+        for pair in find_copies_and_drops(checked)
+        if pair.has_third_party and not _continues_installation(pair.drop, loader)
     ]
 
 

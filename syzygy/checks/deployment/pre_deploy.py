@@ -96,6 +96,7 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     yield from found.find_risks(planner.history)
     yield from (finding.diagnose() for finding in found.gap_warnings)
     yield from (finding.diagnose() for finding in found.forgotten_keys)
+    yield from (finding.diagnose() for finding in found.early_drops)
     yield from found.exempt_copies
     yield from found.rows_at_stake
     yield from found.possible_copies

@@ -33,10 +33,11 @@ from syzygy.checks.codes.third_party import report_third_party
 from syzygy.checks.review import planned_locks
 from syzygy.checks.review.report import MigrationSummary, Report
 from syzygy.checks.rollout.accepting import find_acceptances, find_stage_offers
-from syzygy.checks.rollout.examination import examine
+from syzygy.checks.rollout.examination import RolloutFindings, examine
 from syzygy.checks.rollout.stage_problems import report_deployed_targets
 from syzygy.constants import Stage
 from syzygy.database.backends import get_backend
+from syzygy.database.journal.loader import History
 from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Prose
 from syzygy.exceptions import StageError
@@ -80,7 +81,9 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             with suppress(StageError):  # A schedule with problems can be previewed.
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = planned_locks.read_steps(planner)
-        review.report.findings.extend(_review_third_party(planner))
+        found = examine(planner.loader, planner.schedule, connection)
+        review.report.findings.extend(_review_third_party(found, planner.history))
+        review.report.notes.extend(found.third_party_data_migrations)
         review.report.third_party_migrations.extend(
             str(judged.migration)
             for judged in planner.schedule.judged
@@ -95,14 +98,14 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     return report
 
 
-def _review_third_party(planner: PreDeployPlanner) -> Iterator[Finding]:
-    found = examine(planner.loader, planner.schedule, planner.connection)
+def _review_third_party(found: RolloutFindings, history: History) -> Iterator[Finding]:
     yield from found.third_party_copies
+    yield from found.early_drops
     for finding in found.forgotten_keys:
         app_label, _, _ = finding.migration.partition(".")
         if conf.is_third_party(app_label):
             yield finding
-    yield from report_third_party(planner.schedule, found.find_risks(planner.history))
+    yield from report_third_party(found.schedule, found.find_risks(history))
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
@@ -256,7 +259,7 @@ class _Review:
                 offers = find_stage_offers(self.loader, schedule, self.connection)
                 self.report.stage_offers.extend(offers)
         elif self.has_old_release:
-            self.report.possible_copies.extend(found.possible_copies)
+            self.report.notes.extend(found.possible_copies)
 
     def _get_state_before(self, rollout: Sequence[JudgedMigration]) -> ProjectState:
         pending = {judged.key for judged in rollout}

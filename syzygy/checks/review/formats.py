@@ -51,7 +51,7 @@ def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
 
 def _get_notes(report: Report) -> list[Diagnostic]:
     """Return what belongs to no operation, and so doesn't count as a finding."""
-    notes = list(report.possible_copies)
+    notes = list(report.notes)
     if report.referenced_tables:
         notes.append(diagnose_failing_deletions(report.referenced_tables))
     return [replace(note, level=Level.NOTE) for note in notes]
@@ -85,7 +85,7 @@ def _format_table_row(summary: MigrationSummary) -> str:
 
 def as_github(report: Report) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    notes = [replace(each, level=Level.NOTE) for each in report.possible_copies]
+    notes = [replace(each, level=Level.NOTE) for each in report.notes]
     return annotate_for_github(report.findings, notes)
 
 

@@ -29,8 +29,8 @@ class Report:
     stage_offers: list[Diagnostic] = field(default_factory=list)
     # The old release's tables to which new foreign keys refer.
     referenced_tables: set[str] = field(default_factory=set)
-    # A warning for the rollout, if it has both a data migration and a drop.
-    possible_copies: list[Diagnostic] = field(default_factory=list)
+    # What is said of the data migrations of the whole rollout.
+    notes: list[Diagnostic] = field(default_factory=list)
     # The names of the checked migrations of third-party apps, which have no summaries.
     third_party_migrations: list[str] = field(default_factory=list)
 

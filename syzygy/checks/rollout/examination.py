@@ -25,7 +25,10 @@ from syzygy.checks.codes.empty_backfill import report_empty_backfills
 from syzygy.checks.codes.new_foreign_key import find_referenced_tables
 from syzygy.checks.codes.probable_rename import report_probable_renames
 from syzygy.checks.codes.removed_foreign_key import report_forgotten_keys
-from syzygy.checks.codes.third_party import report_third_party_copies
+from syzygy.checks.codes.third_party import (
+    report_early_drops,
+    report_third_party_copies,
+)
 from syzygy.checks.rollout import rows_at_stake
 from syzygy.checks.rollout.accepted_risks import find_exempt_copies, find_risks
 from syzygy.checks.rollout.linter import is_overruled, lint, select_own
@@ -97,6 +100,19 @@ class RolloutFindings:
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))
 
+    @cached_property
+    def early_drops(self) -> list[Finding]:
+        """The warnings about such copies whose source is dropped before the rollout."""
+        if self.schedule.is_backward:
+            return []
+        return list(report_early_drops(self.loader, self.schedule, self.connection))
+
+    @cached_property
+    def third_party_data_migrations(self) -> list[Diagnostic]:
+        """One note that names the data migrations of third-party apps."""
+        subjects = self._subjects_after_baseline
+        return list(rows_at_stake.diagnose_third_party_data_migrations(subjects))
+
     def find_problems(self, reported: Sequence[Finding]) -> list[Finding]:
         """Return why no stage or no order is safe, unless ``reported`` says so."""
         alias = self.connection.alias
@@ -128,7 +144,7 @@ class RolloutFindings:
             *rows_at_stake.diagnose_own_data_migrations(subjects),
             *rows_at_stake.diagnose_renamed_models(subjects),
             *rows_at_stake.diagnose_probable_renames(self.probable_renames),
-            *rows_at_stake.diagnose_third_party_data_migrations(subjects),
+            *self.third_party_data_migrations,
         ]
 
     @cached_property

@@ -27,6 +27,7 @@ REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
 SAVE = 'm.RunSQL("UPDATE shop_book SET title = pages", "")'
 OLD_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('old', 2)"
 NEW_INSERT = "INSERT INTO shop_book (title, total) VALUES ('new', 3)"
+BETWEEN = "What it writes between the two can be lost."
 LAYOUTS = {
     "one file": [f"{ADD}, {COPY}, {DROP}"],
     "three files": [ADD, COPY, DROP],
@@ -122,7 +123,7 @@ def test_downtime_loses_nothing(shop: Books, layout: str) -> None:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("fallback", [Stage.PRE_DEPLOY, None])
-def test_override_makes_the_old_release_fail_instead_of_losing_its_writes(
+def test_override_makes_the_old_release_fail_after_the_drop(
     shop: Books, settings: Any, layout: str, fallback: Stage | None
 ) -> None:
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = fallback
@@ -132,7 +133,7 @@ def test_override_makes_the_old_release_fail_instead_of_losing_its_writes(
     paste("MIGRATION_STAGES_OVERRIDE", message, settings)
     assert "no issues" in check()
     execute(OLD_INSERT)
-    assert "copy-then-drop" not in migrate("--pre-deploy")
+    assert BETWEEN in migrate("--pre-deploy")
     with pytest.raises(DatabaseError):
         execute(OLD_INSERT)
     execute(NEW_INSERT)
@@ -194,7 +195,7 @@ def test_squash_with_a_copy_is_refused(shop: Books, settings: Any) -> None:
     replaces = "replaces = [('shop', '0002_first'), ('shop', '0003_last')]"
     write(shop, 2, f"{ADD}, {COPY}, {DROP}", replaces)
     paste("MIGRATION_STAGES_OVERRIDE", refusal(), settings)
-    assert "may copy" not in migrate("--pre-deploy")
+    assert BETWEEN in migrate("--pre-deploy")
     assert column("total") == [1]
 
 
@@ -325,6 +326,51 @@ def test_malformed_setting_is_reported(
     settings.MIGRATION_IGNORED_CHECKS = value
     with pytest.raises(SystemCheckError, match=r"syzygy\.E002"):
         check()
+
+
+# A copy and a drop that both run before the rollout.
+
+
+def write_swap(shop: Books) -> None:
+    """Replace a field with a copy of the same name, as social-auth has done."""
+    rename = 'm.RenameField("book", "total", "pages")'
+    for number, operations in enumerate([ADD, COPY, DROP, rename], start=2):
+        write(shop, number, operations)
+
+
+def test_write_between_a_copy_and_its_drop_is_lost_as_warned(shop: Books) -> None:
+    write_swap(shop)
+    review = check_migrations()
+    assert "0 errors" in review
+    with before_statement("ALTER.*DROP COLUMN", lambda: execute(OLD_INSERT)):
+        output = migrate("--pre-deploy")
+    for text in (review, output):
+        [warning] = find_warnings(text, "copy-then-drop")
+        assert "shop.0003_step mentions and may copy shop.book.pages" in warning
+        assert BETWEEN in warning
+    assert column("pages") == [1, None]
+    assert BETWEEN not in migrate("--pre-deploy", "--undo")
+
+
+def test_downtime_loses_no_write_between_a_copy_and_its_drop(shop: Books) -> None:
+    write_swap(shop)
+    commands = find_downtime_commands(check_migrations())
+    assert commands == find_downtime_commands(migrate("--pre-deploy", "--plan"))
+    execute(OLD_INSERT)
+    execute(OLD_INSERT)
+    execute("UPDATE shop_book SET pages = 5 WHERE id = 2")
+    execute("DELETE FROM shop_book WHERE id = 1")
+    # The old release stops here.
+    for arguments in commands:
+        migrate(*arguments)
+    execute("INSERT INTO shop_book (title, pages) VALUES ('new', 3)")
+    assert column("pages") == [5, 2, 3]
+
+
+def test_warning_of_an_early_drop_can_be_ignored(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_IGNORED_CHECKS = {"shop.0004_step": ["copy-then-drop"]}
+    write_swap(shop)
+    assert BETWEEN not in check_migrations() + migrate("--pre-deploy")
 
 
 # A split keeps what both releases have.
@@ -472,7 +518,8 @@ def test_index_by_sql_gets_no_guessed_query(shop: Books) -> None:
 def test_data_migrations_get_one_note(shop: Books) -> None:
     write(shop, 2, SAVE)
     write(shop, 3, SAVE)
-    for output in (migrate("--pre-deploy", "--plan"), migrate("--pre-deploy")):
+    plan = migrate("--pre-deploy", "--plan")
+    for output in (check_migrations(), plan, migrate("--pre-deploy")):
         [line] = find_diagnostics(output, "note", "undeclared-stage")
         assert "shop.0002_step, shop.0003_step" in line
 

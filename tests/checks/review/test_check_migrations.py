@@ -238,7 +238,7 @@ def test_explanation_has_problem_action_examples_and_then_details(code: str) -> 
     introduction = "(text ){2,3}"
     files = "( code)+( and( code)+)*"
     pair = f"Bad{files} Good{files}"
-    if code in {"missed-rows", "third-party"}:
+    if code == "missed-rows":
         pair = f"({pair}|For example code( .*)?)"
     assert re.fullmatch(f"{introduction}{pair}( text)*", outline), outline
 
