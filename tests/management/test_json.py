@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from io import StringIO
 
 import pytest
-from django.core.management import CommandError, call_command
 from django.db.models import IntegerField
 
 from tests.support import ROOT
@@ -16,7 +14,7 @@ from tests.support.books import Books, applied, execute, migrate, only_servers, 
 from tests.support.diagnostics import assert_same_diagnostics
 from tests.support.example_shop import find_blocks
 from tests.support.planned import read_document
-from tests.support.sources import check_migrations, write
+from tests.support.sources import check_migrations, run_plan, write
 
 PRE = "--pre-deploy"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -32,27 +30,25 @@ def shop(books: Books) -> Books:
     return books
 
 
-def plan(*arguments: str) -> tuple[str, str, int]:
-    """Return the output of a plan, its error, and its exit status."""
-    output = StringIO()
-    try:
-        call_command("migrate", "--plan", *arguments, stdout=output, short_errors=True)
-    except CommandError as error:
-        return output.getvalue(), str(error), error.returncode
-    return output.getvalue(), "", 0
-
-
 @pytest.mark.parametrize("operation", [ADD, DROP, RENAME, REQUIRE, UPDATE])
 def test_plan_and_review_have_the_diagnostics_of_their_text(
     shop: Books, operation: str
 ) -> None:
     write(shop, 2, operation)
-    text, error, status = plan(PRE)
-    document, json_error, json_status = plan(PRE, "--format=json")
+    text, error, status = run_plan(PRE)
+    document, json_error, json_status = run_plan(PRE, "--format=json")
     assert (json_error, json_status) == (error, status)
     assert_same_diagnostics(text + error, document)
     assert bool(json.loads(document)["diagnostics"]) == (operation not in {ADD, DROP})
     assert_same_diagnostics(check_migrations(), check_migrations("--format=json"))
+
+
+def test_review_has_a_third_party_app(shop: Books) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: True)
+    write(shop, 2, RENAME)
+    document = check_migrations("--format=json")
+    assert '"code": "third-party"' in document
+    assert_same_diagnostics(check_migrations(), document)
 
 
 def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
@@ -62,7 +58,7 @@ def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     [warning] = read_document()["diagnostics"]
     assert (warning["level"], warning["code"]) == ("warning", "missed-rows")
-    assert_same_diagnostics(plan()[0], plan("--format=json")[0])
+    assert_same_diagnostics(run_plan()[0], run_plan("--format=json")[0])
 
 
 @only_servers
@@ -74,7 +70,7 @@ def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None
     diagnostics = read_document(PRE)["diagnostics"]
     [lock] = [each for each in diagnostics if each["code"] == "long-lock"]
     assert lock["location"] == "shop.0002_step"
-    assert_same_diagnostics(plan(PRE)[0], plan(PRE, "--format=json")[0])
+    assert_same_diagnostics(run_plan(PRE)[0], run_plan(PRE, "--format=json")[0])
 
 
 def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
@@ -96,7 +92,7 @@ def test_refusal_without_a_code_is_json(
 ) -> None:
     write(shop, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
     roll_out()
-    output, error, actual_status = plan(*arguments, "--format=json")
+    output, error, actual_status = run_plan(*arguments, "--format=json")
     document = json.loads(output)
     assert (document["steps"], document["postponed"], actual_status) == ([], [], status)
     [refusal] = document["diagnostics"]

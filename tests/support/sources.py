@@ -73,3 +73,13 @@ def check() -> str:
     output = StringIO()
     call_command("check", tags=["syzygy"], stdout=output, stderr=output)
     return output.getvalue()
+
+
+def run_plan(*arguments: str) -> tuple[str, str, int]:
+    """Return the output of a plan, its error, and its exit status."""
+    output = StringIO()
+    try:
+        call_command("migrate", "--plan", *arguments, stdout=output, short_errors=True)
+    except CommandError as error:
+        return output.getvalue(), str(error), error.returncode
+    return output.getvalue(), "", 0

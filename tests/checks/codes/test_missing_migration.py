@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 from tests.support import ROOT
-from tests.support.diagnostics import find_diagnostics, find_places
+from tests.support.diagnostics import (
+    assert_same_diagnostics,
+    find_diagnostics,
+    find_places,
+)
 from tests.support.example_shop import Shop, succeed
 from tests.support.processes import ForkServer
 
@@ -36,6 +40,9 @@ def test_command_fails_until_the_migration_is_written(shop: Shop, command: str) 
         in find_places(output, "error", "missing-migration")[0]
     )
     assert status == 1
+    if command.startswith("check_migrations"):
+        document, _ = shop.run(f"python manage.py {command} --format json")
+        assert_same_diagnostics(output, document)
 
     shop.write(
         "shop/models.py", CUSTOMER.format("age = models.IntegerField(null=True)")

@@ -33,6 +33,7 @@ from tests.support.diagnostics import (
 )
 from tests.support.plugin import require_program
 from tests.support.project import Project
+from tests.support.sources import run_plan
 
 HEADER = """\
 from django.db import migrations, models
@@ -205,6 +206,28 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     status = int(kind == "bad" and is_error)
     document = run_review("--since", "HEAD", "--format=json", status=status)
     assert_same_diagnostics(report, document)
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "code", sorted(EXPLANATIONS.keys() - DEPLOYED_OPERATIONS.keys() - OTHER_EVIDENCE)
+)
+def test_plan_of_a_bad_example_is_the_same_in_json(
+    shop: Project, database: None, without_auth: None, code: str
+) -> None:
+    call_command("migrate", verbosity=0)
+    write_bodies(shop, *read_examples(code)["bad"])
+    text, error, _ = run_plan("--pre-deploy")
+    document, _, _ = run_plan("--pre-deploy", "--format=json")
+    assert_same_diagnostics(text + error, document)
+
+
+def test_edited_migration_is_the_same_in_json(shop: Project) -> None:
+    initial = shop.path("shop", "0001_initial").read_text()
+    shop.write("shop", "0001_initial", initial.replace("100", "200"))
+    report = run_review("--since", "HEAD")
+    assert find_warnings(report, "edited-migration")
+    assert_same_diagnostics(report, run_review("--since", "HEAD", "--format=json"))
 
 
 def test_examples_of_a_lossy_conversion_hold(shop: Project, database: None) -> None:
