@@ -9,12 +9,13 @@ Three commands use the same findings:
 ``deployment/``
     What ``migrate`` refuses and warns of.
 
-Each of these folders imports only from the following ones:
+These three build on the folders below, each of which imports only from later ones:
 
 ``rollout/``
     Collects the findings of a rollout, and says how to accept its errors.
 ``codes/``
-    The checks themselves, one for each code. Begin here.
+    The checks themselves, each named after its code. Begin here. ``unsafe.py`` also
+    reports the codes of the rules in ``stages/rules/``.
 ``base/``
     What a check is given, and what it returns.
 

@@ -15,8 +15,8 @@ class DiagnosedError(CommandError):
     """An error whose message consists of diagnostics.
 
     They stand between a ``summary`` and an ``outcome``, which says in which state the
-    database is. Without a summary, Django's "CommandError:" takes the place of their
-    level.
+    database is. Without a summary, their "error:" is omitted, because Django prints
+    "CommandError:" there.
     """
 
     # What is refused, if the traceback doesn't show it.
@@ -43,7 +43,7 @@ class DiagnosedError(CommandError):
         self.args = (self.format(),)
 
     def format(self, layout: Layout = PLAIN) -> str:
-        """Return the message. Its stream wraps what isn't part of a diagnostic."""
+        """Return the message. Only its diagnostics are wrapped here."""
         texts = render(self.diagnostics, layout, has_labels=bool(self.summary))
         lines = ["\n\n".join(filter(None, [self.summary, *texts, self.outcome]))]
         for note in self.notes:
@@ -71,7 +71,7 @@ class DiagnosedNote(str):
 def make_error(
     name: str, headline: str, advice: Prose = (), *, reason: Prose = ()
 ) -> DiagnosedError:
-    """Return the error of a guard, which has a ``name`` instead of a code."""
+    """Return an error that no comment can ignore, so it has a ``name`` and no code."""
     error = Diagnostic(Level.ERROR, headline, name=name, reason=reason, advice=advice)
     return DiagnosedError("", [error])
 

@@ -1,7 +1,9 @@
 """The path of a deployment: wait, read, schedule, check and run.
 
 Django's own ``handle()`` still reads the targets, prints the headings and sends the
-signals. It takes a ``Deployment`` for its executor, and so calls the last four steps.
+signals. A ``Deployment`` stands in for its executor, so that Django calls the last
+four of these. Creating the executor reads, ``migration_plan()`` schedules and checks,
+and ``migrate()`` runs.
 """
 
 import json
@@ -140,7 +142,10 @@ class Deployment(internals.ExecutorHooks):
         return self.planner.select(targets)
 
     def check(self) -> None:
-        """Raise ``CommandError`` with all problems of the schedule, if it has any."""
+        """Raise ``CommandError`` with all that ``--pre-deploy`` finds in the schedule.
+
+        In both stages, the planner's guards also run before the first change.
+        """
         self.executor.checks.refuse_problems()
 
     def run(self, state: ProjectState) -> ProjectState:

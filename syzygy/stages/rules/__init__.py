@@ -10,9 +10,7 @@ To add a rule for an operation of your own, register a function::
     def judge_my_operation(operation, context):
         return post("my-operation", "The old release reads the rows that it deletes.")
 
-The documentation's table of unsafe changes is generated from the calls of
-:func:`unsafe` in this folder and in ``operations.py``, so pass its arguments by
-position.
+``checks/review/rules.rst`` explains the code of each unsafe verdict.
 """
 
 import pkgutil
