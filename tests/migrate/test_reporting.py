@@ -28,7 +28,7 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
         migrate("--pre-deploy")
     message = str(error.value)
     assert "Another release has applied shop.0002_step" in message
-    assert "restore its migration files, delete shop.0002_again, and run" in message
+    assert "restore its migration files, delete shop.0002_again and" in message
     assert "--fake" not in message
 
     write(books, 2, ADD)

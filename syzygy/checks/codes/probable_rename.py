@@ -3,10 +3,11 @@
 If you have renamed the field, its values will be dropped. ``makemigrations`` doesn't
 recognize a rename if another option changes too, even the help text.
 
-To keep the values, give the new field the old column with ``db_column``. For a
-``ManyToManyField``, give it the old join table with ``db_table``. Then revert the two
-migrations wherever they are applied, delete their files, and run ``makemigrations``
-again. If the fields are unrelated, add ``# syzygy: ignore[probable-rename]`` above the
+If the migrations aren't deployed yet, give the new field the old column with
+``db_column``. For a ``ManyToManyField``, give it the old join table with ``db_table``.
+Then revert the two migrations in your own database, delete their files, and run
+``makemigrations`` again. Once the removal is deployed, only a backup has the values. If
+the fields are unrelated, add ``# syzygy: ignore[probable-rename]`` above the
 ``RemoveField``.
 
 Bad::
@@ -174,7 +175,7 @@ def _advise(renames: Sequence[_Rename]) -> Prose:
     options = [f"{rename.new_names}: {rename.option}" for rename in renames]
     steps = (
         Paragraph(
-            "Revert these migrations in each database that has applied them:",
+            "If your own database has applied these migrations, revert them:",
             code="\n".join(sorted(map(str, migrations))),
         ),
         "Delete their files, and those that depend on them. Save any operation that "
@@ -183,7 +184,12 @@ def _advise(renames: Sequence[_Rename]) -> Prose:
         'Run "makemigrations".',
     )
     return (
-        Paragraph("If you have renamed the field, keep its values:", steps=steps),
+        Paragraph(
+            "If you have renamed the field, and the migrations aren't deployed yet, "
+            "keep its values:",
+            steps=steps,
+        ),
+        "If the removal is deployed, only a backup has the values. Don't revert it.",
         "If the fields are unrelated, and the values may be dropped, add "
         f'"# syzygy: ignore[{PROBABLE_RENAME}]" above the removal.',
     )

@@ -117,7 +117,8 @@ def diagnose_probable_renames(findings: Sequence[Finding]) -> Iterator[Diagnosti
     for finding in findings:
         advice = (
             'If you have renamed the field, don\'t run "migrate", which drops its '
-            'values. Roll the release back with "--undo", and then follow '
+            'values. Roll the release back with "--undo", which drops what the new '
+            "release has written to the new field. Then follow "
             f'"check_migrations --explain {finding.code}".'
         )
         yield replace(finding.diagnose(), advice=advice)
