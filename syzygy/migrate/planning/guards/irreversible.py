@@ -1,17 +1,33 @@
 """Finds the operations that keep a rollback from being finished."""
 
+from typing import NamedTuple
+
+from django.db.migrations import Migration
+from django.db.migrations.operations.base import Operation
+
 from syzygy.analysis.naming import name_operation
 from syzygy.diagnostics import Prose
 from syzygy.migrate.planning.backwards import is_only_recorded
 from syzygy.migrate.planning.selection import Selection
 
 
-def find_irreversible(selection: Selection) -> list[str]:
-    """Return a sentence for each irreversible operation, in either stage."""
+class Irreversible(NamedTuple):
+    """An operation that has no reverse."""
+
+    migration: Migration
+    operation: Operation
+
+    def __str__(self) -> str:
+        """Return a sentence that says so."""
+        return f"{self.migration}: {name_operation(self.operation)} is irreversible."
+
+
+def find_irreversible(selection: Selection) -> list[Irreversible]:
+    """Return the irreversible operations of a rollback, in either stage."""
     if not selection.schedule.is_backward:
         return []
     return [
-        f"{migration}: {name_operation(operation)} is irreversible."
+        Irreversible(migration, operation)
         for migration in selection.schedule.selected
         if not is_only_recorded(selection, migration)
         for operation in migration.operations
