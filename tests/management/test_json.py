@@ -76,10 +76,21 @@ def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None
 def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
     write(shop, 2, REQUIRE)
     write(shop, 3, 'm.RemoveField("book", "title")')
-    assert read_document(PRE)["postponed"] == [
-        {"migration": "shop.0002_step", "destructive": False},
-        {"migration": "shop.0003_step", "destructive": True},
+    write(shop, 4, "m.RunPython(print, print)", "stage = Stage.POST_DEPLOY")
+    assert [tuple(each.values()) for each in read_document(PRE)["postponed"]] == [
+        ("shop.0002_step", False, False),
+        ("shop.0003_step", True, False),
+        ("shop.0004_step", False, True),
     ]
+    assert "can't tell what Python code does" in migrate(PRE, "--plan")
+
+
+def test_review_that_fails_is_json(shop: Books) -> None:
+    write(shop, 2, "(")
+    result = shop.project.run("check_migrations", "--format=json")
+    [error] = json.loads(result.stdout)["diagnostics"]
+    assert "SyntaxError" in error["message"]
+    assert result.returncode == 1
 
 
 @pytest.mark.parametrize(

@@ -111,7 +111,7 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
                 )
                 assert is_same, f"$ {command}\n{output}"
         else:
-            for command in re.findall(r"python manage\.py [^>|\n]*", text):
+            for command in re.findall(r"python manage\.py [^>\n]*", text):
                 output, code = shop.run(command)
                 assert code == 0, f"$ {command}\n{output}"
 

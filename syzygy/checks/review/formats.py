@@ -30,7 +30,11 @@ def as_text(report: Report, layout: Layout) -> str:
 
 def as_json(report: Report) -> str:
     """Return an object with the diagnostics of the text."""
-    diagnostics = [*_diagnose(report), *_explain_silencing(report.warnings)]
+    return format_json([*_diagnose(report), *_explain_silencing(report.warnings)])
+
+
+def format_json(diagnostics: Sequence[Diagnostic]) -> str:
+    """Return the object that ``--format json`` prints, also for a failed review."""
     return json.dumps({"diagnostics": diagnostics_as_json(diagnostics)}, indent=2)
 
 

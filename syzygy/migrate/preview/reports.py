@@ -8,7 +8,7 @@ from django.db.migrations import Migration
 from django.utils.text import capfirst
 
 from syzygy.analysis.dynamic_code import explain_sql
-from syzygy.analysis.operation_info import analyze
+from syzygy.analysis.operation_info import analyze, analyze_migration
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Work
 from syzygy.database.backends.statements import TableSize
 from syzygy.diagnostics import Diagnostic, Layout, Level, Prose, render
@@ -120,7 +120,8 @@ def format_totals(
             operations = _name_operations(destructive, is_backward=is_backward)
             losses.append(f"{capfirst(when)}, {migration}: {operations}")
     yield from _format_section("Destroys data", losses)
-    if any(planned.step.runs_python for planned in plan):
+    runs_python = any(planned.step.runs_python for planned in plan)
+    if runs_python or any(map(_runs_python, postponed)):
         yield "    (Syzygy can't tell what Python code does.)"
     locks = [*_describe_locked_tables(plan)]
     locks += [
@@ -141,6 +142,10 @@ def format_totals(
 def count_warnings(plan: Sequence[PlannedStep]) -> int:
     """Return the number of warnings about steps, including those of long locks."""
     return sum(len(each.long_locks) + len(each.step.warnings) for each in plan)
+
+
+def _runs_python(migration: Migration) -> bool:
+    return any(info.runs_project_code for info in analyze_migration(migration))
 
 
 def _may_hide_locks(migration: Migration) -> bool:
@@ -295,7 +300,11 @@ def as_json(
     return {
         "steps": [_step_as_json(planned) for planned in plan],
         "postponed": [
-            {"migration": str(migration), "destructive": bool(destructive)}
+            {
+                "migration": str(migration),
+                "destructive": bool(destructive),
+                "runs_python": _runs_python(migration),
+            }
             for migration, destructive in postponed.items()
         ],
         "diagnostics": diagnostics_as_json(diagnostics),
@@ -314,6 +323,7 @@ def _step_as_json(planned: PlannedStep) -> dict[str, object]:
         "kind": step.kind.value,
         **_effect_as_json(main_effect),
         "destructive": step.is_destructive,
+        "runs_python": step.runs_python,
         "sql": [statement.sql for statement in step.statements],
         "unknown": list(planned.caveats),
         "refused": planned.is_refused,
