@@ -51,6 +51,7 @@ from syzygy.stages.rules.verdicts import (
     describe_failure,
 )
 from syzygy.utils import internals
+from syzygy.utils.output import get_layout
 
 # The variants of Django's operations that take a stage, by the name of the class.
 _STAGED_OPERATIONS: dict[str, type[Operation]] = {
@@ -201,9 +202,10 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
         operation = info.operation
         class_name = type(operation).__name__
         questioner = self.questioner
-        is_interactive = isinstance(questioner, InteractiveMigrationQuestioner)
-        if is_interactive and class_name in _STAGED_OPERATIONS:
-            [question] = render([diagnose_unsafe(operation, verdict, info.app_label)])
+        can_be_staged = class_name in _STAGED_OPERATIONS
+        if isinstance(questioner, InteractiveMigrationQuestioner) and can_be_staged:
+            refusal = diagnose_unsafe(operation, verdict, info.app_label)
+            [question] = render([refusal], get_layout(questioner.prompt_output))
             choices = _get_choices(operation, verdict)
             try:
                 answer = internals.ask_for_choice(questioner, question, choices)

@@ -58,8 +58,11 @@ class _Screen(OutputWrapper):
         self.stream.write(msg, style_func or str, ending)
 
     def _wrap(self, line: str, hanging: int = 0) -> str:
-        has_colors = "\x1b" in line  # Then it is laid out already.
-        return line if has_colors else self.layout.wrap(line, hanging=hanging)
+        if "\x1b" in line:  # It has colors, so it is laid out already.
+            return line
+        # Other lines may end with a path or a command, which people copy.
+        is_sentence = hanging or line.endswith((".", ":", "?"))
+        return self.layout.wrap(line, hanging=hanging) if is_sentence else line
 
 
 class SyzygyCommand(BaseCommand):
