@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from functools import cache, wraps
 from io import StringIO
 from pathlib import Path
+from types import FunctionType
 from typing import Any
 from unittest import mock
 from zlib import crc32
@@ -42,6 +43,7 @@ _MASKS = {
     r"\b[0-9a-f]{8}(?:-?[0-9a-f]{4}){3}-?[0-9a-f]{12}\b": "UUID",
     r'\b[0-9a-f]{64}\b|"digest": "\w+"': "TOKEN",
     r"\b0x[0-9a-f]{8,}": "ADDRESS",
+    r"\b\d+ seconds? (?=ago|old)": "DURATION ",
     r"\b(process|pid|session|connection) \d+": r"\1 NUMBER",
     r"\b\d+\.\d+ ?s\b|\b\d:\d\d:\d\d\b": "DURATION",
 }
@@ -154,7 +156,9 @@ def _record_sql(execute: Callable[..., Any]) -> Callable[..., Any]:
         _add(f"[{self.db.alias}] {sql} {parameters!r}\n")
         return execute(self, sql, parameters, *args)
 
-    return wrapper
+    # An error's message names the innermost frame that isn't Django's or Syzygy's.
+    as_django = {**globals(), "__name__": "django"}
+    return FunctionType(wrapper.__code__, as_django, closure=wrapper.__closure__)
 
 
 def get_path(folder: Path, test_id: str) -> Path:
