@@ -182,6 +182,18 @@ EXPECTED = [
         details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
     ),
     Expected(
+        reason="An undo obeys a unique constraint that only the state has.",
+        page="rare-cases.rst",
+        sentence=(
+            "If a rollback restores a required column of a large table, and a unique "
+            "constraint on it in the state only, the column allows NULL until you give "
+            "each row a value."
+        ),
+        kinds={Kind.UNDO_SCHEMA},
+        cases=r"handwritten/django/\w+>forget_\w+_remove_field>\w+",
+        details=(rf"(lacks shop_book: .*(NOT NULL|UNIQUE).*\n){{2,3}}has {COLUMN}"),
+    ),
+    Expected(
         reason="A new column that no model has keeps its temporary default.",
         page="rare-cases.rst",
         sentence="keeps its temporary default until a model has its field",
@@ -320,7 +332,9 @@ EXPECTED = [
     Expected(
         reason="A rename is the previous file, so a plain migrate sees no new field.",
         page="checks.rst",
-        sentence="A field is new if the same rollout or the previous file adds it.",
+        sentence=(
+            "A field is new if the same rollout or the previous migration adds it."
+        ),
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases=r"renamed/django/absent>int_null_default>rename_\w+>backfill",
         pipelines="plain",
