@@ -16,8 +16,6 @@ from tests.support.books import Books, applied, column, execute, migrate, roll_o
 from tests.support.diagnostics import find_codes
 from tests.support.sources import check_migrations, refusal, write
 
-pytestmark = pytest.mark.sampled
-
 OPTIONS = {"db_table": "shop_book"}
 RENAME_MODEL = 'm.RenameModel("Book", "Tome")'
 RENAME_FIELD = 'm.RenameField("book", "size", "width")'

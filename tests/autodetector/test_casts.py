@@ -23,8 +23,6 @@ from tests.support.casts import change_type
 from tests.support.fields import char, money
 from tests.support.schema import schema
 
-pytestmark = pytest.mark.sampled
-
 # A field whose cast to text isn't the text that Django reads.
 SPELLED_OTHERWISE = (
     models.GenericIPAddressField if VENDOR == "postgresql" else models.UUIDField

@@ -21,7 +21,6 @@ from tests.support.recipes import read_release
 pytestmark = [
     pytest.mark.slow,
     pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite."),
-    pytest.mark.sampled,
 ]
 
 PAGE = "".join(

@@ -27,7 +27,7 @@ from tests.support.recipes import (
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
 
-pytestmark = [pytest.mark.sampled, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 OLD = ReleaseCode()
 UNAWARE = ReleaseCode(read="", write="row.save()")

@@ -28,8 +28,6 @@ from tests.support.example_shop import Shop, follow_story
 from tests.support.plugin import require_program
 from tests.support.processes import ForkServer
 
-pytestmark = pytest.mark.sampled
-
 PAGES = [
     *sorted((ROOT / "docs").glob("*.rst")),
     ROOT / "README.rst",
@@ -89,6 +87,7 @@ def test_settings_that_a_page_names_exist(page: Path) -> None:
     assert names <= {*conf.SETTINGS, "SYZYGY_TEST_DB", "SYZYGY_TEST_TERMINAL"}
 
 
+@pytest.mark.slow
 def test_sections_that_messages_name_exist() -> None:
     text = "".join(page.read_text() for page in PAGES)
     headings = set(re.findall(r"^(.+)\n[=~-]{4,}$", text, re.MULTILINE))
@@ -101,6 +100,7 @@ def test_sections_that_messages_name_exist() -> None:
     assert named <= headings
 
 
+@pytest.mark.slow
 def test_generated_text_is_up_to_date() -> None:
     result = subprocess.run(
         [sys.executable, ROOT / "docs" / "generate.py", "--check"],

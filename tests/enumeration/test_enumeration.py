@@ -93,7 +93,6 @@ def test_fixed_faults_stay_fixed(tables: str, all_examples: bool) -> None:
 
 
 @on_each_database
-@pytest.mark.sampled
 @pytest.mark.parametrize("shard", [1, 2])
 def test_sample_has_no_fault(shard: int, all_examples: bool) -> None:
     count = SHARDS[VENDOR] if all_examples else 20_000 // FEW

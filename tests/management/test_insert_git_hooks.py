@@ -44,6 +44,7 @@ def try_commit(
     )
 
 
+@pytest.mark.slow
 def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
     repository: Project,
 ) -> None:
@@ -65,6 +66,7 @@ def test_hook_refuses_an_unsafe_migration_unless_the_message_allows_it(
     assert try_commit(repository, "Add").returncode == 0
 
 
+@pytest.mark.slow
 def test_hook_does_not_check_a_commit_without_python_files(repository: Project) -> None:
     Path("notes.txt").touch()
     try_commit(repository, "The first commit")
@@ -96,6 +98,7 @@ def test_hook_does_not_check_a_merge_again(repository: Project) -> None:
     subprocess.run(merge, check=True, env=repository.environment())
 
 
+@pytest.mark.slow
 def test_hook_works_in_a_subdirectory_and_in_another_worktree(
     repository: Project,
 ) -> None:

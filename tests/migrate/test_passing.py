@@ -150,6 +150,7 @@ def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> No
     assert answers == [True, False]
 
 
+@pytest.mark.slow
 def test_live_release_passes_in_each_cluster(
     books: Books, clusters: Clusters, tmp_path: Path
 ) -> None:
@@ -197,6 +198,7 @@ def test_release_with_the_same_migrations_waits_for_the_job(books: Books) -> Non
     assert not passes(books, PRE, is_old=False)
 
 
+@pytest.mark.slow
 def test_pipeline_of_the_manual_deploys_during_a_backfill(
     books: Books, clusters: Clusters, job: Migrate
 ) -> None:
@@ -231,6 +233,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
     assert column("size") == [3] * 452
 
 
+@pytest.mark.slow
 def test_live_release_resumes_its_job_after_a_failed_deployment(
     books: Books, clusters: Clusters, job: Migrate
 ) -> None:

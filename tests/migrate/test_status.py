@@ -198,7 +198,7 @@ def follow_advice(books: Books, state: State, reader: str) -> None:
     assert read_advice(books, reader) is None
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("reader", ["new", "old"])
 @pytest.mark.parametrize("state", STATES, ids=str)
 def test_advice_leads_to_the_schema_of_the_live_release(
@@ -214,7 +214,7 @@ def test_advice_leads_to_the_schema_of_the_live_release(
         assert schema() == schema("other")
 
 
-@pytest.mark.sampled
+@pytest.mark.slow
 @pytest.mark.parametrize("state", STATES, ids=str)
 def test_advice_loses_nothing_with_the_code_of_the_old_release(
     shop: Books, state: State

@@ -110,6 +110,7 @@ def queue(books: Books) -> Iterator[Queue]:
         process.signal(signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_rows_of_a_killed_worker_are_enqueued_again(queue: Queue) -> None:
     worker = queue.start_worker_that_waits(50)
     worker.signal(signal.SIGKILL)
@@ -136,6 +137,7 @@ def test_each_row_is_computed_once_by_repeated_tasks_and_migrate(queue: Queue) -
     assert column("n") == FILLED
 
 
+@pytest.mark.slow
 def test_second_backfill_reads_only_rows_that_the_first_has_filled(
     books: Books,
 ) -> None:
@@ -174,6 +176,7 @@ def test_ranges_of_composite_keys_cover_every_row(books: Books) -> None:
     assert column("n") == [7] * ROWS
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_only_the_ranges_that_have_failed_are_enqueued_again(queue: Queue) -> None:
     (queue.folder / "fail-150").touch()
@@ -184,6 +187,7 @@ def test_only_the_ranges_that_have_failed_are_enqueued_again(queue: Queue) -> No
     assert column("n") == FILLED
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     source = MIGRATION.format(folder=str(queue.folder))
@@ -200,6 +204,7 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     assert set(column("n")) == {None}
 
 
+@pytest.mark.slow
 @only_sqlite
 def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
     migrate("--pre-deploy", "--undo")

@@ -177,6 +177,7 @@ def test_another_cluster_takes_over_if_the_migrating_one_is_killed(
     assert len(clusters.runs) == 2
 
 
+@pytest.mark.slow
 def test_failed_migration_is_reported_by_every_cluster(
     clusters: Clusters, redis: dict[str, Any]
 ) -> None:
@@ -194,6 +195,7 @@ def test_failed_migration_is_reported_by_every_cluster(
     assert end([clusters.start(THREE, **redis) for _ in range(3)]) == [0, 0, 0]
 
 
+@pytest.mark.slow
 def test_extra_and_late_clusters_succeed_without_migrating_again(
     clusters: Clusters, redis: dict[str, Any]
 ) -> None:
@@ -203,6 +205,7 @@ def test_extra_and_late_clusters_succeed_without_migrating_again(
     assert len(clusters.runs) == 1
 
 
+@pytest.mark.slow
 def test_timeout_names_the_clusters_that_have_joined(
     clusters: Clusters, redis: dict[str, Any]
 ) -> None:
@@ -357,6 +360,7 @@ def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
     assert poll(restarted)
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(EVENTS), st.integers(0, 9)), max_size=40))
 @hypothesis_settings(deadline=None)
 def test_only_clusters_that_are_alive_at_the_same_time_count(

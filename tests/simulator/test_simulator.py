@@ -25,8 +25,6 @@ from tests.simulator.results import Outcome, Result
 from tests.simulator.shrink import Shrinker
 from tests.support import ROOT
 
-pytestmark = pytest.mark.sampled
-
 REGRESSIONS = ROOT / "tests" / "simulator" / "regressions.jsonl"
 # Together these have every type of change.
 # The first seed of each batch is a quick one, and the last one changes keys that other

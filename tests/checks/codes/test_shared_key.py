@@ -14,8 +14,6 @@ from tests.support.books import Books, column, migrate
 from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.sources import SOURCE, check_migrations, refusal, write
 
-pytestmark = pytest.mark.sampled
-
 HEAD = """\
 import uuid
 from django.db.models import *

@@ -208,7 +208,6 @@ def test_bad_examples_are_reported_and_good_ones_are_not(
     assert_same_diagnostics(report, document)
 
 
-@pytest.mark.sampled
 @pytest.mark.parametrize(
     "code", sorted(EXPLANATIONS.keys() - DEPLOYED_OPERATIONS.keys() - OTHER_EVIDENCE)
 )

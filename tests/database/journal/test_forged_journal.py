@@ -39,8 +39,6 @@ from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 
-pytestmark = pytest.mark.sampled
-
 PRE = "--pre-deploy"
 ADD_SIZE = m.AddField("Book", "size", models.IntegerField(null=True))
 ADD_PREQUEL = m.AddField(

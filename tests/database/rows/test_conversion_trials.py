@@ -62,8 +62,6 @@ from tests.support.sampling import Examples
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
-pytestmark = pytest.mark.sampled
-
 PRE = "--pre-deploy"
 LOSSY = "lossy-conversion"
 TEXT = char(null=True)

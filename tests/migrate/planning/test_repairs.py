@@ -25,8 +25,6 @@ from tests.support.books import (
 from tests.support.schema import schema
 from tests.support.sources import SOURCE, write
 
-pytestmark = pytest.mark.sampled
-
 POST = "stage = Stage.POST_DEPLOY"
 UNIQUE = "m.AlterField('book', 'n', models.IntegerField(unique=True))"
 CLEAN = "m.RunPython(clean, m.RunPython.noop, atomic=True)"

@@ -50,8 +50,6 @@ from tests.support.project import Project
 from tests.support.rollout import BothReleases, migrate_quietly, values
 from tests.support.schema import snapshot
 
-pytestmark = pytest.mark.sampled
-
 
 @pytest.fixture(autouse=True)
 def _few_apps(settings: Any, database: None) -> None:
@@ -312,6 +310,7 @@ OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OTHERS)
 def test_conversion_shares_a_rollout_with_other_pull_requests(
     project: Project, name: str
@@ -424,6 +423,7 @@ def test_old_field_that_has_returned_alone_is_filled_by_hand(project: Project) -
     assert values(both.old, "price") == [3, 5]
 
 
+@pytest.mark.slow
 def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -> None:
     """The next run goes on, and no row is computed twice."""
     rows = [{"price": number} for number in range(250)]

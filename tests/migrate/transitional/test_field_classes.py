@@ -27,7 +27,6 @@ from tests.support.sources import check_migrations, refusal
 
 pytestmark = [
     pytest.mark.usefixtures("database"),
-    pytest.mark.sampled,
     pytest.mark.slow,
 ]
 

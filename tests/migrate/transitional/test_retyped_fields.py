@@ -57,8 +57,6 @@ from tests.support.moments import before
 from tests.support.schema import schema
 from tests.support.sources import refusal
 
-pytestmark = pytest.mark.sampled
-
 
 def add_and_retype(books: Books, field: Field) -> None:
     books.deploy("'x'", "'y'")

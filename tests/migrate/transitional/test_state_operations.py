@@ -14,8 +14,6 @@ from tests.support.books import Books, column, execute, migrate, roll_out
 from tests.support.fields import char, refer
 from tests.support.schema import schema
 
-pytestmark = pytest.mark.sampled
-
 ONCE = UniqueConstraint(fields=["size"], name="once")
 REMOVE_SIZE = m.RemoveField("book", "size")
 DROP_SIZE = "ALTER TABLE shop_book DROP COLUMN size"

@@ -23,8 +23,6 @@ from tests.support.project import Project
 from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
-pytestmark = pytest.mark.sampled
-
 
 class ModelUser:
     """The models of a release, and what its code does with them."""
@@ -250,6 +248,7 @@ def _few_apps(settings: Any) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", CASES, ids=attrgetter("id"))
 def test_both_releases_work_during_a_rollout_and_its_undo(
     change: ReleaseChange, project: Project, database: None

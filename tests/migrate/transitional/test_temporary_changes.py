@@ -45,8 +45,6 @@ from tests.support.fields import char
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.schema import schema
 
-pytestmark = pytest.mark.sampled
-
 PRE = "--pre-deploy"
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 CONVERSION = [

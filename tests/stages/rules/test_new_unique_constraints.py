@@ -28,8 +28,6 @@ from tests.support.fields import char
 from tests.support.schema import schema
 from tests.support.sources import check, check_migrations
 
-pytestmark = pytest.mark.sampled
-
 PRE = "--pre-deploy"
 OPTIONAL = char(null=True)
 ADD_REF = m.AddField("book", "ref", OPTIONAL)
