@@ -116,9 +116,11 @@ def diagnose_probable_renames(findings: Sequence[Finding]) -> Iterator[Diagnosti
     """Yield these warnings with advice for a deployment that has begun."""
     for finding in findings:
         advice = (
-            'If you have renamed the field, don\'t run "migrate", which drops its '
-            'values. Roll the release back with "--undo", which drops what the new '
-            "release has written to the new field. Then follow "
-            f'"check_migrations --explain {finding.code}".'
+            "If you have renamed the field, keep the removal from running, and follow "
+            f'"check_migrations --explain {finding.code}". Once it has run, only a '
+            "backup has the values.",
+            'If "migrate --pre-deploy" has postponed the removal, first roll the '
+            'release back with "--undo". That drops all new fields and tables of the '
+            "rollout, with what the new release has written to them.",
         )
         yield replace(finding.diagnose(), advice=advice)
