@@ -361,10 +361,10 @@ def _advise_on_withdrawn(migration: Migration, withdrawn: set[MigrationKey]) -> 
     names = output.format_names(map(output.format_migration, sorted(withdrawn)))
     return (
         f"Another release has applied {names}, which may have taken this name. If that "
-        f"release was withdrawn, restore its migration files, delete {migration} and "
-        "the files that depend on it, and run makemigrations. Keep a copy of anything "
-        "that was written by hand. To revert that release's migrations instead, see "
-        '"Withdrawing a release" in the documentation.'
+        "release was withdrawn, restore only the files that it has applied, delete "
+        f"{migration} and the files that depend on it, and run makemigrations. Keep a "
+        "copy of anything that was written by hand. To revert that release's "
+        'migrations instead, see "Withdrawing a release" in the documentation.'
     )
 
 

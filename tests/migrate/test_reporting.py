@@ -2,8 +2,9 @@
 
 import pytest
 from django.core.management import CommandError
+from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate, roll_out
+from tests.support.books import Books, column, migrate, roll_out
 from tests.support.sources import remove, write
 
 ADD = 'm.AddField("book", "stars", models.IntegerField(default=1))'
@@ -15,9 +16,11 @@ ALTER = 'm.AlterField("book", "stars", models.IntegerField(null=True))'
 def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     books: Books, is_undone: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy("'a', 1", pages=IntegerField(null=True))
     write(books, 2, ADD)
+    write(books, 3, 'm.RemoveField("book", "pages")')
     migrate("--pre-deploy")
+    remove(books, 3)
     remove(books, 2)
     if is_undone:
         migrate("--undo")
@@ -28,7 +31,7 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
         migrate("--pre-deploy")
     message = str(error.value)
     assert "Another release has applied shop.0002_step" in message
-    assert "restore its migration files, delete shop.0002_again and" in message
+    assert "only the files that it has applied, delete shop.0002_again and" in message
     assert "--fake" not in message
 
     write(books, 2, ADD)
@@ -36,4 +39,5 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     write(books, 3, ALTER)
     roll_out()
     books.assert_same_as_django()
+    assert column("pages") == [1]
     assert "Next: Nothing." in migrate("--status")
