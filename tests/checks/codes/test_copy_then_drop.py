@@ -10,11 +10,7 @@ from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
 from tests.support.books import Books, migrate
-from tests.support.diagnostics import (
-    find_diagnostics,
-    find_places,
-    find_warnings,
-)
+from tests.support.diagnostics import find_diagnostics, find_places, find_warnings
 from tests.support.sources import check_migrations, refusal, write
 
 PRE = "stage = Stage.PRE_DEPLOY"
@@ -116,6 +112,10 @@ def ordinary(apps, editor):
 def by_literal_names(apps, editor):
     for name in ["title"]:
         books(apps).update(**{name: models.F(name)})
+
+def calculates(apps, editor):
+    for book in books(apps).all():
+        setattr(book, "title", book.pk + book.pk * 2 + -1)
 
 def formats_message(apps, editor):
     for values in books(apps).values_list("pk", flat=True):
@@ -516,6 +516,7 @@ def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> 
         "m.RunPython(other_model)",
         "m.RunPython(ordinary)",
         "m.RunPython(by_literal_names)",
+        "m.RunPython(calculates)",
         "m.RunPython(formats_message)",
         "m.RunPython(decorated)",
         "m.RunPython(uses_generated_methods)",
