@@ -69,7 +69,8 @@ _LATE_CONSTRAINT = (
 )
 _ADD_EARLIER = (
     "Move the operation to a migration of its own, directly after the migration that "
-    "adds the new field."
+    "adds the new field. But if a data migration has to remove duplicates first, keep "
+    f'the order, and add "# syzygy: ignore[{CONSTRAINT_GAP}]" above the operation.'
 )
 
 

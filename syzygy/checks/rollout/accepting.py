@@ -268,7 +268,7 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
             "It is postponed only because the old release may violate what it adds:",
             items=restrictions,
         ),
-        "The files don't show whether the old release writes such rows. If it does, "
+        "Syzygy hasn't checked whether the old release writes such rows. If it does, "
         "the stage makes these writes fail until that release stops.",
     )
     path = shorten_path(get_path(migration.__module__))

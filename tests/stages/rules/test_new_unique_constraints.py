@@ -26,7 +26,7 @@ from tests.support.changes import develop
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char
 from tests.support.schema import schema
-from tests.support.sources import check, check_migrations
+from tests.support.sources import check, check_migrations, write
 
 PRE = "--pre-deploy"
 OPTIONAL = char(null=True)
@@ -152,6 +152,22 @@ def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
     execute("CREATE TABLE missing (id integer)")
     migrate(PRE)
     assert_only_new_duplicates_are_rejected()
+
+
+def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
+    shop: Books,
+) -> None:
+    unique = 'm.AlterUniqueTogether("book", {("title", "ref")})'
+    shop.add(ADD_REF)
+    fills = [m.RunSQL(f"UPDATE shop_book SET ref = {value}") for value in (1, "id")]
+    shop.add(*fills, stage="post_deploy")
+    write(shop, 4, unique)
+    [warning] = find_warnings(check_migrations(), "constraint-gap")
+    assert 'keep the order, and add "# syzygy: ignore[constraint-gap]"' in warning
+    write(shop, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
+    assert not find_warnings(check_migrations() + migrate(PRE), "constraint-gap")
+    migrate()
+    assert len(applied()) == 4
 
 
 @pytest.mark.parametrize("cause", ["drop", "backfill"])
