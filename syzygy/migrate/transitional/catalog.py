@@ -94,7 +94,7 @@ def _compare_column(
         if _is_unique(backend, field.model, [field.name]):
             return "the column is unique"
     elif kind is EntryKind.DROPPED_FOREIGN_KEY:
-        if _has_foreign_key(backend, field):
+        if has_foreign_key(_read_table(backend, field.model), field.column):
             return "the column has a foreign key constraint"
     elif kind is EntryKind.WIDENED_COLUMN and _is_narrower(backend, field, definition):
         return "the column has a smaller type"
@@ -126,11 +126,10 @@ def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bo
     return False
 
 
-def _has_foreign_key(backend: Backend, field: Field) -> bool:
-    table = _read_table(backend, field.model)
-    columns = [field.column]
+def has_foreign_key(table: Table, column: str | None) -> bool:
+    """Return whether a column has a foreign key constraint of its own."""
     for constraint in table.constraints.values():
-        if constraint["foreign_key"] and constraint["columns"] == columns:
+        if constraint["foreign_key"] and constraint["columns"] == [column]:
             return True
     return False
 

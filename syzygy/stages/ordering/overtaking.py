@@ -19,7 +19,7 @@ from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.operations.models import IndexOperation, ModelOptionOperation
 from django.db.models import DecimalField, Field
 
-from syzygy.analysis.code_text import may_change_schema
+from syzygy.analysis.code_text import may_change_schema, read_names
 from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.fields import get_column, get_default_table, is_automatic_timestamp
 from syzygy.analysis.graph import MigrationKey, get_migration
@@ -168,6 +168,7 @@ def _is_unrelated_to_drop(later: OperationInfo, earlier: OperationInfo) -> bool:
     """Return whether SQL only drops tables and columns that ``later`` can't need.
 
     As after a ``RemoveField`` or a ``DeleteModel``, the models of ``later`` lack them.
+    But their foreign keys still prevent deletions.
     """
     if later.is_custom or earlier.is_custom:
         return False
@@ -182,9 +183,12 @@ def _is_unrelated_to_drop(later: OperationInfo, earlier: OperationInfo) -> bool:
         if re.search(r"\bif\s+not\s+exists\b", text):
             return False
         words = re.findall(r"\w+", text)
+        if "delete" in words:
+            return False
         return tables.isdisjoint(words) and not explain_sql(later.sql)
     if isinstance(operation, ops.RunPython):
-        return not may_change_schema(operation.code)
+        may_delete = "delete" in read_names(operation.code)
+        return not (may_delete or may_change_schema(operation.code))
     if isinstance(operation, ops.AlterField):
         # A dropped foreign key may refer to a unique field.
         column = get_column(operation.name, operation.field).lower()
