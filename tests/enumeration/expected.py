@@ -194,6 +194,18 @@ EXPECTED = [
         details=(rf"(lacks shop_book: .*(NOT NULL|UNIQUE).*\n){{2,3}}has {COLUMN}"),
     ),
     Expected(
+        reason="MySQL shortens a unique index that has left only the state.",
+        page="rare-cases.rst",
+        sentence=(
+            "If you drop one column of such a constraint, MySQL keeps the constraint "
+            "for the other columns, as it does with Django."
+        ),
+        kinds={Kind.INVALID_ROW},
+        cases=r"handwritten/django/(together|unique)>forget_\w+_remove_field>\w+",
+        databases="MySQL",
+        details=r"The new release can insert a book twice\.",
+    ),
+    Expected(
         reason="A new column that no model has keeps its temporary default.",
         page="rare-cases.rst",
         sentence="keeps its temporary default until a model has its field",
