@@ -157,6 +157,17 @@ EXPECTED = [
         details=r".*(invalid input syntax|Incorrect date\w* value).*",
     ),
     Expected(
+        reason="The old release writes a number that the new column can't take.",
+        page="converting.rst",
+        sentence=(
+            "During the rollout, the database rejects a write whose value can't be "
+            "converted, with the same error."
+        ),
+        kinds={Kind.OLD_ACTION},
+        cases=r"pair/syzygy/int_column>positive",
+        details=r"It can't write -1 to other: .*",
+    ),
+    Expected(
         reason="After the rollout, the new release writes a text that is no time.",
         page="rare-cases.rst",
         sentence=(
