@@ -3,10 +3,11 @@
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from django.db import DEFAULT_DB_ALIAS, connections
 
@@ -142,10 +143,21 @@ class Database(databases.Database):
         values = {}
         for table in tables:
             values.update(self._read_values(table))
-        sequences = {}
-        if self.vendor == "postgresql":
-            sequences = dict(self.query_rows(POSTGRESQL_SEQUENCES))
-        return Snapshot(schema, values, sequences)
+        return Snapshot(schema, values, self._read_sequences())
+
+    @contextmanager
+    def keeping_sequences(self) -> Iterator[None]:
+        """Give back the numbers that the block takes, which a rollback doesn't do."""
+        before = self._read_sequences()
+        yield
+        for name, number in self._read_sequences().items():
+            if before[name] not in {None, number}:
+                self.execute(f"SELECT setval('{name}', {before[name]})")
+
+    def _read_sequences(self) -> dict[str, Any]:
+        if self.vendor != "postgresql":
+            return {}
+        return dict(self.query_rows(POSTGRESQL_SEQUENCES))
 
     def _describe(self, tables: list[str]) -> Iterator[tuple[str, ...]]:
         """Yield a table's name and a line for each column, index and so on."""

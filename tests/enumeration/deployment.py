@@ -138,7 +138,9 @@ class Deployment:
         """Return what each release can do now. This changes no row."""
         old = self.try_old_release()
         logger.info("The new release tries to:")
-        return Trials(old, _try_release(self.rollout.new_source))
+        # If the key has left only the state, the inserts take numbers from a sequence.
+        with self.database.keeping_sequences():
+            return Trials(old, _try_release(self.rollout.new_source))
 
     def delete_new_rows(self) -> None:
         """Correct the rows that keep a constraint from being restored."""

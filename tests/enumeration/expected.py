@@ -157,14 +157,14 @@ EXPECTED = [
         details=r".*(invalid input syntax|Incorrect date\w* value).*",
     ),
     Expected(
-        reason="The old release writes a number that the new column can't take.",
+        reason="A release writes a number that the other column can't take.",
         page="converting.rst",
         sentence=(
             "During the rollout, the database rejects a write whose value can't be "
             "converted, with the same error."
         ),
-        kinds={Kind.OLD_ACTION},
-        cases=r"pair/syzygy/int_column>positive",
+        kinds={Kind.OLD_ACTION, Kind.NEW_ACTION},
+        cases=r"pair/syzygy/(int_column>positive|positive>int_column)",
         details=r"It can't write -1 to other: .*",
     ),
     Expected(
