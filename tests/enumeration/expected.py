@@ -235,6 +235,15 @@ EXPECTED = [
         details=rf"{OLD_VALUE} is {THIS_CENTURY}, not '?2001-02-03 .*",
     ),
     Expected(
+        reason="A new key numbers the rows in the order that a backfill has left.",
+        page="rare-cases.rst",
+        sentence="PostgreSQL numbers the rows in the order in which it has stored them",
+        kinds={Kind.ROWS},
+        cases=r"remove/django/\w+>(int|auto)_key",
+        databases="PostgreSQL",
+        details=r"(shop_book\.id of row \d+ is [1-4], not [1-4]\n?){2,}",
+    ),
+    Expected(
         reason="Syzygy stops where Django would truncate a value.",
         page="rare-cases.rst",
         sentence="Syzygy stops instead, also when it reverts the opposite change.",
