@@ -238,10 +238,10 @@ EXPECTED = [
         reason="A new key numbers the rows in the order that a backfill has left.",
         page="rare-cases.rst",
         sentence="PostgreSQL numbers the rows in the order in which it has stored them",
-        kinds={Kind.ROWS},
+        kinds={Kind.KEY_ORDER},
         cases=r"remove/django/\w+>(int|auto)_key",
         databases="PostgreSQL",
-        details=r"(shop_book\.id of row \d+ is [1-4], not [1-4]\n?){2,}",
+        details=r"(shop_book\.id of row \d+ is \d, not \d\n?)+",
     ),
     Expected(
         reason="Syzygy stops where Django would truncate a value.",

@@ -1,5 +1,6 @@
 """What has to hold after each command. README.rst lists the oracles."""
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -12,7 +13,7 @@ from tests.enumeration.comparisons import (
     find_lost,
     select_kept,
 )
-from tests.enumeration.databases import Snapshot
+from tests.enumeration.databases import Cell, Snapshot
 from tests.enumeration.deployment import Run
 from tests.enumeration.reference import Reference
 from tests.enumeration.results import Kind, Objections
@@ -95,8 +96,8 @@ class Oracles:
     ) -> Objections:
         yield Kind.SCHEMA, compare_schemas(expected, actual)
         differences = compare_rows(expected, actual)
-        is_only_old = all(is_in_rows(cell, [Row.OLD]) for cell in differences)
-        yield Kind.OLD_ROW if is_only_old else Kind.ROWS, list(differences.values())
+        kind = _classify(list(differences), expected, actual)
+        yield kind, list(differences.values())
         if Row.OLD in rows:  # An insert that fails takes a number too.
             yield Kind.ROWS, compare_sequences(expected, actual)
 
@@ -195,6 +196,17 @@ class Oracles:
 def is_clean_refusal(run: Run) -> bool:
     """Return whether a command has stopped on purpose, and has changed nothing."""
     return run.report.status is Status.DECLINED and run.before == run.after
+
+
+def _classify(cells: Sequence[Cell], expected: Snapshot, actual: Snapshot) -> Kind:
+    """Return the kind of finding for the values that differ from Django's."""
+    if all(is_in_rows(cell, [Row.OLD]) for cell in cells):
+        return Kind.OLD_ROW
+    wanted = Counter(expected.values.get(cell) for cell in cells)
+    found = Counter(actual.values.get(cell) for cell in cells)
+    if all(cell.column == "id" for cell in cells) and wanted == found:
+        return Kind.KEY_ORDER
+    return Kind.ROWS
 
 
 def _has_crashed(run: Run, *djangos: Run) -> bool:

@@ -13,6 +13,7 @@ class Kind(StrEnum):
 
     ROWS = "other rows than Django's"
     OLD_ROW = "the old release's row differs from Django's"
+    KEY_ORDER = "the rows have Django's keys in another order"
     SCHEMA = "another schema than Django's"
     CHANGES_VALUES = "changes values where Django fails"
     STOPS = "stops, but Django succeeds"

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import DatabaseError
+from django.db import DatabaseError, connection
 from django.db.migrations import CreateModel
 from django.db.models import UUIDField
 
@@ -353,8 +353,10 @@ def test_each_kind_of_lasting_default_is_recognized(shop: Books) -> None:
         ("JSONField(db_default={'a': [1]})", "'[]'", True),
         ("CharField(max_length=9, db_default='né %', default='ü')", "'a'", True),
         ("DateTimeField(db_default=Now())", "'2020-01-02'", False),
-        ("FloatField(null=True, db_default=Random())", "2", False),
     ]
+    # MySQL refuses to add a column with a random default (error 1674).
+    if connection.vendor != "mysql":
+        kinds.append(("FloatField(null=True, db_default=Random())", "2", False))
     additions, assignments, expected = [], [], []
     for number, (field, value, is_named) in enumerate(kinds):
         name = f"f{number}"

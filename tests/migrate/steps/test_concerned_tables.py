@@ -178,7 +178,7 @@ def large_reviews(shop: Books) -> Database:
     """Provide a database in which only the table of the reviews is large."""
     database = Database(Journal(connection))
     shop.monkeypatch.setattr(
-        database.backend, "is_large", lambda table: table == "shop_review"
+        database.backend.catalog, "is_large", lambda table: table == "shop_review"
     )
     return database
 
