@@ -8,7 +8,7 @@ the server's work. CPU time doesn't, but a busy machine has less effect on it.
 
 The deployment with a change takes longer than django-tenants alone. Two plain commands
 already take almost twice as long as one, and each tenant gets a journal and a lock.
-The limit is a third above the ratio that was measured, which is 2.9 to 3.0.
+The limit is a third above the ratio that was measured, which is about 2.5.
 
 Then Syzygy alone deploys to more tenants. The time for each tenant must not grow, as it
 would if a query read the catalog of all tenants.
@@ -40,7 +40,7 @@ MIGRATIONS = 100
 # journal.
 DEPLOYMENTS = [
     ("Nothing to do", "old", 0.3),
-    ("A field is added, and one removed", "new", 4.0),
+    ("A field is added, and one removed", "new", 3.4),
     ("Nothing to do after that", "new", 0.3),
 ]
 # How many times as long each tenant may take if there are more tenants. The margin is
