@@ -1,0 +1,281 @@
+"""Plays a history. The oracle knows which release runs, and nothing of the journal."""
+
+import re
+import shlex
+from copy import deepcopy
+from dataclasses import dataclass, field
+from enum import StrEnum
+
+from django.db import DatabaseError
+
+from tests.enumeration.project import APPS, EnumeratedProject
+from tests.histories.alphabet import ORDERLY_FATES, History, Step
+from tests.histories.releases import OPERATIONS, Release
+from tests.simulator.commands import Report, Status
+from tests.support import rollbacks
+
+# What the clients write. No default has this value.
+VALUE = 7
+
+
+class Outcome(StrEnum):
+    """How a history has ended. README.rst explains each one."""
+
+    RIGHT = "right"
+    ASKED = "asked"
+    REFUSED = "refused"
+    LOSS = "LOSS"
+    BROKEN = "BROKEN"
+    NEEDLESS = "NEEDLESS"
+    STUCK = "STUCK"
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether Syzygy is wrong."""
+        return self.value.isupper()
+
+
+class Stop(Exception):
+    """The history can't go on."""
+
+    def __init__(self, outcome: Outcome, reason: str) -> None:
+        super().__init__(reason)
+        self.outcome = outcome
+
+
+@dataclass
+class World:
+    """All that the team knows."""
+
+    # The code with which the commands run, and the code that serves.
+    main: Release = field(default_factory=Release)
+    live: Release = field(default_factory=Release)
+    # The same two, when the deployment began.
+    old_main: Release = field(default_factory=Release)
+    old_live: Release = field(default_factory=Release)
+    last_number: int = 1
+    # The app and the name of each column in which the first row has VALUE.
+    written: set[tuple[str, str]] = field(default_factory=set)
+    # The rows of the data migrations, before the rollback began.
+    ledger: list[int] = field(default_factory=list)
+    # The outputs of this deployment that say how to roll it back.
+    advice: list[str] = field(default_factory=list)
+    # The arguments of the rollback's second command, if it has one.
+    second_command: list[str] = field(default_factory=list)
+    is_rolled_back: bool = False
+    was_asked: bool = False
+    # Whether git has reverted a whole release, which only its own code can finish.
+    has_withdrawn: bool = False
+
+
+class Player:
+    """Plays histories. On SQLite, the steps that two of them share run only once."""
+
+    def __init__(self, project: EnumeratedProject) -> None:
+        self.project = project
+        self.database = project.database
+        self.world = World()
+        self._backups: dict[tuple[Step, ...], tuple[World, bytes]] = {}
+
+    def play(self, history: History) -> tuple[Outcome, str]:
+        """Return how a history ends, and why if it ends early."""
+        steps = tuple(step for deployment in history for step in deployment.steps)
+        try:
+            for position in range(self._restore(steps), len(steps)):
+                self._take(steps[position])
+                self._serve(steps[position])
+                self._back_up(steps[: position + 1])
+        except Stop as stop:
+            outcome, reason = stop.outcome, str(stop)
+        else:
+            outcome = Outcome.ASKED if self.world.was_asked else Outcome.RIGHT
+            reason = ""
+        is_orderly = all(deployment.fate in ORDERLY_FATES for deployment in history)
+        if is_orderly and outcome is Outcome.ASKED:
+            return Outcome.NEEDLESS, "An orderly history is asked."
+        return outcome, reason
+
+    def _restore(self, steps: tuple[Step, ...]) -> int:
+        """Skip as many steps as a backup allows, and return their number."""
+        self._backups = {
+            taken: backup
+            for taken, backup in self._backups.items()
+            if taken == steps[: len(taken)]
+        }
+        if self._backups:
+            taken = max(self._backups, key=len)
+            world, data = self._backups[taken]
+            self.world = deepcopy(world)
+            self.database.restore(data)
+            return len(taken)
+        self.world = World()
+        self.database.reset()
+        self._succeed(Step.POST)
+        self.database.execute("CREATE TABLE ledger (n integer)")
+        self._serve(Step.POST)
+        self._back_up(())
+        return 0
+
+    def _back_up(self, taken: tuple[Step, ...]) -> None:
+        if data := self.database.save():
+            self._backups[taken] = deepcopy(self.world), data
+
+    # The steps.
+
+    def _take(self, step: Step) -> None:
+        if step in {Step.PRE, Step.PRE_FAILS, Step.PRE_REFUSES}:
+            self._deploy(step, "--pre-deploy")
+        elif step in {Step.POST, Step.POST_FAILS}:
+            self._deploy(step)
+        elif step in {Step.UNDO, Step.FIRST_ADVICE, Step.LAST_ADVICE}:
+            self._begin_rollback(step)
+        elif step is Step.FINISH_UNDO:
+            self._finish_rollback(step, self.world.second_command)
+        elif step is Step.STATUS:
+            self._follow_status()
+        else:
+            self._change_code(step)
+
+    def _change_code(self, step: Step) -> None:
+        world = self.world
+        if step in OPERATIONS:
+            world.last_number += 1
+            world.main = world.main.merge(step, world.last_number)
+        elif step is Step.REVERT:
+            world.main = world.old_main
+            world.has_withdrawn = True
+        elif step is Step.REVERT_LAST:
+            world.main = Release(world.main.pull_requests[:-1])
+        elif step is Step.OUT:
+            world.live = world.main
+        elif step is Step.BACK:
+            world.live = world.old_live
+        else:
+            world.old_main, world.old_live = world.main, world.live
+            world.advice, world.second_command = [], []
+            world.is_rolled_back = False
+
+    def _deploy(self, step: Step, *arguments: str) -> None:
+        report = self._migrate(step, *arguments)
+        if step is Step.PRE and report.status is Status.DECLINED:
+            self._serve(step)
+            raise Stop(Outcome.REFUSED, report.error)
+        should_succeed = step in {Step.PRE, Step.POST}
+        if should_succeed != (report.status is Status.SUCCEEDED):
+            raise Stop(Outcome.STUCK, f"{step}: {report.error or 'It succeeds.'}")
+        if step is Step.POST and self._read_ledger() != self.world.main.get_ledger():
+            raise Stop(Outcome.BROKEN, "A data migration hasn't run exactly once.")
+        if rollbacks.find_commands(report.output):
+            self.world.advice.append(report.output)
+
+    def _begin_rollback(self, step: Step) -> None:
+        world = self.world
+        world.ledger = self._read_ledger()
+        world.is_rolled_back = True
+        if step is Step.FIRST_ADVICE and world.advice:
+            self._follow(step, world.advice[0])
+        elif step is Step.LAST_ADVICE and world.advice:
+            self._follow(step, world.advice[-1])
+        else:
+            self._undo_without_argument(step)
+
+    def _undo_without_argument(self, step: Step) -> None:
+        before = self.database.read_snapshot()
+        report = self._migrate(step, "--pre-deploy", "--undo")
+        if report.status is Status.SUCCEEDED:
+            self.world.second_command = ["--undo"]
+            return
+        if self.database.read_snapshot() != before:
+            raise Stop(Outcome.BROKEN, "A refused undo has changed the database.")
+        if not rollbacks.has_conditions(report.error):
+            raise Stop(Outcome.STUCK, f"{step}: {report.error}")
+        self._follow(step, report.error)
+
+    def _follow(self, step: Step, advice: str) -> None:
+        """Run the first command that the advice has for the release to return to."""
+        world = self.world
+        world.was_asked |= rollbacks.has_conditions(advice)
+        try:
+            commands = rollbacks.choose(advice, world.old_live.has)
+        except LookupError as error:
+            raise Stop(Outcome.STUCK, f"{step}: {error}") from error
+        if commands:
+            output = self._succeed(step, *commands[0])
+            # Of all that has named the second command, people read the last line.
+            named = [*commands[1:], *rollbacks.find_commands(output)]
+            world.second_command = named[-1] if named else []
+
+    def _finish_rollback(self, step: Step, arguments: list[str]) -> None:
+        if arguments:
+            self._succeed(step, *arguments)
+        own_rows = self.world.live.get_ledger()
+        expected = [row for row in self.world.ledger if row in own_rows]
+        ledger = self._read_ledger()
+        if not set(ledger).issuperset(expected):
+            raise Stop(Outcome.LOSS, f"{step} reverts a data migration that stays.")
+        if ledger != expected:
+            raise Stop(Outcome.BROKEN, f"{step} leaves a data migration applied.")
+
+    def _follow_status(self) -> None:
+        world = self.world
+        _, _, advice = self._succeed(Step.STATUS, "--status").partition("Next: ")
+        _, _, command = advice.partition(": migrate")
+        if world.is_rolled_back:
+            is_due = advice.startswith("When only the old release is running")
+            self._finish_rollback(Step.STATUS, shlex.split(command) if is_due else [])
+        elif command and not world.has_withdrawn:
+            raise Stop(Outcome.STUCK, f"After both commands, --status says: {advice}")
+        elif command and all(map(world.main.has, re.findall(r"has ([\w.]+)", advice))):
+            self._succeed(Step.STATUS, *shlex.split(command))
+
+    def _migrate(self, step: Step, *arguments: str) -> Report:
+        release = self.world.main
+        self.project.check_out(release.write_models(), release.write_migrations(step))
+        # Without the wait for clients, which would hide a wrong drop.
+        report = self.project.run_syzygy("migrate", *arguments, "--wait=0")
+        if report.status is Status.CRASHED:
+            raise Stop(Outcome.STUCK, f"{step}: {report.error}")
+        return report
+
+    def _succeed(self, step: Step, *arguments: str) -> str:
+        report = self._migrate(step, *arguments)
+        if report.status is not Status.SUCCEEDED:
+            raise Stop(Outcome.STUCK, f"{step}: {report.error}")
+        return report.output
+
+    # The running release.
+
+    def _serve(self, step: Step) -> None:
+        """Let the running release read its values, and insert, update and delete."""
+        for app in APPS:
+            columns = self.world.live.get_columns(app)
+            self._verify_values(step, app, columns)
+            table = f"{app}_item"
+            names = ", ".join(columns)
+            values = ", ".join(str(VALUE) for _ in columns)
+            assignments = ", ".join(f"{column} = {VALUE}" for column in columns)
+            try:
+                self.database.execute(
+                    f"INSERT INTO {table} ({names}) VALUES ({values})"
+                )
+                self.database.execute(f"UPDATE {table} SET {assignments}")
+                self.database.execute(f"DELETE FROM {table} WHERE id > 1")
+            except DatabaseError as error:
+                raise Stop(Outcome.BROKEN, f"After {step}: {error}") from error
+            self.world.written.update((app, column) for column in columns)
+
+    def _verify_values(self, step: Step, app: str, used: list[str]) -> None:
+        """Forget the values that are gone, none of which may be in a column in use."""
+        with self.database.connection.cursor() as cursor:
+            cursor.execute(f"SELECT * FROM {app}_item WHERE id = 1")
+            names = [column[0] for column in cursor.description]
+            row = dict(zip(names, cursor.fetchone() or (), strict=False))
+        for label, column in sorted(self.world.written):
+            if label != app or row.get(column) == VALUE:
+                continue
+            if column in used:
+                raise Stop(Outcome.LOSS, f"{step} destroys {app}_item.{column}.")
+            self.world.written.remove((app, column))
+
+    def _read_ledger(self) -> list[int]:
+        return sorted(n for (n,) in self.database.query_rows("SELECT n FROM ledger"))
