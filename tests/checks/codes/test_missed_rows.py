@@ -23,6 +23,7 @@ from tests.support.books import (
     only_mysql,
     only_postgresql,
     query,
+    read_status,
 )
 from tests.support.diagnostics import (
     find_diagnostics,
@@ -392,17 +393,15 @@ def write_items(items: list[dict[str, Any]]) -> None:
 
 def test_rollout_without_the_key_and_with_a_forged_one(shop: Books) -> None:
     pre_deploy(shop, f"{ADD_NULLABLE}, {FILL_ALL}")
-    extra, item = read_items()
-    # Earlier versions accept no other keys, and read only the last item.
-    keys = {"app", "name", "stage", "faked", "first_part", "operations"}
-    assert extra.keys() == item.keys() == keys
-    assert (item["name"], item["first_part"]) == (extra["name"], [])
-
-    write_items([{**extra, "first_part": ["0; DROP TABLE shop_book"]}, item])
+    [item] = read_items()
+    [(table, key)] = item.pop("highest_keys").items()
+    write_items([{**item, "highest_keys": {table: "0; DROP TABLE shop_book"}}])
     with refused_with("malformed-journal"):
         migrate()
-    write_items([item])
+    # 2.0.0rc9 has kept the key in an item of its own.
+    write_items([{**item, "first_part": [key], "operations": [table]}, item])
     assert CODE not in migrate()
+    assert read_status()["next"] == "Nothing."
 
 
 def set_definition(**more: object) -> None:

@@ -317,7 +317,15 @@ def test_no_value_of_an_entry_can_carry_sql(
 
 
 @pytest.mark.parametrize(
-    "forged", [{"app": LINE}, {"name": LINE}, {"operations": [LINE]}]
+    "forged",
+    [
+        {"app": LINE},
+        {"name": LINE},
+        {"operations": [LINE]},
+        {"highest_keys": LINE},
+        {"highest_keys": {LINE: 1}},
+        {"highest_keys": {"shop_book": LINE}},
+    ],
 )
 def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
     migration = {

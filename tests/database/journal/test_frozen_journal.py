@@ -6,6 +6,7 @@ Never change ``journal_2_0.json`` or the tables below. A new format gets a new f
 from __future__ import annotations
 
 import json
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -104,12 +105,18 @@ def deploy_three_releases(books: Books) -> None:
     migrate("--pre-deploy")
 
 
-@pytest.fixture
-def upgraded(books: Books) -> Books:
+@pytest.fixture(params=[{}, {"later": [1]}], ids=["as-written", "with-unknown-keys"])
+def upgraded(books: Books, request: pytest.FixtureRequest) -> Books:
+    frozen = deepcopy(FROZEN)
+    for rollout in frozen["rollouts"]:
+        for migration in rollout["migrations"]:
+            migration.update(request.param)
+    for change in frozen["changes"]:
+        change["definition"].update(request.param)
     deploy_three_releases(books)
     for table in JOURNAL:
         execute(f"DROP TABLE {table}")
-    create_frozen_journal(FROZEN["rollouts"], FROZEN["changes"])
+    create_frozen_journal(frozen["rollouts"], frozen["changes"])
     execute("UPDATE django_migrations SET applied = '2026-01-01 00:00:00'")
     return books
 

@@ -8,7 +8,7 @@ entry without a valid signature.
 
 import json
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, dataclass, field, fields, replace
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -252,7 +252,9 @@ class ResumePoint:
                 stored["backfill"] = Place(*stored["backfill"])
             for name, key in _STORED_KEYS.items():
                 stored[name] = stored.pop(key)
-            self.progress = Progress(**stored)
+            # A later version of Syzygy may have stored more.
+            known = stored.keys() & {each.name for each in fields(Progress)}
+            self.progress = Progress(**{name: stored[name] for name in known})
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
         # With the name, the signature is valid for no other migration or direction.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import asdict
+
 import pytest
 from django.core.management import CommandError
 from django.db import migrations as m
@@ -25,6 +27,20 @@ def stop_halfway(books: Books) -> None:
     migrate("--pre-deploy")
     with pytest.raises(CommandError, match="Duplicate"):
         migrate()
+
+
+def test_progress_of_a_later_version_is_resumed(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "syzygy.migrate.steps.resume.progress.asdict",
+            lambda progress: {**asdict(progress), "later": 1},
+        )
+        stop_halfway(books)
+    books.execute_in_both("UPDATE shop_book SET n = id")
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_refusal_says_what_has_run_before_an_edit(books: Books) -> None:
