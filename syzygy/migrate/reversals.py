@@ -108,9 +108,13 @@ def _get_target(planner: Planner) -> tuple[str, str]:
 def _get_selected_ids(planner: Planner) -> list[str]:
     """Return the ids of the rollouts to undo, if this release has their files."""
     undo = planner.selection.undo
-    if undo is None or not planner.loader.get_known().issuperset(undo.migrations):
+    if undo is None:
         return []
-    return [str(each.id) for each in undo.rollouts if each.status is not Status.UNDONE]
+    rollouts = [each for each in undo.rollouts if each.status is not Status.UNDONE]
+    keys = [key for rollout in rollouts for key in rollout.remaining]
+    if not planner.loader.get_known().issuperset(keys or undo.migrations):
+        return []
+    return [str(rollout.id) for rollout in rollouts]
 
 
 def _supersedes(planner: Planner, reversal: Entry) -> bool:

@@ -71,6 +71,15 @@ class SchemaRecord:
         last = self.rollouts[-1]
         return last.status is Status.COMPLETE and bool(last.migrations)
 
+    def awaits_pre_deploy(self, known: set[MigrationKey]) -> bool:
+        """Return whether the pre-deploy stage of a release has yet to succeed here.
+
+        A tenant without rollouts doesn't count. The old release may have created it.
+        """
+        if self.state is SchemaState.EXPANDING:
+            return not known.isdisjoint(self.rollouts[-1].migrations)
+        return self.state is SchemaState.PENDING and bool(self.rollouts)
+
 
 @dataclass(frozen=True)
 class Survey:

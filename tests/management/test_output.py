@@ -29,6 +29,7 @@ from tests.support.books import (
 )
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
+from tests.support.rollbacks import choose
 from tests.support.schema import snapshot
 
 PRE = "--pre-deploy"
@@ -188,7 +189,7 @@ def test_printed_commands_finish_a_rollout_and_undo_it(
     assert read_status()["next"] == "Nothing."
     assert find_commands(first)[-1] == []
 
-    begin, finish = find_commands(text) or find_commands(first)[:2]
+    begin, finish = choose(text, lambda name: False) or find_commands(first)[:2]
     assert find_commands(migrate(*begin)) == [finish]
     migrate(*finish)
     assert snapshot() == before

@@ -16,6 +16,7 @@ from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.clusters import Clusters, Migrate
+from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.processes import MANAGE, wait_until
 
@@ -222,7 +223,8 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
 
     job = deploy(job)  # An urgent fix.
     # That fix has no rollout of its own, so a bare --undo would revert the job's.
-    assert "Undo Add field place" in migrate("--undo", "--plan")
+    with refused_with("unclear-undo"):
+        migrate("--undo", "--plan")
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]

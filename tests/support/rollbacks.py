@@ -4,9 +4,7 @@ import re
 import shlex
 from collections.abc import Callable
 
-_CONDITION = re.compile(
-    r"^[\s#-]*If (?:that release|it) ((?:has|lacks) .*)", re.MULTILINE
-)
+_CONDITION = re.compile(r"^[\s#-]*If that release ((?:has|lacks) .*)", re.MULTILINE)
 
 
 def find_commands(text: str) -> list[list[str]]:
@@ -40,6 +38,7 @@ def choose(text: str, has: Callable[[str], bool]) -> list[list[str]]:
 
 
 def _holds(condition: str, has: Callable[[str], bool]) -> bool:
-    present = re.findall(r"has (\w+\.\w+)", condition)
-    absent = re.findall(r"lacks (\w+\.\w+)", condition)
+    required, _, forbidden = condition.partition("lacks ")
+    present = re.findall(r"\w+\.\w+", required)
+    absent = re.findall(r"\w+\.\w+", forbidden)
     return all(map(has, present)) and not any(map(has, absent))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -22,6 +23,7 @@ from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.postgresql import connect, driver, temporary_database
 from tests.support.processes import ForkServer, wait_until
+from tests.support.rollbacks import choose
 
 pytestmark = only_postgresql
 
@@ -378,6 +380,83 @@ def test_undo_is_refused_if_it_would_revert_different_releases(shop: Shop) -> No
         shop, "migrate --undo", code=2
     )
     assert find_tenants("name, email") == TENANTS
+
+
+@pytest.mark.parametrize("returns_to", ["name, phone", "name, email"])
+def test_unclear_undo_names_a_time_for_all_schemas(shop: Shop, returns_to: str) -> None:
+    succeed(shop, "migrate --pre-deploy")
+    addition = 'migrations.AddField("customer", "nick", models.TextField(default=""))'
+    add_migration(shop, "0004_nick", addition)
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate")
+    refusal = fail(shop, "migrate --pre-deploy --undo")
+    assert not find_tenants(returns_to)
+
+    own = {"shop.0002_email", "shop.0003_phone"} if "email" in returns_to else set()
+    [first] = choose(refusal, own.__contains__)
+    output = succeed(shop, shlex.join(["migrate", *first]))
+    assert find_tenants(returns_to) == find_tenants("name, email, nick") == TENANTS
+    succeed(shop, output.splitlines()[-1])
+    assert find_tenants(returns_to) == TENANTS
+    assert not find_tenants(f"{returns_to}, nick")
+
+
+def test_undo_of_a_fix_drops_no_column_in_any_schema(shop: Shop) -> None:
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate --pre-deploy")
+    for schemas in ("", "--tenant", "--schema acme"):
+        refusal = fail(shop, f"migrate --undo {schemas}")
+        assert choose(refusal, lambda name: True) == []
+        [command] = choose(refusal, lambda name: False)
+        assert " ".join(command).endswith(schemas)
+    assert find_tenants("name, email") == TENANTS
+
+
+def test_schemas_with_different_histories_are_reverted_by_app(shop: Shop) -> None:
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate --pre-deploy --schema globex")
+    succeed(shop, "migrate")
+    assert '"migrate --pre-deploy APP NAME"' in fail(
+        shop, "migrate --pre-deploy --undo"
+    )
+    assert not find_tenants("name, phone")
+    output = succeed(shop, "migrate --pre-deploy shop 0001_initial")
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+    succeed(shop, output.splitlines()[-1])
+    assert find_tenants("name, phone") == TENANTS
+
+
+def test_tenant_that_has_caught_up_gets_no_advice_by_time(shop: Shop) -> None:
+    succeed(shop, "migrate --shared")
+    addition = 'migrations.AddField("product", "size", models.IntegerField(null=True))'
+    add_migration(shop, "0004_size", addition)
+    succeed(shop, "migrate")
+    assert 'Instead of --undo, run "migrate APP NAME"' in fail(shop, "migrate --undo")
+    assert find_tenants("name, email") == TENANTS
+
+
+@pytest.mark.parametrize("executor", ["standard", "subprocess"])
+def test_retry_for_one_tenant_leaves_the_undo_clear(shop: Shop, executor: str) -> None:
+    execute_outside("ALTER TABLE acme.shop_customer ADD email text")
+    fail(shop, "migrate --pre-deploy")
+    execute_outside("ALTER TABLE acme.shop_customer DROP email")
+    succeed(shop, f"migrate --pre-deploy --executor={executor}")
+    succeed(shop, "migrate --undo")
+    assert find_tenants("name, phone") == TENANTS
+    assert not find_tenants("name, email")
+
+
+def test_second_cluster_of_a_quorum_leaves_the_undo_clear(shop: Shop) -> None:
+    backend = 'MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"'
+    cache = {
+        "BACKEND": "django.core.cache.backends.filebased.FileBasedCache",
+        "LOCATION": str(shop.folder / "cache"),
+    }
+    shop.write("config/settings.py", f"{backend}\nCACHES = {{'default': {cache!r}}}")
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate --pre-deploy --quorum 2")
+    succeed(shop, "migrate --undo")
+    assert not find_tenants("name, email")
 
 
 def test_undo_that_is_declined_reverts_nothing(shop: Shop) -> None:

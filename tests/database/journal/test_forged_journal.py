@@ -325,6 +325,10 @@ def test_no_value_of_an_entry_can_carry_sql(
         {"highest_keys": LINE},
         {"highest_keys": {LINE: 1}},
         {"highest_keys": {"shop_book": LINE}},
+        {"withdrawn": LINE},
+        {"later_runs": LINE},
+        {"repeated": LINE},
+        {"finished_with": LINE},
     ],
 )
 def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:

@@ -176,7 +176,7 @@ def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
     start = timezone.now().isoformat()
     add_nullable(books, "size")
     roll_out()
-    roll_back(*([start] if is_by_time else []))
+    roll_back(start if is_by_time else "2")
     assert applied() == ["0001", "0002"]
 
 

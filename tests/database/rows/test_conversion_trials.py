@@ -204,7 +204,7 @@ def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) 
     execute("UPDATE shop_book SET a = '008'")
     drop_sync_triggers()
     migrate(PRE)
-    migrate(PRE, "--undo")
+    migrate(PRE, "--undo", "1")
     migrate("--undo")
     assert column("a") == ["008"]
 
@@ -422,7 +422,7 @@ def test_undo_after_a_refusal_spares_the_live_release(
     books.add(m.RenameField("Book", "title", "name"))
     with pytest.raises(CommandError, match="Nothing was applied"):
         migrate(PRE)
-    with pytest.raises(CommandError, match='pass "--undo 1"'):
+    with refused_with("unclear-undo"):
         migrate("--undo", *first_step)
     assert column("a") == [3]
     migrate("--undo", "1", *first_step)
@@ -603,9 +603,9 @@ def test_undo_of_the_live_release_asks_which_rollout_is_meant(
     with refused_with(LOSSY):
         migrate(PRE)
     books.project.path("shop", "0003_step").unlink()
-    with refused_with("undo-of-later-release") as error:
+    with refused_with("unclear-undo") as error:
         migrate(PRE, "--undo")
-    arguments = re.findall('pass "(.+?)"', str(error.value))[choice].split()
+    arguments = re.findall(r"--undo \d+", str(error.value))[choice].split()
     migrate(PRE, *arguments)
     migrate(*arguments)
     assert applied() == expected

@@ -140,7 +140,7 @@ def test_release_with_a_clean_up_is_undone_by_itself(
     migrate("--pre-deploy")
     migrate("--wait=0")
 
-    assert "0009_clean stays applied" in migrate("--pre-deploy", "--undo")
+    assert "0009_clean stays applied" in migrate("--pre-deploy", "--undo", "2")
     execute("INSERT INTO shop_book (title, n, old, size) VALUES ('d', 4, 0, 8)")
     for _ in range(2):
         migrate("--undo", "--wait=0")

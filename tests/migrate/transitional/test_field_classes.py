@@ -258,7 +258,7 @@ def test_pre_deploy_leaves_nothing_to_do(
     ("forwards", "backwards"),
     [
         (["shop"], ["shop", "0001"]),
-        (["shop", "0003"], ["--undo"]),
+        (["shop", "0003"], ["--undo", "1"]),
         (["shop", "0003"], ["shop", "zero"]),
     ],
     ids=["app-and-back-to-target", "target-and-undo", "target-and-back-to-zero"],

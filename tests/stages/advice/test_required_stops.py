@@ -107,7 +107,7 @@ def test_stop_passes_other_pull_requests(shop: Books) -> None:
         assert not find_warnings(migrate("--pre-deploy"))
         assert applied() == ["0001", "0002", "0004"]
     migrate()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--undo", "1")
     migrate("--undo")
     assert applied() == ["0001"]
 
@@ -264,7 +264,7 @@ def test_third_party_app_with_a_stop_is_installed(
     migrate()
     shop.assert_same_as_django()
 
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--undo", "1")
     assert query("SELECT id, n FROM press_post") == [(1, None)]
     migrate("--undo")
     assert applied() == ["0001"]

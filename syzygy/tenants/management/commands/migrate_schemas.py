@@ -24,6 +24,7 @@ from syzygy.constants import LAST, Stage
 from syzygy.database.backends import get_backend, replicas
 from syzygy.database.backends.postgresql.tenant_schemas import try_migration_lock
 from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.records import Attempt, Rollout
 from syzygy.database.journal.rollouts import RolloutTracker
 from syzygy.database.journal.tables import Journal
 from syzygy.management import next_commands
@@ -37,6 +38,7 @@ from syzygy.management.migrate_options import (
 )
 from syzygy.migrate.passing import LockWatcher
 from syzygy.migrate.planning import waiting
+from syzygy.migrate.planning.guards.unclear_undo import find_choices, make_unclear_error
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
@@ -47,7 +49,14 @@ from syzygy.tenants.options import (
     get_schema_command_class,
 )
 from syzygy.tenants.schema import get_connection
-from syzygy.tenants.survey import Schema, SchemaState, Survey, list_tenants, make_survey
+from syzygy.tenants.survey import (
+    RolloutSummary,
+    Schema,
+    SchemaState,
+    Survey,
+    list_tenants,
+    make_survey,
+)
 from syzygy.utils import internals, memo
 from syzygy.utils.output import format_time, printing_to
 
@@ -131,10 +140,12 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             # The postponed migrations haven't run in the original, so they have to stay
             # pending in the copy.
             options["stage"] = Stage.PRE_DEPLOY
+            options["attempt"] = Attempt(is_retry=True)
         path = options.get("progress_file")
         with ExitStack() as stack:
             if path:
                 progress = running.ProgressFile(Path(path))
+                options["attempt"] = progress.read_attempt()
                 stack.enter_context(progress.recording())
             super().handle(*as_arguments(options), **options)
 
@@ -179,6 +190,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             options["interactive"] = False
         # Waiting for the quorum changes the options.
         next_command = self._format_second_stage()
+        options["attempt"] = Attempt(options["quorum"], self._is_retry())
         self._wait_for_quorum()
         if options["stage"] is Stage.PRE_DEPLOY:
             with self._waiting_for_replicas():
@@ -191,13 +203,25 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
 
     def _format_second_stage(self) -> str:
         """Return the command that completes ``--pre-deploy`` in the same schemas."""
+        return self._format_command(*next_commands.get_goal_arguments(self.options))
+
+    def _format_command(self, *goal: str) -> str:
+        """Return a ``migrate`` command for the same schemas and the same quorum."""
         options = self.options
-        arguments = next_commands.get_goal_arguments(options)
+        arguments = list(goal)
         if options["database"] != DEFAULT_DB_ALIAS:
             arguments += ["--database", options["database"]]
         if not self.sync_public:
             arguments.append("--tenant")
         return next_commands.format_command(options, *arguments)
+
+    def _is_retry(self) -> bool:
+        """Return whether this ``--pre-deploy`` has yet to succeed in some schema."""
+        if self.options["stage"] is not Stage.PRE_DEPLOY:
+            return False
+        known = Loader(None).get_known()
+        records = self._survey().records.values()
+        return any(record.awaits_pre_deploy(known) for record in records)
 
     def _print_next_command(self, command: str) -> None:
         states = {record.state for record in self._survey().records.values()}
@@ -266,7 +290,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         """Migrate tenants, and return those that have failed."""
         if not tenants:
             return []
-        with running.create_progress_file() as progress:
+        with running.create_progress_file(self.options["attempt"]) as progress:
             options = self.options.copy()
             options["progress_file"] = str(progress.path)
             executor = self._make_executor(options)
@@ -313,6 +337,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         if not last_rollouts:
             return
         newest = max(last_rollouts.values(), key=attrgetter("began"))
+        self._refuse_unclear_undo(last_rollouts, newest)
         began = newest.began
         behind = []
         for schema, rollout in last_rollouts.items():
@@ -327,6 +352,36 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
                 f'an earlier release. {advice} --undo "{format_time(began)}"',
                 returncode=2,
             )
+
+    def _refuse_unclear_undo(
+        self, last_rollouts: dict[Schema, RolloutSummary], newest: RolloutSummary
+    ) -> None:
+        """Refuse a bare ``--undo`` before the first schema, if it is unclear in any."""
+        stage = self.options["stage"]
+        is_unclear = False
+        conditions = set()
+        rollouts = []
+        for schema, last in last_rollouts.items():
+            with self._using(schema):
+                choices = find_choices(Loader(self.connection), stage)
+            conditions.add(tuple(choice.describe() for choice in choices))
+            rollouts += [choice.rollout for choice in choices if choice.rollout]
+            if last.migrations == newest.migrations:
+                is_unclear |= bool(choices)
+            elif last.migrations & newest.migrations:
+                is_unclear = True  # One schema has got two releases as one rollout.
+        if not is_unclear:
+            return
+
+        def name_by_time(rollout: Rollout) -> str:
+            keys = rollout.migrations.keys()
+            times = [each.began for each in rollouts if keys & each.migrations.keys()]
+            return min(times).astimezone().isoformat()
+
+        # Only if the schemas share their history does a time mean the same in each one.
+        shared_choices = choices if len(conditions) == 1 else []
+        options = self._format_command().removeprefix("migrate")
+        raise make_unclear_error(shared_choices, stage, options, name_by_time)
 
     def _wait_for_quorum(self) -> None:
         """Wait for the other clusters. Then each schema's lock decides who migrates."""

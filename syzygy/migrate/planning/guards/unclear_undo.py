@@ -1,0 +1,192 @@
+"""Finds the releases to which a rollback may return.
+
+The journal records commands. It doesn't show whether a release went out between them,
+or whether that release stayed. So if a deployment begins before the previous one has
+ended, only the user can tell which rollouts to revert.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import groupby
+from operator import itemgetter
+
+from django.core.management import CommandError
+
+from syzygy.analysis.graph import MigrationKey
+from syzygy.constants import Stage
+from syzygy.database.journal.loader import Loader
+from syzygy.database.journal.records import Rollout, Status
+from syzygy.diagnostics import Paragraph, Prose, make_error
+from syzygy.migrate.planning.guards.taken_over_tables import takes_over_table
+from syzygy.stages.ordering.split import get_key
+from syzygy.utils.output import format_migration
+
+# The most by which the clocks of two commands are expected to differ.
+_CLOCK_SKEW = timedelta(days=1)
+
+
+@dataclass(frozen=True)
+class Choice:
+    """A release that ``has`` some migrations and ``lacks`` others, and the way to it.
+
+    ``rollout`` is the first one to undo, or ``None`` if the release needs no undo.
+    """
+
+    has: list[MigrationKey]
+    lacks: list[MigrationKey]
+    rollout: Rollout | None
+
+    def describe(self) -> str:
+        """Return the condition, as a sentence that introduces the command, if any."""
+        conditions = []
+        if self.has:
+            conditions.append(f"has {' and '.join(map(format_migration, self.has))}")
+        if self.lacks:
+            conditions.append(
+                f"lacks {' and '.join(map(format_migration, self.lacks))}"
+            )
+        action = "run:" if self.rollout else "run no undo. Only deploy its code."
+        return f"If that release {', but '.join(conditions)}, {action}"
+
+
+def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
+    """Return what a bare ``--undo`` may mean, or no choice if that is clear."""
+    last = loader.journal.get_last()
+    if last is None:
+        return []
+    is_first_stage = stage is Stage.PRE_DEPLOY
+    if not is_first_stage and last.status in {Status.UNDOING, Status.UNDONE}:
+        return []  # The first command has decided.
+    # An earlier rollout that "migrate" hasn't touched still suits its old release.
+    overlapping = _find_overlapping(loader, last)
+    earlier = [each for each in overlapping if each.finished_with == last.id]
+    may_stay = False
+    if _is_own(loader, last):
+        may_stay = last.is_repeated or _has_undeployed_migration(loader, last, stage)
+    elif is_first_stage and last.migrations and not last.status.is_closed:
+        # This code may withdraw a newer release, or be rolled back itself.
+        earlier = earlier or _find_own_rollouts(loader, before=last)
+        may_stay = last.status is Status.EXPANDED and not last.remaining
+    return _list_choices(earlier, last, may_stay=may_stay)
+
+
+def find_advised_choices(loader: Loader) -> list[Choice]:
+    """Return the ways to roll back the release that is being deployed, if it has two.
+
+    People may follow the advice of ``--pre-deploy`` after ``migrate`` has run, so each
+    rollout counts that is still open.
+    """
+    last = loader.journal.get_last()
+    if last is None:
+        return []
+    may_stay = last.is_repeated and _is_own(loader, last)
+    return _list_choices(_find_overlapping(loader, last), last, may_stay=may_stay)
+
+
+def _is_own(loader: Loader, rollout: Rollout) -> bool:
+    """Return whether this release has a migration of a rollout that isn't undone."""
+    if rollout.status is Status.UNDONE:
+        return False
+    return not loader.get_known().isdisjoint(rollout.migrations)
+
+
+def _find_overlapping(loader: Loader, last: Rollout) -> list[Rollout]:
+    """Return this release's rollouts that overlap a later one, oldest first."""
+    # The time only limits how many rows are read.
+    recent = loader.journal.get_open_since(last.began - _CLOCK_SKEW)
+    overlapping = []
+    for rollout in recent:
+        was_open = not rollout.status.is_closed or rollout.finished_with == last.id
+        if was_open and rollout.id < last.id and _is_own(loader, rollout):
+            overlapping.append(rollout)
+    return overlapping
+
+
+def _find_own_rollouts(loader: Loader, before: Rollout) -> list[Rollout]:
+    """Return the rollouts that this release may have brought, before a newer one."""
+    rollout = loader.journal.get_last(before=before.id)
+    # A rollout without migrations stands for a release that has brought none.
+    while rollout and rollout.migrations:
+        if _is_own(loader, rollout):
+            return [*_find_overlapping(loader, rollout), rollout]
+        rollout = loader.journal.get_last(before=rollout.id)
+    return []
+
+
+def _has_undeployed_migration(loader: Loader, last: Rollout, stage: Stage) -> bool:
+    """Return whether this code may be newer than a release that has gone out.
+
+    Most refusals of ``--pre-deploy`` record no rollout, so the last one is still live.
+    """
+    if last.status is Status.EXPANDING:
+        return False
+    own = [loader.get_node(key) for key in last.migrations if key in loader.graph.nodes]
+    if stage is Stage.POST_DEPLOY and takes_over_table(own):
+        return False  # The advice for such a table withdraws the later migrations.
+    recorded = {*last.migrations, *loader.journal.get_open_migrations()}
+    return any(
+        recorded.isdisjoint([get_key(migration), *migration.replaces])
+        for migration in loader.get_unapplied()
+    )
+
+
+def _list_choices(
+    earlier: Sequence[Rollout], last: Rollout, *, may_stay: bool
+) -> list[Choice]:
+    """Return a choice before each rollout, and one after ``last`` if it ``may_stay``.
+
+    The choice that reverts the least comes first. If there is only one, return none.
+    """
+    has_work = bool(last.migrations) and last.status is not Status.UNDONE
+    rollouts = [*earlier, last] if has_work else earlier
+    choices = []
+    previous: list[MigrationKey] = []
+    for rollout in rollouts:
+        # A release that has only a part of a rollout must meet none of the conditions.
+        keys = sorted(rollout.remaining or rollout.migrations)
+        keys_of_apps = [list(group) for _, group in groupby(keys, itemgetter(0))]
+        first = [app_keys[0] for app_keys in keys_of_apps]
+        choices.append(Choice(has=previous, lacks=first, rollout=rollout))
+        previous = [app_keys[-1] for app_keys in keys_of_apps]
+    if may_stay or not has_work:
+        choices.append(Choice(has=previous, lacks=[], rollout=None))
+    choices.reverse()
+    return choices if len(choices) > 1 else []
+
+
+def make_unclear_error(
+    choices: Sequence[Choice],
+    stage: Stage,
+    options: str,
+    name_rollout: Callable[[Rollout], str],
+) -> CommandError:
+    """Return the refusal of a bare ``--undo``.
+
+    Each command in it ends with ``options``. ``name_rollout`` returns the argument of
+    ``--undo`` that selects a rollout.
+    """
+    command = "migrate --pre-deploy" if stage is Stage.PRE_DEPLOY else "migrate"
+    items = []
+    for choice in choices:
+        code = ""
+        if choice.rollout:
+            code = f"{command} --undo {name_rollout(choice.rollout)}{options}"
+        items.append(Paragraph(choice.describe(), code=code))
+    by_app = (
+        f'run "{command} APP NAME{options}" for each app to revert. '
+        "NAME is the app's last migration in the release that you return to."
+    )
+    advice: Prose = f"Instead of --undo, {by_app}"
+    if items:
+        question = "Look at the migration files of the release that you return to."
+        advice = Paragraph(question, items=tuple(items)), f"In any other case, {by_app}"
+    return make_error(
+        "unclear-undo",
+        "It isn't clear which release you return to. Nothing was undone.",
+        advice,
+        reason=(
+            "A deployment was repeated or left unfinished, or this code isn't the code "
+            "of the last rollout. The wrong undo could drop columns that are in use."
+        ),
+    )

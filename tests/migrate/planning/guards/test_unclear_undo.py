@@ -1,0 +1,200 @@
+"""A bare ``--undo`` never guesses. These are the cases that tests/histories/ lacks."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from django.core.management import call_command
+from django.db import migrations as m
+from django.db.models import BigAutoField, IntegerField
+from django.utils import timezone
+
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    query,
+    roll_out,
+)
+from tests.support.diagnostics import refused_with
+from tests.support.rollbacks import choose, find_commands
+from tests.support.schema import schema
+
+PRE = "--pre-deploy"
+SECOND = "shop.0002_step"
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    post = m.CreateModel("Post", [("id", BigAutoField(primary_key=True))])
+    books.project.add("press", "0001_post", [post])
+    books.deploy("'a', 5", note=IntegerField(null=True))
+    return books
+
+
+def add_field(books: Books, name: str) -> None:
+    books.add(m.AddField("Book", name, IntegerField(default=3)))
+
+
+def add_likes(books: Books) -> None:
+    addition = m.AddField("Post", "likes", IntegerField(default=3))
+    books.project.add("press", "0002_likes", [addition])
+
+
+def ask(*options: str) -> str:
+    """Return the refusal of a bare undo, which changes nothing."""
+    before = schema(), applied()
+    with refused_with("unclear-undo") as error:
+        migrate(PRE, "--undo", *options)
+    assert (schema(), applied()) == before
+    return str(error.value)
+
+
+def return_to(refusal: str, *migrations: str) -> None:
+    """Do what a refusal advises for the release that has these migrations."""
+    for first in choose(refusal, migrations.__contains__):
+        [second] = find_commands(migrate(*first))
+        migrate(*second)
+
+
+@contextmanager
+def clock_off_by(minutes: int) -> Iterator[None]:
+    """Let the journal get its times from a wrong clock."""
+    with patch("syzygy.database.journal.tables.timezone") as clock:
+        clock.now = lambda: timezone.now() + timedelta(minutes=minutes)
+        yield
+
+
+def test_second_command_is_refused_until_the_first_has_run(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    roll_out()
+    [first] = choose(ask(), lambda name: False)
+    with refused_with("unclear-undo"):
+        migrate("--undo")
+    assert column("size") == [3]
+    migrate(*first)
+    for _ in range(2):
+        migrate("--undo")
+        assert schema() == schema("other")
+
+
+def test_clusters_of_a_quorum_are_one_deployment(shop: Books, settings: Any) -> None:
+    settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+    # With nothing to do before the rollout, no cluster waits for the others.
+    shop.add(m.RemoveField("Book", "note"))
+    for _ in range(3):
+        migrate(PRE, "--quorum=3")
+    migrate(PRE, "--undo", "--plan")
+    migrate(PRE, "--quorum=3")
+    refusal = ask("--quorum=3", "--plan")
+    assert find_commands(refusal) == [[PRE, "--undo", "1", "--quorum", "3"]]
+
+
+def test_fast_clock_makes_no_orderly_history_unclear(shop: Books) -> None:
+    add_field(shop, "size")
+    with clock_off_by(minutes=1):
+        roll_out()
+    add_field(shop, "pages")
+    roll_out()
+    migrate("--undo")
+    assert query("SELECT * FROM shop_book") == [(1, "a", 5, 3)]
+
+
+def test_fast_clock_hides_no_unfinished_deployment(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    add_field(shop, "pages")
+    with clock_off_by(minutes=1):
+        migrate(PRE)
+    migrate()
+    return_to(ask())
+    assert schema() == schema("other")
+
+
+@pytest.mark.parametrize("own", [[], [SECOND]], ids=["lacks", "has"])
+def test_each_choice_works_after_a_squash(shop: Books, own: list[str]) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    add_field(shop, "pages")
+    roll_out()
+    call_command("squashmigrations", "shop", "0003", "--noinput", "-v0")
+    return_to(ask(), *own)
+    expected = (1, "a", 5, 3) if own else (1, "a", 5)
+    assert query("SELECT * FROM shop_book") == [expected]
+
+
+def test_each_database_has_its_own_history(shop: Books) -> None:
+    before = schema()
+    add_field(shop, "size")
+    for alias in ("default", "other", "other"):
+        migrate(PRE, "--database", alias)
+    return_to(ask("--database=other"))
+    assert (schema("other"), column("size")) == (before, [3])
+    migrate("--undo")
+    assert schema() == before
+
+
+def test_release_with_a_part_of_a_rollout_meets_no_condition(shop: Books) -> None:
+    add_field(shop, "size")
+    add_likes(shop)
+    migrate(PRE)
+    roll_out()
+    refusal = ask()
+    for own in (SECOND, "press.0002_likes"):
+        with pytest.raises(LookupError, match="0 conditions"):
+            return_to(refusal, own)
+    assert '"migrate --pre-deploy APP NAME"' in refusal
+    output = migrate(PRE, "press", "0001_post")
+    execute("INSERT INTO press_post (id) VALUES (1)")
+    migrate(*output.split()[-2:])
+    assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
+def test_old_pod_leaves_the_undo_clear(shop: Books) -> None:
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    roll_out()
+    add_likes(shop)
+    migrate()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert schema() == schema("other")
+
+
+def test_rollback_of_a_revert_may_return_to_the_reverted_release(shop: Books) -> None:
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    roll_out()
+    assert choose(ask(), lambda name: True) == []
+    # The manual withdraws a release with this command alone.
+    assert "stay applied" in migrate("--undo")
+
+
+def test_release_that_is_merged_again_can_be_rolled_back(shop: Books) -> None:
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    add_field(shop, "size")
+    roll_out()
+    add_likes(shop)
+    roll_out()
+    return_to(ask(), SECOND)
+    execute("INSERT INTO press_post (id) VALUES (1)")
+    assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
+def test_only_the_choice_that_needs_a_reverse_asks_for_it(shop: Books) -> None:
+    shop.add_pre_deploy(m.RunSQL("UPDATE shop_book SET note = 6"))
+    migrate(PRE)
+    add_field(shop, "size")
+    _, recent, earlier = migrate(PRE).split("If that release")
+    assert "irreversible" not in recent
+    assert f"First give {SECOND} a reverse" in earlier
