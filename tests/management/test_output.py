@@ -22,6 +22,7 @@ from tests.support.books import (
     applied,
     column,
     execute,
+    is_undeployed,
     migrate,
     migrate_with_django,
     only_postgresql,
@@ -193,7 +194,7 @@ def test_printed_commands_finish_a_rollout_and_undo_it(
     assert find_commands(migrate(*begin)) == [finish]
     migrate(*finish)
     assert snapshot() == before
-    assert read_status()["next"] == "Nothing."
+    assert is_undeployed(read_status()["next"])
 
 
 def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:

@@ -10,7 +10,15 @@ from django.core.management import CommandError
 from django.db import migrations as m
 from django.db.models import IntegerField
 
-from tests.support.books import Books, applied, column, execute, migrate, read_status
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    is_undeployed,
+    migrate,
+    read_status,
+)
 from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.schema import schema
 
@@ -35,7 +43,7 @@ def test_status_names_the_same_command_as_the_first_stage(
     migrate(*command.split()[1:])
     assert applied() == ["0001"]
     assert schema() == schema("other")
-    assert read_status()["next"] == "Nothing."
+    assert is_undeployed(read_status()["next"])
 
 
 def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
@@ -72,7 +80,7 @@ def test_status_says_to_repeat_a_failed_first_stage(
         assert status["next"].startswith(moment)
         migrate(*status["next"].partition(": migrate")[2].split())
         assert column("pages") == [0]
-    assert read_status()["next"] == "Nothing."
+    assert is_undeployed(read_status()["next"])
     assert "complete" not in migrate("--status")
 
 

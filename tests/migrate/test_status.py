@@ -21,6 +21,7 @@ from tests.support.books import (
     applied,
     column,
     execute,
+    is_undeployed,
     migrate,
     query,
     read_status,
@@ -173,7 +174,7 @@ def read_advice(books: Books, reader: str) -> Advice | None:
     """Return what ``--status`` advises with the code of a release, if anything."""
     check_out(books, reader)
     text = read_status()["next"]
-    if text == "Nothing.":
+    if text == "Nothing." or is_undeployed(text):
         return None
     conditions, _, arguments = text.partition(": migrate")
     if "with the same code" in conditions:
@@ -227,6 +228,24 @@ def test_advice_loses_nothing_with_the_code_of_the_old_release(
         with suppress(CommandError):
             migrate(*advice.arguments)
     assert (applied(), read_values()) == before
+
+
+def test_pending_migrations_are_counted(shop: Books) -> None:
+    text = read_status()["next"]
+    assert text.startswith("This code has 5 pending migrations.")
+    [arguments] = re.findall('"migrate (.*)"', text)
+    migrate(*arguments.split())
+    follow_advice(shop, State(pre_deploy, "new"), "new")
+    shop.assert_same_as_django()
+    assert read_status()["next"] == "Nothing."
+
+
+def test_journal_is_shown_if_a_dependency_is_missing(shop: Books) -> None:
+    roll_out()
+    shop.project.path("shop", "0003_step").unlink()
+    status = read_status()
+    assert status["rollouts"][0]["status"] == "complete"
+    assert "0003_step" in status["next"]
 
 
 def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> None:

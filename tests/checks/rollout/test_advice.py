@@ -16,7 +16,15 @@ from django.db.models import IntegerField
 from syzygy import Stage
 from syzygy.diagnostics.codes import CODES
 from tests.checks.codes.test_third_party import paste
-from tests.support.books import Books, applied, column, migrate, read_status, roll_out
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    is_undeployed,
+    migrate,
+    read_status,
+    roll_out,
+)
 from tests.support.diagnostics import find_diagnostics
 from tests.support.sources import check_migrations, refusal, remove, write
 
@@ -118,7 +126,7 @@ def test_status_says_who_can_revert_a_withdrawn_migration(shop: Books) -> None:
     write(shop, 2, required)
     migrate("shop", "0001_step")
     assert column("total") == [None]
-    assert read_status()["next"] == "Nothing."
+    assert is_undeployed(read_status()["next"])
 
 
 def test_rollback_says_why_each_part_is_reverted_then(shop: Books) -> None:

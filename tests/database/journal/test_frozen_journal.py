@@ -17,7 +17,15 @@ from django.db.migrations.state import ProjectState
 from django.db.models.functions import Cast
 
 from syzygy.operations import ConvertFields
-from tests.support.books import Books, applied, column, execute, migrate, read_status
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    is_undeployed,
+    migrate,
+    read_status,
+)
 from tests.support.fields import char
 from tests.support.schema import JOURNAL
 
@@ -133,7 +141,7 @@ def test_rollout_is_undone(upgraded: Books) -> None:
     migrate("--undo", "2")
     assert applied() == ["0001", "0002"]
     assert column("code") == ["12"]
-    assert read_status()["next"] == "Nothing."
+    assert is_undeployed(read_status()["next"])
 
 
 def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> None:

@@ -9,7 +9,14 @@ from django.core.management import CommandError
 from django.db import migrations as m
 from django.db.models import IntegerField, UniqueConstraint
 
-from tests.support.books import Books, execute, migrate, only_mysql, read_status
+from tests.support.books import (
+    Books,
+    execute,
+    is_undeployed,
+    migrate,
+    only_mysql,
+    read_status,
+)
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -66,4 +73,5 @@ def test_rollback_names_what_stays(
     execute("ALTER TABLE shop_book DROP INDEX one_title")
     assert HAS_RUN not in migrate(*target, "--resume-at", "shop.0002_step:1")
     assert schema() == schema("other")
-    assert read_status()["next"] == "Nothing."
+    next_step = read_status()["next"]
+    assert is_undeployed(next_step) if has_file else next_step == "Nothing."
