@@ -1,10 +1,10 @@
-"""A rollout replaces a constraint, and for a time the table has neither of the two.
+"""A constraint is dropped before the rollout, and its replacement is added after it.
 
-Rows that both releases forbid can then get in, and ``migrate`` fails on them.
+In between, the table has neither constraint. Clients can then store invalid rows, such
+as duplicates, and ``migrate`` fails when it adds the new constraint.
 
 Add the new constraint and remove the old constraint in one migration, and declare
-its stage. With ``Stage.POST_DEPLOY``, the old constraint holds during the rollout,
-so the new release may get an ``IntegrityError``.
+the stage of that migration.
 
 Bad, if the old constraint covers ``name`` and ``sku``::
 
@@ -24,14 +24,18 @@ Good::
         migrations.RemoveConstraint("product", "old"),
     ]
 
-With ``Stage.PRE_DEPLOY``, the new constraint holds during the rollout, so the old
-release may get that error instead. To accept the gap, ignore the finding.
+The stage decides which constraint holds while both releases run:
 
-A removal and an addition count as a replacement if they share a field or the name.
-For a check constraint and in a third-party app, the finding is only a warning.
+- With ``Stage.POST_DEPLOY``, the old constraint holds. The new release gets an
+  ``IntegrityError`` if it violates that constraint.
 
-This code also warns if a unique constraint on a new field is postponed together with
-other operations. The new release can store duplicates until then. Move the constraint
+- With ``Stage.PRE_DEPLOY``, the new constraint holds. The old release gets an
+  ``IntegrityError`` if it violates that constraint.
+
+To accept the gap instead, add ``# syzygy: ignore[constraint-gap]`` to the migration.
+
+A new field can have a similar gap. If its unique constraint is in a post-deploy
+migration, the new release can store duplicates during the rollout. Move the constraint
 to a migration of its own, directly after the migration that adds the field.
 """
 

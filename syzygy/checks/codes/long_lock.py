@@ -1,19 +1,20 @@
-"""The table is locked while the database scans or rewrites all its rows.
+"""An operation locks a table while the database scans or rewrites all its rows.
 
-``check_migrations`` only warns, but ``migrate`` refuses the lock if the table is larger
-than ``MIGRATION_LONG_LOCK_LIMIT``.
+Clients can't write to the table meanwhile. ``check_migrations`` only warns, but
+``migrate`` refuses the operation if the table is larger than
+``MIGRATION_LONG_LOCK_LIMIT``, which is 50 MB by default.
 
-Follow the advice of the finding, which depends on the cause. To accept the lock, run
+The finding names the cause, and says how to avoid the lock. To accept the lock, run
 ``migrate --allow-long-locks``, or set ``allow_long_locks = True`` in the migration.
 
-Bad on MySQL and MariaDB, and because of ``atomic = False`` also on PostgreSQL::
+Bad, because the database rewrites the table to make ``stock`` a ``bigint``::
 
-    atomic = False
+    atomic = False  # Without this line, PostgreSQL needs no long lock.
     operations = [
         migrations.AlterField("product", "stock", models.BigIntegerField()),
     ]
 
-Good on all servers, because a conversion fills a new column in batches::
+Good, because a new field replaces ``stock``, and gets its values in small batches::
 
     operations = [
         migrations.AddField("product", "units", models.BigIntegerField(default=0)),
@@ -23,26 +24,21 @@ Good on all servers, because a conversion fills a new column in batches::
         migrations.RemoveField("product", "stock"),
     ]
 
-MySQL and MariaDB copy a table for most new types, for a check constraint, and for a
-foreign key that has rows to check. MySQL also does so for some new columns.
+On MySQL and MariaDB, the usual causes are a change of type, a new check constraint, and
+a new foreign key.
 
-PostgreSQL needs a long lock for an exclusion constraint, a stored generated column,
-a volatile default, and a new collation of an indexed column. Syzygy does its other
-slow work without a long lock, unless the migration:
+On PostgreSQL, Syzygy can usually build an index, validate a constraint or change a type
+without a long lock. For that, put the change in a migration of its own, and don't set
+``atomic = False``. These changes need a long lock even then:
 
-- has ``atomic = False``, a ``RunPython`` or a ``RunSQL``;
+- adding an exclusion constraint or a stored generated column;
 
-- renames something;
+- adding a column whose ``db_default`` differs for each row, such as a random value;
 
-- creates an extension, or the target of a new foreign key;
+- changing the collation of an indexed column.
 
-- changes a column in another way before it changes the column's type.
-
-In an atomic migration on PostgreSQL, the locks of earlier operations are held while a
-``RunPython`` runs. That can take long even if the table is small.
-
-If the lock depends on something that only the server knows, such as its version or a
-character set, the finding says so.
+PostgreSQL also holds each lock until the migration commits. So a slow ``RunPython``
+after a schema change keeps the table locked, even if the table is small.
 """
 
 from collections import defaultdict

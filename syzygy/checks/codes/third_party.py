@@ -1,28 +1,28 @@
 """A pending migration of a third-party app may break a release.
 
-For example, the upgrade of the app renames a column that the old release still uses.
-You can't edit the migration, so ``migrate --pre-deploy`` warns you, and applies it.
+For example, a new version of the app renames a column that the old release still uses.
+You can't edit the migration, so by default ``migrate --pre-deploy`` applies it with a
+warning. If the finding is an error, that command refuses the migration instead.
 
 If your site uses the tables that the migration changes, upgrade the app with downtime:
-stop the old release, run ``migrate``, and start the new release. Otherwise deploy as
-usual. To find such migrations before you deploy, run ``check_migrations`` without
-``--since`` or ``--all``, against a database that has the deployed migrations.
+stop the old release, run ``migrate``, and start the new release. If your site doesn't
+use them, you can disregard the warning.
 
-Bad, because the old release fails on the table until that release stops::
+Bad, because the old release still queries the column ``key``::
 
     operations = [migrations.RenameField("token", "key", "digest")]
 
-Good, because both releases work::
+Good, because an upgrade that only adds a column breaks neither release::
 
     operations = [migrations.AddField("token", "digest", models.TextField(null=True))]
 
-The finding is an error if ``migrate --pre-deploy`` would refuse the migration. The
-message then gives the reason.
+To find such migrations before you deploy, install the new version of the app, and run
+``check_migrations`` against a database that is migrated as far as production. Don't
+pass ``--since`` or ``--all``, which skip third-party apps.
 
-An upgrade that copies a field and then drops it is reported as ``copy-then-drop``. That
-is an error if the drop would run after the rollout. It is a warning if the drop runs
-before the rollout: what the old release writes between the copy and the drop can still
-be lost. The upgrade with downtime loses nothing in either case.
+If an upgrade copies a field and then drops it, what the old release writes after the
+copy can be lost. Syzygy reports that as ``copy-then-drop``. An upgrade with downtime
+avoids this loss too.
 """
 
 from collections.abc import Iterator, Sequence

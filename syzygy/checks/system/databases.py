@@ -75,18 +75,23 @@ def check_database_readiness(
     databases: Sequence[str] | None = None,
     **kwargs: object,
 ) -> list[CheckMessage]:
-    """W009: the login can't read any query statistics, so ``migrate`` can't wait.
+    """W009: the database user can't read the server's query statistics.
 
-    Only ``check --deploy --database ALIAS`` runs this check and the next four. Run it
-    with the login that migrates. It changes nothing.
+    ``migrate`` needs them to see whether a client still uses a column. Without them, it
+    drops the column without waiting. Enable ``pg_stat_statements`` on PostgreSQL, or
+    the Performance Schema on MySQL and MariaDB, as the warning describes. Then run
+    ``check --deploy --database ALIAS`` again, as the user that migrates.
 
-    W010: the statistics hide some queries. On MySQL and MariaDB, the digests are too
-    short for the project's models, or their table is full. On PostgreSQL, the login may
-    not see the queries of other roles.
+    W010: the server's query statistics hide some queries, so ``migrate`` may drop a
+    column that a client still uses. On MySQL and MariaDB, the recorded queries are cut
+    short, or their table is full. On PostgreSQL, the database user isn't allowed to see
+    the queries of other roles.
 
-    W011: the login may not create triggers.
+    W011: the database user isn't allowed to create triggers, which ``ConvertFields``
+    needs.
 
-    W012: the login may not try statements on a scratch table.
+    W012: the database user isn't allowed to try statements on a scratch table, so
+    Syzygy may expect a long lock where there is none.
 
     W013: Syzygy couldn't query the server for its privileges and statistics.
     """

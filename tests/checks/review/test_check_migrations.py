@@ -244,10 +244,24 @@ def test_examples_of_a_lossy_conversion_hold(shop: Project, database: None) -> N
     assert query("SELECT tenths FROM shop_product") == [(250,)]
 
 
+@pytest.mark.parametrize(("kind", "slug"), [("bad", None), ("good", "late")])
+def test_examples_of_missed_rows_hold(
+    shop: Project, database: None, kind: str, slug: str | None
+) -> None:
+    call_command("migrate", "shop", verbosity=0)
+    write_bodies(shop, *read_examples("missed-rows")[kind])
+    call_command("migrate", "--pre-deploy", verbosity=0)
+    execute("INSERT INTO shop_product (name, stock) VALUES ('late', 1)")
+    out = StringIO()
+    call_command("migrate", stdout=out, stderr=out)
+    assert bool(find_warnings(out.getvalue(), "missed-rows")) == (kind == "bad")
+    assert query("SELECT slug FROM shop_product") == [(slug,)]
+
+
 def name_paragraph(paragraph: str) -> str:
     if paragraph.startswith("    "):
         return "code"
-    if match := re.match(r"(Bad|Good|For example|and)\b.*:$", paragraph):
+    if match := re.match(r"(Bad|Good|and)\b.*:$", paragraph):
         return match[1]
     return "text"
 
@@ -260,8 +274,6 @@ def test_explanation_has_problem_action_examples_and_then_details(code: str) -> 
     introduction = "(text ){2,3}"
     files = "( code)+( and( code)+)*"
     pair = f"Bad{files} Good{files}"
-    if code == "missed-rows":
-        pair = f"({pair}|For example code( .*)?)"
     assert re.fullmatch(f"{introduction}{pair}( text)*", outline), outline
 
 
