@@ -87,6 +87,10 @@ def _get_default(field: str) -> str:
     return f"{one_off}|" if "blank=True" in field else one_off
 
 
+RESTORED_NAME = (
+    "A constraint or an index that a rollback restores can get another generated name"
+)
+
 EXPECTED = [
     *(
         Expected(
@@ -255,7 +259,7 @@ EXPECTED = [
     Expected(
         reason="A negated check is added while its converted column allows NULL.",
         page="rare-cases.rst",
-        sentence="its SQL keeps a needless ``IS NOT NULL``.",
+        sentence="A condition can keep a needless ``IS NOT NULL``.",
         kinds={Kind.SCHEMA, Kind.UNDO_SCHEMA},
         cases=r"reference/\w+/\w+>(add|remove)_check",
         details=r"(?i)lacks .*not_19.*\nhas .*not_19.* IS NOT NULL.*",
@@ -263,10 +267,7 @@ EXPECTED = [
     Expected(
         reason="Django only renames a column whose index changes too.",
         page="rare-cases.rst",
-        sentence=(
-            "Syzygy may give you the index that the models have. A rollback that drops "
-            "the column then stops until you drop that index."
-        ),
+        sentence="On SQLite, such an index can stop a rollback until you drop it.",
         kinds={Kind.SCHEMA, Kind.UNDO_STOPS},
         cases=r"add/django/(int_column>int_index|int_index>int_column)",
         databases="SQLite",
@@ -283,10 +284,7 @@ EXPECTED = [
     Expected(
         reason="A restored unique constraint has Django's name, not the server's.",
         page="rare-cases.rst",
-        sentence=(
-            "If a rollback restores ``unique=True``, the constraint gets the name that "
-            "Django generates for an existing column."
-        ),
+        sentence=RESTORED_NAME,
         kinds={Kind.UNDO_SCHEMA},
         databases="PostgreSQL|MySQL|MariaDB",
         details=(
@@ -298,7 +296,7 @@ EXPECTED = [
     Expected(
         reason="A restored check of a field has Django's name, not the server's.",
         page="rare-cases.rst",
-        sentence="So does the check of a ``PositiveIntegerField``.",
+        sentence=RESTORED_NAME,
         kinds={Kind.UNDO_SCHEMA},
         cases=r"remove/\w+/positive>\w+",
         databases="PostgreSQL",
@@ -307,10 +305,7 @@ EXPECTED = [
     Expected(
         reason="The index of a restored foreign key has another name.",
         page="rare-cases.rst",
-        sentence=(
-            "On MySQL and MariaDB, so can the name of the index of a restored foreign "
-            "key."
-        ),
+        sentence=RESTORED_NAME,
         kinds={Kind.UNDO_SCHEMA},
         databases="MySQL|MariaDB",
         details=RENAMED_INDEXES,
@@ -318,10 +313,7 @@ EXPECTED = [
     Expected(
         reason="A restored foreign key has an index that MySQL wouldn't need.",
         page="rare-cases.rst",
-        sentence=(
-            "That key has an index of its own even if another index begins with its "
-            "column."
-        ),
+        sentence="a restored foreign key can get an index that it doesn't need.",
         kinds={Kind.UNDO_SCHEMA},
         cases="model/.*",
         databases="MySQL|MariaDB",
