@@ -9,12 +9,12 @@ The finding names the cause, and says how to avoid the lock. To accept the lock,
 
 Bad, because the database rewrites the table to make ``stock`` a ``bigint``::
 
-    atomic = False  # Without this line, PostgreSQL needs no long lock.
+    atomic = False
     operations = [
         migrations.AlterField("product", "stock", models.BigIntegerField()),
     ]
 
-Good, because a new field replaces ``stock``, and gets its values in small batches::
+Good on any server, because a new field gets the values of ``stock`` in small batches::
 
     operations = [
         migrations.AddField("product", "units", models.BigIntegerField(default=0)),
@@ -23,6 +23,8 @@ Good, because a new field replaces ``stock``, and gets its values in small batch
         ),
         migrations.RemoveField("product", "stock"),
     ]
+
+On PostgreSQL, removing ``atomic = False`` would be enough in this example.
 
 On MySQL and MariaDB, the usual causes are a change of type, a new check constraint, and
 a new foreign key.

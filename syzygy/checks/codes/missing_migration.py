@@ -19,7 +19,8 @@ Unlike ``makemigrations --check``, this check skips the changes that are known n
 reach the database, such as a help text or choices. It also skips third-party apps,
 and apps without a ``models`` module. ``rehearse`` reports the error as well.
 
-To ignore the error for one model, put the ignore comment in the model's class.
+To ignore the error for one model, put ``# syzygy: ignore[missing-migration]`` in the
+model's class.
 """
 
 import inspect

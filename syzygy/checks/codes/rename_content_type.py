@@ -5,7 +5,8 @@ the rest of the rollout, the old release can't follow generic relations to the m
 The generic relations that it creates meanwhile stay broken for good.
 
 If you use the model's permissions or generic relations, keep the name of the class,
-and change its ``verbose_name``. Otherwise ignore the finding.
+and change its ``verbose_name``. Otherwise add
+``# syzygy: ignore[rename-content-type]`` to the migration.
 
 Bad, even if the table keeps its name::
 

@@ -35,7 +35,8 @@ and in the next migration::
         migrations.AlterUniqueTogether("product", {("code",)}),
     ]
 
-If the constraint never applies to more than one of these rows, ignore the finding.
+If the constraint never applies to more than one of these rows, add
+``# syzygy: ignore[shared-key]`` to the migration.
 """
 
 from collections.abc import Iterator

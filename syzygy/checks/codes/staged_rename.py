@@ -7,7 +7,7 @@ until ``migrate`` has run.
 Rename only the field or the model. Keep the name in the database with ``db_column``
 or ``db_table``.
 
-Bad::
+Bad, with the ``RenameField`` of ``syzygy.operations``, which takes a stage::
 
     operations = [RenameField("product", "stock", "rest", Stage.PRE_DEPLOY)]
 

@@ -27,7 +27,8 @@ Good::
     operations = [migrations.RemoveField("product", "sku")]
 
 The rows are generated, so a data migration can also fail on values that no real row
-has. Supply other values with ``register_values()``, or ignore the finding."""
+has. In that case, add ``# syzygy: ignore[rehearsal]`` to the migration, or supply other
+values with ``syzygy.rehearsal.values.register_values()``."""
 
 
 def get_explanations() -> dict[str, str]:

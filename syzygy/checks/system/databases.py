@@ -79,7 +79,7 @@ def check_database_readiness(
 
     ``migrate`` needs them to see whether a client still uses a column. Without them, it
     drops the column without waiting. Enable ``pg_stat_statements`` on PostgreSQL, or
-    the Performance Schema on MySQL and MariaDB, as the warning describes. Then run
+    the Performance Schema on MySQL and MariaDB, and let the user read it. Then run
     ``check --deploy --database ALIAS`` again, as the user that migrates.
 
     W010: the server's query statistics hide some queries, so ``migrate`` may drop a

@@ -29,7 +29,8 @@ def check_stages(
     """E001: a migration is mixed, or has an operation that is safe in no stage.
 
     A mixed migration has both pre-deploy and post-deploy operations.
-    This check skips third-party apps, and the migrations up to the baseline.
+    This check skips third-party apps, and the migrations up to those that
+    ``MIGRATION_STAGES_BASELINE`` names.
 
     W014: a migration declares a stage in which it breaks a release. Syzygy uses the
     declared stage anyway. To silence the warning, add a comment with its code to the
@@ -37,7 +38,8 @@ def check_stages(
 
     E004: a migration has a ``Backfill``, and doesn't set ``atomic = False``.
 
-    E005: a ``Backfill`` can select no row. See ``empty-backfill``.
+    E005: a ``Backfill`` can select no row.
+    ``check_migrations --explain empty-backfill`` has the causes.
     """
     if any(conf.find_malformed()):
         return []  # E002 reports that.
