@@ -14,12 +14,15 @@ from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support.books import (
     Books,
     applied,
+    column,
     copies_online,
+    is_mariadb,
     migrate,
     only_mysql,
     only_postgresql,
     query,
 )
+from tests.support.planned import read_document, read_plan
 
 ALTER = "ALTER TABLE shop_book"
 ADD_AND_VALIDATE = (
@@ -129,3 +132,50 @@ def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
     stdout = StringIO()
     call_command("check_migrations", "--all", stdout=stdout)
     assert "This can lock shop_book for a long time" in stdout.getvalue()
+
+
+LAST = "WITH last_book AS (SELECT 2 AS id)"
+IS_LAST = "WHERE id IN (SELECT id FROM last_book)"
+MERGE = "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k WHEN MATCHED THEN"
+
+
+def assert_plan_tells_whether_rows_are_deleted(books: Books, sql: str) -> None:
+    books.deploy("'a'", "'b'")
+    books.add(m.RunSQL([sql], ""), stage="post_deploy")
+    [postponed] = read_document("--pre-deploy")["postponed"]
+    has_destructive_step = any(step["destructive"] for step in read_plan())
+    migrate()
+    has_deleted = column("id") != [1, 2]
+    assert postponed["destructive"] == has_destructive_step == has_deleted
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"{LAST} DELETE FROM shop_book {IS_LAST}",
+        f"{LAST} -- Why.\ndelete from shop_book {IS_LAST}",
+        f"{LAST} UPDATE shop_book SET title = '(DELETE FROM me)' {IS_LAST}",
+        f"{LAST} SELECT id AS deleted FROM last_book /* DELETE */",
+    ],
+)
+def test_delete_after_with_is_destructive(books: Books, sql: str) -> None:
+    if is_mariadb():
+        pytest.skip("MariaDB has WITH only for SELECT.")
+    assert_plan_tells_whether_rows_are_deleted(books, sql)
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "WITH gone AS (DELETE FROM shop_book RETURNING id) SELECT id FROM gone",
+        "DO $$ BEGIN EXECUTE 'DELETE FROM shop_book'; END $$",
+        f"{MERGE} DELETE",
+        f"{MERGE} UPDATE SET title = 'DELETE'",
+        "CREATE TABLE loan (book bigint REFERENCES shop_book ON DELETE CASCADE)",
+    ],
+)
+def test_delete_inside_a_statement_is_destructive(books: Books, sql: str) -> None:
+    if "MERGE" in sql and connection.get_database_version() < (15,):
+        pytest.skip("MERGE needs PostgreSQL 15.")
+    assert_plan_tells_whether_rows_are_deleted(books, sql)
