@@ -1,0 +1,65 @@
+"""SQL that only renames an index needs no declared stage, like ``RenameIndex``."""
+
+import pytest
+from django.db import migrations as m
+from django.db.models import Index
+
+from tests.support.books import Books, column, migrate, only_postgresql, roll_out
+from tests.support.schema import schema
+from tests.support.sources import refusal
+
+pytestmark = only_postgresql
+
+RENAME = "ALTER INDEX by_title RENAME TO titles"
+REVERSE = "ALTER INDEX titles RENAME TO by_title"
+IN_STATE = m.RenameIndex("book", "titles", "by_title")
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    books.deploy("'a'", options={"indexes": [Index(fields=["title"], name="by_title")]})
+    return books
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RunSQL(RENAME, REVERSE, [IN_STATE]),
+        m.SeparateDatabaseAndState([m.RunSQL(RENAME, REVERSE)], [IN_STATE]),
+        m.RunSQL('alter index if exists public."by_title"\nrename to titles', REVERSE),
+    ],
+)
+def test_rename_is_deployed_and_undone(shop: Books, operation: object) -> None:
+    before = schema()
+    shop.add(operation)
+    roll_out()
+    shop.assert_same_as_django()
+    migrate("--pre-deploy", "--undo")
+    migrate("--undo")
+    assert schema() == before
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        "DO $$ BEGIN EXECUTE 'TRUNCATE shop_book'; END $$",
+        "DROP INDEX titles",
+        "ALTER SEQUENCE shop_book_id_seq RENAME TO numbers",
+    ],
+)
+def test_other_statement_still_needs_a_stage(shop: Books, other: str) -> None:
+    shop.add(m.RunSQL(f"{RENAME}; {other}", "", [IN_STATE]))
+    assert "Its SQL contains" in refusal()
+    assert column("title") == ["a"]
+
+
+def test_rename_waits_for_the_removal_that_frees_its_name(shop: Books) -> None:
+    shop.add(m.AddIndex("book", Index(fields=["title", "id"], name="titles")))
+    migrate()
+    before = schema()
+    shop.add(m.RemoveIndex("book", "titles"))
+    shop.add(m.RunSQL(RENAME, REVERSE, [IN_STATE]))
+    migrate("--pre-deploy")
+    assert schema() == before
+    migrate()
+    shop.assert_same_as_django()
