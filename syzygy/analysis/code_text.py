@@ -80,9 +80,14 @@ def read_words(operation: Operation) -> set[str]:
 
     That includes its SQL and its code, in both directions.
     """
+    return read_arguments(operation).words
+
+
+def read_arguments(operation: Operation) -> CodeText:
+    """Return the text of all arguments of an operation."""
     text = CodeText()
     CodeReader(text).read([*vars(operation).values()])
-    return text.words
+    return text
 
 
 class CodeReader:

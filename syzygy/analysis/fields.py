@@ -107,6 +107,20 @@ def get_related_model(field: Field, model: ModelKey) -> ModelKey:
     return resolve_relation(relation.model, *model)
 
 
+def get_reverse_names(
+    owner: ModelKey, relation: Field, models: Mapping[ModelKey, ModelState]
+) -> list[str]:
+    """Return the names by which a relation of ``owner`` is followed backwards."""
+    app_label, model_name = owner
+    default = get_options(owner, models).get("default_related_name")
+    related_name = getattr(relation.remote_field, "related_name", None) or default
+    names = [related_name] if related_name else [f"{model_name}_set", model_name]
+    if query_name := getattr(relation.remote_field, "related_query_name", None):
+        names.append(query_name)
+    values = {"app_label": app_label, "class": model_name, "model_name": model_name}
+    return [name % values for name in names]
+
+
 def find_join_tables(model: ModelKey, state: ProjectState) -> list[str]:
     """Return the automatic join tables that have a model on either side."""
     tables = []

@@ -16,7 +16,6 @@ from typing import cast
 from django.db.migrations import RunPython
 from django.db.migrations.state import ModelState
 from django.db.migrations.utils import resolve_relation
-from django.db.models import Field
 
 from syzygy import conf
 from syzygy.analysis import dynamic_code
@@ -33,6 +32,7 @@ from syzygy.analysis.fields import (
     get_join_table,
     get_options,
     get_related_model,
+    get_reverse_names,
     get_table,
 )
 from syzygy.analysis.operation_info import OperationInfo
@@ -76,7 +76,7 @@ class Mentions(CodeText):
         names = [drop.name, column, f"get_{drop.name}_display"]
         if drop.field.remote_field:
             names.append(f"{drop.name}_id")
-            reverse_names = _get_reverse_names(drop.model, drop.field, models)
+            reverse_names = get_reverse_names(drop.model, drop.field, models)
             target = get_related_model(drop.field, drop.model)
             if self._has_word(*reverse_names) and self.has_model(target, models):
                 return True
@@ -150,7 +150,7 @@ class Mentions(CodeText):
                 if (target == model or is_through) and self._has_word(name):
                     yield owner
                 if owner == model or is_through:
-                    reverse_names = _get_reverse_names(owner, relation, models)
+                    reverse_names = get_reverse_names(owner, relation, models)
                     if self._has_word(*reverse_names):
                         yield target
 
@@ -185,18 +185,6 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
                 )
             case ast.Dict(keys=keys):
                 yield from (str(k.value) for k in keys if isinstance(k, ast.Constant))
-
-
-def _get_reverse_names(owner: ModelKey, relation: Field, models: Models) -> list[str]:
-    """Return the names by which a relation of ``owner`` is followed backwards."""
-    app_label, model_name = owner
-    default = get_options(owner, models).get("default_related_name")
-    related_name = getattr(relation.remote_field, "related_name", None) or default
-    names = [related_name] if related_name else [f"{model_name}_set", model_name]
-    if query_name := getattr(relation.remote_field, "related_query_name", None):
-        names.append(query_name)
-    values = {"app_label": app_label, "class": model_name, "model_name": model_name}
-    return [name % values for name in names]
 
 
 def read_mentions(

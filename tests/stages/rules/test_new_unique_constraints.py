@@ -10,6 +10,7 @@ from django.db import IntegrityError, connection
 from django.db import migrations as m
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
+    AutoField,
     BooleanField,
     Field,
     IntegerField,
@@ -21,10 +22,10 @@ from django.db.models.functions import Coalesce, Lower
 
 from syzygy.operations import Backfill
 from syzygy.stages.unsupported import is_unsupported
-from tests.support.books import Books, applied, execute, migrate
+from tests.support.books import Books, applied, column, execute, migrate, only_servers
 from tests.support.changes import develop
 from tests.support.diagnostics import find_warnings
-from tests.support.fields import char
+from tests.support.fields import char, refer
 from tests.support.schema import schema
 from tests.support.sources import check, check_migrations, write
 
@@ -193,3 +194,118 @@ def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> No
     assert not find_warnings(migrate(PRE), "constraint-gap")
     assert_only_new_duplicates_are_rejected()
     migrate()
+
+
+ID = "id", AutoField(primary_key=True)
+IN_PRESS = """
+from django.db import migrations as m
+
+def code(apps, editor):
+    {body}
+
+class Migration(m.Migration):
+    stage = "pre_deploy"
+    dependencies = [("press", "0001_initial"), ("shop", "0003_step")]
+    operations = [{operation}]
+"""
+AUTHORS = "apps.get_model('press.Author').objects"
+
+
+def add_to_press(books: Books, code: str) -> None:
+    """Write a data migration of another app, with SQL or the body of a function."""
+    if code[0].isupper():
+        source = IN_PRESS.format(body="pass", operation=f"m.RunSQL({code!r}, '')")
+    else:
+        source = IN_PRESS.format(body=code, operation="m.RunPython(code)")
+    books.project.write("press", "0002_code", source)
+
+
+@pytest.fixture
+def related(books: Books) -> Books:
+    """Two books, to which the models of another app lead. Its authors have a ref."""
+    books.deploy("'a'", "'b'")
+    operations = [
+        m.CreateModel("Author", [ID, ("ref", OPTIONAL)]),
+        m.CreateModel("Review", [ID, ("subject", refer("shop.Book"))]),
+    ]
+    books.project.add(
+        "press", "0001_initial", operations, dependencies=[("shop", "0001_step")]
+    )
+    author = refer("press.Author", null=True, related_name="works")
+    books.add(
+        m.AddField("book", "author", author),
+        dependencies=[("shop", "0001_step"), ("press", "0001_initial")],
+    )
+    migrate()
+    execute("INSERT INTO press_author (id) VALUES (1)")
+    execute("INSERT INTO press_review (subject_id) VALUES (1), (2)")
+    execute("UPDATE shop_book SET author_id = 1")
+    return books
+
+
+@pytest.mark.parametrize(
+    ("code", "files"),
+    [
+        ("dict(ref=1)", [[ADD_REF, ADD_PAIR]]),
+        (f"{AUTHORS}.update(ref='1')", [[ADD_REF], [ADD_PAIR]]),
+        ("UPDATE press_author SET ref = '1'", [[ADD_REF], [ADD_PAIR]]),
+        ("CREATE TABLE hits (ref integer DEFAULT 0)", [[ADD_REF, ADD_PAIR]]),
+    ],
+)
+def test_same_word_in_another_app_does_not_postpone_the_constraint(
+    related: Books, code: str, files: list[list[Any]]
+) -> None:
+    for operations in files:
+        related.add(*operations)
+    add_to_press(related, code)
+    migrate(PRE)
+    assert_only_new_duplicates_are_rejected()
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "apps.get_model('shop.Book').objects.update(ref='1')",
+        f"{AUTHORS}.get().works.update(ref='1')",
+        "for each in apps.get_model('press.Review').objects.all(): "
+        "each.subject.ref = '1'; each.subject.save()",
+        "[each.objects.update(ref='1') for each in apps.get_models() "
+        "if hasattr(each, 'ref')]",
+        "UPDATE shop_book SET ref = '1'",
+    ],
+)
+def test_fill_by_another_app_postpones_the_constraint(
+    related: Books, code: str
+) -> None:
+    related.add(ADD_REF)
+    related.add(ADD_PAIR)
+    add_to_press(related, code)
+    migrate(PRE)
+    execute("UPDATE shop_book SET title = 'a'")
+    assert column("ref") == ["1", "1"]
+
+
+def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(shop: Books) -> None:
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+    proxy = m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",))
+    shop.project.add(
+        "press", "0001_initial", [proxy], dependencies=[("shop", "0001_step")]
+    )
+    shop.add()
+    shop.add(ADD_REF)
+    shop.add(ADD_PAIR)
+    add_to_press(shop, "apps.get_model('press.Novel').objects.update(ref='1')")
+    migrate(PRE)
+    execute("UPDATE shop_book SET title = 'a'")
+    assert column("ref") == ["1", "1"]
+
+
+@only_servers
+def test_default_that_sql_sets_postpones_the_constraint(related: Books) -> None:
+    related.add(ADD_REF)
+    related.add(ADD_PAIR)
+    add_to_press(related, "ALTER TABLE shop_book ALTER ref SET DEFAULT '1'")
+    migrate(PRE)
+    execute(OLD_ROW)
+    execute(OLD_ROW)
+    assert column("ref") == [None, None, "1", "1"]
