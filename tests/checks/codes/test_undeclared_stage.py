@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
+from django.db import migrations as m
 from django.db.models import CheckConstraint, IntegerField, Q
 
 from tests.support.books import (
@@ -15,6 +16,7 @@ from tests.support.books import (
     execute,
     migrate,
     only_postgresql,
+    query,
 )
 from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.schema import schema
@@ -224,3 +226,39 @@ def test_unknown_code_in_a_comment_is_named(shop: Books) -> None:
     [code] = re.findall(r"This finding has the code (.*)\.", warning)
     write(shop, 2, RUN, f"# syzygy: ignore[{code}]", define("pass"))
     assert "0 errors, 0 warnings" in check_migrations()
+
+
+def shelve_books(apps: Any, editor: Any) -> None:
+    for book in apps.get_model("shop.Book").objects.all():
+        apps.get_model("press.Shelf").objects.create(id=book.pk)
+
+
+def seed_shelf(apps: Any, editor: Any) -> None:
+    apps.get_model("press.Shelf").objects.create(id=1)
+
+
+@pytest.mark.parametrize("is_one_file", [False, True])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RunPython(shelve_books),
+        m.RunSQL("INSERT INTO press_shelf SELECT id FROM shop_book"),
+        m.RunPython(seed_shelf),
+        m.RunSQL("INSERT INTO press_shelf SELECT * FROM (SELECT 1) AS seed"),
+        m.RunSQL("CREATE TABLE loan (book bigint REFERENCES shop_book (id))"),
+    ],
+)
+def test_new_app_is_reported_if_it_misses_rows_of_an_old_one(
+    shop: Books, operation: Any, is_one_file: bool
+) -> None:
+    create = m.CreateModel("Shelf", [("id", IntegerField(primary_key=True))])
+    first = [create, operation] if is_one_file else [create]
+    shop.project.add("press", "0001_a", first, dependencies=[("shop", "0001_step")])
+    if not is_one_file:
+        shop.project.add("press", "0002_b", [operation])
+    warnings = find_warnings(check_migrations(), "undeclared-stage")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('d')")
+    migrate()
+    misses_last_book = query("SELECT max(id) FROM press_shelf") == [(3,)]
+    assert bool(warnings) == misses_last_book
