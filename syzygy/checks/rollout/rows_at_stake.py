@@ -14,8 +14,8 @@ from syzygy.checks.codes.rename_content_type import (
     check_rename_content_type,
 )
 from syzygy.checks.codes.undeclared_stage import (
-    CONSEQUENCES,
     UNDECLARED_STAGE,
+    describe_consequence,
     lacks_stage,
 )
 from syzygy.diagnostics import Diagnostic, Level
@@ -34,7 +34,7 @@ def diagnose_own_data_migrations(
             code=UNDECLARED_STAGE,
             location=name,
             operation=name_operation(subject.operation),
-            reason=CONSEQUENCES[subject.stage],
+            reason=describe_consequence(subject),
             advice=CHOOSE_RECIPE,
         )
 

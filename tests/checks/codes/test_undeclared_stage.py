@@ -262,3 +262,11 @@ def test_new_app_is_reported_if_it_misses_rows_of_an_old_one(
     migrate()
     misses_last_book = query("SELECT max(id) FROM press_shelf") == [(3,)]
     assert bool(warnings) == misses_last_book
+
+
+def test_refused_plan_names_the_same_stage_as_its_error(shop: Books) -> None:
+    write(shop, 2, RUN, "stage = Stage.POST_DEPLOY", define("pass"))
+    write(shop, 3, RUN, head=define("Book.objects.update(pages=1)"))
+    report = check_migrations()
+    assert "shop.0003_step has to run before the rollout" in report
+    assert "It runs before the rollout" in read_warnings(report, "undeclared-stage")
