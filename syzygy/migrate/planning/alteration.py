@@ -21,6 +21,7 @@ from syzygy.migrate.online.obstacles import (
     find_obstacle,
     find_obstacle_in_reverse,
     find_optional_unique_field,
+    find_unstaged_conversion,
     suggest_separate_files,
 )
 from syzygy.migrate.online.planner import OnlinePlanner
@@ -246,7 +247,12 @@ class AlterationPlanner:
             return None
         # The remedy has to name the operations as the project has written them.
         written = alteration.written_migration
-        return find_obstacle(written) or find_optional_unique_field(written) or obstacle
+        return (
+            find_obstacle(written)
+            or find_optional_unique_field(written)
+            or find_unstaged_conversion(alteration.migration)
+            or obstacle
+        )
 
     def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
         """Return an obstacle that advises separate files, unless it has a remedy."""
