@@ -229,3 +229,26 @@ def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> N
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
     assert ("can't delete rows of shop.Book" in report) is not is_deployed
+
+
+def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> None:
+    books.deploy(name=char(default=None))
+    books.add(make_model("Loan", models.OneToOneField("shop.Book", models.CASCADE)))
+    report = call_rehearse()
+    assert not find_diagnostics(report, "error")
+    assert "Not tested" not in report
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.AddField("Book", "code", char(default=None)),
+        m.AlterField("Book", "name", char(default=None)),
+    ],
+)
+def test_none_as_a_default_gives_the_old_release_no_value(
+    books: Books, operation: Any
+) -> None:
+    books.deploy(name=char(null=True, default=None))
+    books.add_pre_deploy(operation)
+    assert find_diagnostics(call_rehearse(), "error")
