@@ -25,8 +25,11 @@ from syzygy.legacy import operations as old
 from syzygy.legacy.plan import get_operation_stage
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
+from tests.support.books import Books, column, migrate
+from tests.support.diagnostics import refused_with
 from tests.support.processes import wait_until
 from tests.support.project import Project
+from tests.support.sources import remove, write
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 NAME = models.CharField(max_length=20, default="untitled")
@@ -565,3 +568,30 @@ def test_squashed_no_default_is_left_over() -> None:
         )
         == []
     )
+
+
+def test_function_of_a_deleted_file_is_copied_as_advised(books: Books) -> None:
+    function = "def compute(book): return book.title + '!'\n"
+    books.deploy(slug=models.TextField(null=True))
+    books.add(django.RunSQL("INSERT INTO shop_book (title) VALUES ('a')"))
+    backfill = 'Backfill("book", "slug", from_row=compute)'
+    write(books, 3, backfill, "atomic = False", function)
+    migrate("shop", "zero")
+    call_command(
+        "squashmigrations", "shop", "0003", "--noinput", "--squashed-name=all", "-v0"
+    )
+    remove(books, 1, 2, 3)
+    books.project.forget("shop", "0003_step")
+    invalidate_caches()
+    with refused_with("missing-function") as error:
+        migrate()
+    assert "0003_step.compute" in str(error.value)
+
+    source = books.project.path("shop", "0001_all").read_text()
+    source = re.sub(r"from_row=.[\w.]+.", "from_row=compute", source)
+    books.project.write("shop", "0001_all", function + source)
+    books.project.forget("shop", "0001_all")
+    # MySQL can't roll back the earlier operations, and asks where to go on.
+    options = ["--resume-at", "shop.0001_all:3"] if VENDOR == "mysql" else []
+    migrate(*options)
+    assert column("slug") == ["a!"]
