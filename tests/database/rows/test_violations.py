@@ -1,11 +1,32 @@
 """``migrate --pre-deploy`` counts the rows that violate a postponed constraint."""
 
+import pytest
+from django.db import DatabaseError
 from django.db import migrations as m
-from django.db.models import CheckConstraint, IntegerField, Q, UniqueConstraint
+from django.db.models import (
+    BigIntegerField,
+    CheckConstraint,
+    Field,
+    IntegerField,
+    PositiveBigIntegerField,
+    PositiveSmallIntegerField,
+    Q,
+    SmallIntegerField,
+    UniqueConstraint,
+)
 from django.db.models.functions import Lower
 
-from tests.support.books import Books, migrate, only_postgresql
-from tests.support.fields import char
+from tests.support.books import (
+    Books,
+    execute,
+    migrate,
+    migrate_with_django,
+    only_postgresql,
+    query,
+)
+from tests.support.diagnostics import find_queries, find_warnings
+from tests.support.fields import char, money
+from tests.support.schema import schema
 
 
 def test_fields_may_have_any_name(books: Books) -> None:
@@ -38,3 +59,47 @@ def test_duplicates_of_expressions_and_of_nulls_are_counted(books: Books) -> Non
     assert "Duplicates violating any_case in shop_book: 1." in output
     assert "Duplicates violating one_null in shop_book: 1." in output
     assert "violating many_nulls" not in output
+
+
+def is_accepted_by_django(number: str) -> bool:
+    """Return whether the migrated column of the other database takes a number."""
+    try:
+        execute(f"INSERT INTO shop_book (title, n) VALUES ('', {number})", "other")
+    except DatabaseError:
+        return False
+    return True
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "numbers"),
+    [
+        (IntegerField(), SmallIntegerField(), "-32769 -32768 32767 32768"),
+        (IntegerField(), PositiveSmallIntegerField(), "-1 0 60000 65536"),
+        (BigIntegerField(), PositiveBigIntegerField(), f"-1 0 {2**63 - 1}"),
+        (IntegerField(null=True), SmallIntegerField(null=True), "NULL 1"),
+        (money(6, 2), money(4, 2), "-100 -99.99 99.99 100"),
+        (money(4, 2), money(3, 1), "-99.95 99.94 99.95"),
+    ],
+)
+def test_numbers_that_do_not_fit_are_counted(
+    books: Books, old: Field, new: Field, numbers: str
+) -> None:
+    books.deploy(n=old)
+    books.add(m.AlterField("Book", "n", new), stage="post_deploy")
+    migrate_with_django()
+    rejected = []
+    for key, number in enumerate(numbers.split(), start=1):
+        execute(f"INSERT INTO shop_book (title, n) VALUES ('', {number})")
+        if not is_accepted_by_django(number):
+            rejected.append((key,))
+    warnings = find_warnings(migrate("--pre-deploy"))
+    warning = "".join(each for each in warnings if "will stop" in each)
+    assert bool(warning) == bool(rejected)
+    if rejected:
+        assert f"Values out of range for n in shop_book: {len(rejected)}." in warning
+        [sql] = find_queries(warning)
+        assert sorted(query(sql)) == rejected
+    for (key,) in rejected:
+        execute(f"DELETE FROM shop_book WHERE id = {key}")
+    migrate()
+    assert schema() == schema("other")
