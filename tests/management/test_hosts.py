@@ -788,3 +788,41 @@ def test_output_escapes_what_its_encoding_lacks(books: Books) -> None:
     call_command("migrate", PRE, stdout=stream)
     assert stream.errors == "strict"
     assert rb"\u043a" in written.getvalue()
+
+
+def migrate_unsupported(*arguments: str) -> str:
+    """Run the command as if Syzygy didn't know the kind of the database."""
+    with patch.object(connections["default"], "vendor", "warehouse"):
+        return migrate(*arguments)
+
+
+@only_sqlite
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.RunSQL("UPDATE shop_book SET n = 2", "")],
+        [m.AddField("Book", "stock", IntegerField(default=1)), ADD_INDEX],
+        [m.AlterField("Book", "n", IntegerField(default=1))],
+        [m.RemoveField("Book", "n")],
+    ],
+)
+def test_unsupported_database_is_migrated_without_the_journal(
+    shop: Books, operations: list[Any]
+) -> None:
+    shop.add(*operations)
+    assert "journal" not in migrate_unsupported("--plan", "-v2")
+    assert migrate_unsupported().count("--undo has no record") == 1
+    assert "syzygy" not in str(connection.introspection.table_names())
+    shop.assert_same_as_django()
+    migrate_unsupported("shop", "0001")
+    assert applied() == ["0001"]
+
+
+@only_sqlite
+def test_both_stages_on_an_unsupported_database_can_be_undone(
+    shop: Books,
+) -> None:
+    shop.add(ADD_STOCK)
+    assert "no record" not in migrate_unsupported(PRE) + migrate_unsupported()
+    migrate_unsupported("--undo")
+    assert schema() == schema("other")

@@ -328,3 +328,20 @@ def test_waits_by_gtids(site: ReplicatedSite) -> None:
     replication.resume()
     assert not find_warnings(site.run("migrate", "--pre-deploy"))
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0
+
+
+PATCHED_RECORDER = """
+from django.db.migrations.recorder import MigrationRecorder
+
+model = MigrationRecorder.Migration
+MigrationRecorder.Migration = property(lambda self: model)
+"""
+
+
+def test_recorder_may_have_its_model_as_a_property(site: ReplicatedSite) -> None:
+    site.project.write("shop", "__init__", PATCHED_RECORDER)
+    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    site.run("migrate", "--pre-deploy")
+    # Without pending migrations, the command compares those of both servers.
+    site.run("migrate", "--pre-deploy")
+    assert site.on_replica("SELECT count(pages) FROM shop_book") == 0
