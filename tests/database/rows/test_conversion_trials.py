@@ -54,7 +54,8 @@ from tests.support.books import (
     read_status,
     rename_by_conversion,
 )
-from tests.support.diagnostics import find_diagnostics, refused_with
+from tests.support.casts import change_type
+from tests.support.diagnostics import find_diagnostics, read_warnings, refused_with
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.kills import before_each_change
@@ -676,3 +677,45 @@ def test_backwards_has_to_fit_the_old_column(
     execute("INSERT INTO shop_book (title, b) SELECT 'new', b FROM shop_book")
     migrate()
     assert len(set(column("b"))) == 1
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@pytest.mark.parametrize(("price", "is_rounded"), [("9.25", True), ("9.00", False)])
+def test_rollback_warns_of_rounding_while_the_exact_value_exists(
+    books: Books, price: str, is_rounded: bool, is_finished: bool
+) -> None:
+    deploy_field(books, NUMBER, "5", "NULL")
+    change_type(money(12, 2, null=True))
+    migrate(PRE)
+    if is_finished:
+        migrate()
+    execute(f"INSERT INTO shop_book (title, b) VALUES ('', {price})")
+    warnings = read_warnings(migrate(PRE, "--undo"))
+    assert bool(warnings) == is_rounded
+    assert ("shop_book.b in 1 row, such as row 3." in warnings) == is_rounded
+    migrate(PRE, "--undo", "--check")
+    execute("CREATE TABLE saved AS SELECT id, b FROM shop_book")
+    migrate("--undo")
+    assert column("a") == [5, None, 9]
+    assert query("SELECT b FROM saved WHERE id = 3") == [(float(price),)]
+
+
+def test_accepted_loss_of_old_values_is_no_loss_of_the_rollback(books: Books) -> None:
+    deploy_field(books, TEXT, "'007'")
+    books.add(*TO_NUMBER)
+    books.project.ignore(LOSSY)
+    migrate(PRE)
+    assert not read_warnings(migrate(PRE, "--undo"))
+    migrate("--undo")
+    assert column("a") == ["007"]
+
+
+@only_postgresql
+def test_rollback_goes_on_if_its_losses_are_unknown(books: Books) -> None:
+    deploy_field(books, NUMBER, "5")
+    books.add(*convert(NUMBER, F("a"), F("b")))
+    migrate(PRE)
+    with before_statement(".* AS converted WHERE", partial(execute, "SELECT 1 / 0")):
+        assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
+    migrate("--undo")
+    assert column("a") == [5]
