@@ -97,6 +97,7 @@ def waiting_for_turn(
             party.notify(reason)
             raise QuorumFailed(reason, returncode=4) from error
         party.notify()  # Release the parties that joined after the quorum was complete.
+        party.leave()
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import logging
 import os
 import socket
+from contextlib import suppress
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -124,6 +125,14 @@ class Party:
             message = "The other clusters of the quorum can't be notified. %s"
             logger.warning(message, error)
 
+    def leave(self) -> None:
+        """Remove the heartbeat, so that the next command doesn't list this party."""
+        if not self.present:  # It has sent no heartbeat.
+            return
+        # If the cache is unavailable, the heartbeat expires by itself.
+        with suppress(CommandError):
+            self._send_heartbeat(round_id="", timeout=0)
+
     def _read_notification(self) -> _Notification | None:
         entry = self._backend.read(self._database, self._fingerprint)
         if not entry or entry == self._stale_notification:
@@ -144,7 +153,7 @@ class Party:
             round_id = uuid4().hex
             self._take_slot()
             self._write(_ROUND_ENTRY, round_id, ROUND_TIMEOUT)
-        self._send_heartbeat(round_id)
+        self._send_heartbeat(round_id, HEARTBEAT_TIMEOUT)
         self._update_status(heartbeats)
 
         # The heartbeats were read before this party sent its new one.
@@ -162,14 +171,14 @@ class Party:
         counter = self._backend.increment(self._database, _SLOT_COUNTER_ENTRY)
         self._slot = counter % len(SLOTS)
 
-    def _send_heartbeat(self, round_id: str) -> None:
+    def _send_heartbeat(self, round_id: str, timeout: int) -> None:
         heartbeat = _Heartbeat(
             party_id=self._id,
             round_id=round_id,
             name=self._name,
             fingerprint=self._fingerprint,
         )
-        self._write(self._slot, tuple(heartbeat), HEARTBEAT_TIMEOUT)
+        self._write(self._slot, tuple(heartbeat), timeout)
 
     def _update_status(self, heartbeats: list[_Heartbeat]) -> None:
         matching = {self._name}

@@ -481,6 +481,16 @@ def test_clusters_with_other_options_do_not_count(
     assert join("two", *second).endswith("These have other migrations or options: one.")
 
 
+def test_finished_command_is_not_said_to_have_other_options(
+    join: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    join("one")
+    monkeypatch.setattr("socket.gethostname", lambda: "finished")
+    with waiting_for_turn(connection, Quorum(2), lambda: True, lambda message: None):
+        pass
+    assert join("two").endswith("Joined: one, two.")
+
+
 def test_database_of_the_same_name_with_another_history_does_not_count(
     join: Callable[..., str],
 ) -> None:
