@@ -1,12 +1,17 @@
 """``makemigrations`` writes only casts with a meaning, and says what to expect."""
 
+import re
+from io import StringIO
+from itertools import permutations
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import migrations as m
 from django.db import models
+from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.state import ProjectState
 
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
@@ -176,6 +181,24 @@ def test_postponed_constraint_is_announced(
     books.deploy(a=models.IntegerField(null=True))
     output = change_type(models.IntegerField(**options), db_column=None)
     assert output.count(f"can't rely on the new {kinds}") == bool(kinds)
+
+
+def test_postponed_constraint_is_announced_below_its_own_file(books: Books) -> None:
+    fields: list[Any] = [
+        ("id", models.AutoField(primary_key=True)),
+        ("a", char(null=True)),
+    ]
+    books.project.add("press", "0001_initial", [m.CreateModel("Author", fields)])
+    books.deploy(a=char(null=True))
+    for required, unrelated in permutations([("press", "author"), ("shop", "book")]):
+        state = MigrationLoader(None).project_state()
+        state.models[required].fields["a"] = char(default="")
+        del state.models[unrelated].fields["a"]
+        output = StringIO()
+        with patch.object(ProjectState, "from_apps", return_value=state):
+            call_command("makemigrations", "--dry-run", "--noinput", stdout=output)
+        above = re.findall(r"(\w+)\.0002.*\n.*the new NOT NULL", output.getvalue())
+        assert above == [required[0]]
 
 
 @pytest.mark.parametrize("null", [False, True])
