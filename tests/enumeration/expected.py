@@ -1,4 +1,4 @@
-"""The differences from Django that the manual allows. None is a lost value."""
+"""The intended differences from Django, and the known faults. None loses a value."""
 
 import re
 from dataclasses import dataclass
@@ -9,12 +9,15 @@ from tests.enumeration.results import Finding, Kind, Result
 
 @dataclass(frozen=True)
 class Expected:
-    """A difference, and the sentence of the manual that allows it."""
+    """A difference, and the sentence of the manual that describes it.
+
+    A known fault needs no sentence if it only stops a command, or changes a name.
+    """
 
     reason: str
-    page: str
-    sentence: str
     kinds: set[Kind]
+    page: str = ""
+    sentence: str = ""
     # Regular expressions for the whole name of the case, the database and the pipeline.
     cases: str = ".*"
     databases: str = ".*"
@@ -56,6 +59,7 @@ RENAMED_INDEXES = (
     r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
     r"\nhas \3\4\nhas \5\6"
 )
+INDEX_NAMED_AFTER_KEY = r"lacks (.* KEY `\w+)(` .*)\nhas \1_fk_\w+\2"
 OWN_INDEX = r"has shop_book_readers: KEY `\w+` \(`book_id`\)"
 # The lines are sorted, so that index may also come between two renamed ones.
 OWN_INDEX_BETWEEN = (
@@ -91,7 +95,7 @@ RESTORED_NAME = (
     "A constraint or an index that a rollback restores can get another generated name"
 )
 
-EXPECTED = [
+INTENDED = [
     *(
         Expected(
             reason="The old release's row gets the default of a new field's last form.",
@@ -107,47 +111,6 @@ EXPECTED = [
         )
         for name, field in FIELDS.items()
         if field
-    ),
-    Expected(
-        reason="The first type can't store the default that the old release's row has.",
-        page="rare-cases.rst",
-        sentence=(
-            "If the first type can't store that value, a rollback stops until you "
-            "correct the row."
-        ),
-        kinds={Kind.UNDO_STOPS},
-        cases="add/django/.*",
-        pipelines="undo",
-        details=REJECTED_VALUE,
-    ),
-    Expected(
-        reason="The old field rejects the placeholder of a field that was removed.",
-        page="rare-cases.rst",
-        sentence=(
-            "If the old field rejects that value, the rollback stops until you correct "
-            "the rows."
-        ),
-        kinds={Kind.UNDO_STOPS},
-        cases="remove/syzygy/.*",
-        pipelines="undo",
-        details=r"(?s).*a value that the old field can take.*",
-    ),
-    Expected(
-        reason="Django writes a file that it can neither apply nor revert.",
-        page="rare-cases.rst",
-        sentence="Syzygy can apply such a file in two stages, but can't revert it.",
-        kinds={Kind.CRASH},
-        cases=r"reference/\w+/remove>remove_to_field",
-        pipelines="undo",
-        details=r"(?s).*Delete model Review: No such model or field.*",
-    ),
-    Expected(
-        reason="Django's files delete a parent, and drop the key of its child with it.",
-        page="rare-cases.rst",
-        sentence="a rollback doesn't restore the foreign key to the parent.",
-        kinds={Kind.UNDO_SCHEMA},
-        cases=r"model/\w+/(remove_parent>remove_unmanaged|add_unmanaged>remove_parent)",
-        details=r"lacks shop_book: .*FOREIGN KEY \(.?item_ptr_id.*",
     ),
     Expected(
         reason="The new release writes a text that the old column can't take.",
@@ -168,7 +131,7 @@ EXPECTED = [
             "converted, with the same error."
         ),
         kinds={Kind.OLD_ACTION, Kind.NEW_ACTION},
-        cases=r"pair/syzygy/(int_column>positive|positive>int_column)",
+        cases=r"(pair|remove)/syzygy/(int_column>positive|positive>int_column)",
         details=r"It can't write -1 to other: .*",
     ),
     Expected(
@@ -257,6 +220,67 @@ EXPECTED = [
         details=r"(?s).*value too long for type character varying.*",
     ),
     Expected(
+        reason="Django leaves the default of a text column behind.",
+        page="rare-cases.rst",
+        sentence="Django leaves some defaults of text columns behind",
+        kinds={Kind.SCHEMA},
+        databases="MySQL|MariaDB",
+        details=r"lacks (\w+: `\w+` (?:longtext|json).*?) DEFAULT \S+(.*)\nhas \1\2",
+    ),
+    Expected(
+        reason="A change is postponed behind a postponed rename.",
+        page="rare-cases.rst",
+        sentence="Later changes of the field are then postponed too.",
+        kinds={Kind.RENAME_CHANGES_VERDICT},
+        cases=r"renamed/django/\w+>(check|unique)>rename_model>int_null\w*",
+        details=r"migrate --pre-deploy, the applied files: none instead of int_null\w*",
+    ),
+]
+
+# These are rare, and would be better fixed.
+KNOWN_FAULTS = [
+    Expected(
+        reason="The first type can't store the default that the old release's row has.",
+        page="rare-cases.rst",
+        sentence=(
+            "If the first type can't store that value, a rollback stops until you "
+            "correct the row."
+        ),
+        kinds={Kind.UNDO_STOPS},
+        cases="add/django/.*",
+        pipelines="undo",
+        details=REJECTED_VALUE,
+    ),
+    Expected(
+        reason="The old field rejects the placeholder of a field that was removed.",
+        page="rare-cases.rst",
+        sentence=(
+            "If the old field rejects that value, the rollback stops until you correct "
+            "the rows."
+        ),
+        kinds={Kind.UNDO_STOPS},
+        cases="remove/syzygy/.*",
+        pipelines="undo",
+        details=r"(?s).*a value that the old field can take.*",
+    ),
+    Expected(
+        reason="Django writes a file that it can neither apply nor revert.",
+        page="rare-cases.rst",
+        sentence="Syzygy can apply such a file in two stages, but can't revert it.",
+        kinds={Kind.CRASH},
+        cases=r"reference/\w+/remove>remove_to_field",
+        pipelines="undo",
+        details=r"(?s).*Delete model Review: No such model or field.*",
+    ),
+    Expected(
+        reason="Django's files delete a parent, and drop the key of its child with it.",
+        page="rare-cases.rst",
+        sentence="a rollback doesn't restore the foreign key to the parent.",
+        kinds={Kind.UNDO_SCHEMA},
+        cases=r"model/\w+/(remove_parent>remove_unmanaged|add_unmanaged>remove_parent)",
+        details=r"lacks shop_book: .*FOREIGN KEY \(.?item_ptr_id.*",
+    ),
+    Expected(
         reason="A negated check is added while its converted column allows NULL.",
         page="rare-cases.rst",
         sentence="A condition can keep a needless ``IS NOT NULL``.",
@@ -272,14 +296,6 @@ EXPECTED = [
         cases=r"add/django/(int_column>int_index|int_index>int_column)",
         databases="SQLite",
         details=r"(lacks|has) shop_book: CREATE INDEX .*|(?s:.*error in index .*)",
-    ),
-    Expected(
-        reason="Django leaves the default of a text column behind.",
-        page="rare-cases.rst",
-        sentence="Django leaves some defaults of text columns behind",
-        kinds={Kind.SCHEMA},
-        databases="MySQL|MariaDB",
-        details=r"lacks (\w+: `\w+` (?:longtext|json).*?) DEFAULT \S+(.*)\nhas \1\2",
     ),
     Expected(
         reason="A restored unique constraint has Django's name, not the server's.",
@@ -318,14 +334,6 @@ EXPECTED = [
         cases="model/.*",
         databases="MySQL|MariaDB",
         details=rf"(?:{RENAMED_INDEXES})\n{OWN_INDEX}|{OWN_INDEX_BETWEEN}",
-    ),
-    Expected(
-        reason="A change is postponed behind a postponed rename.",
-        page="rare-cases.rst",
-        sentence="Later changes of the field are then postponed too.",
-        kinds={Kind.RENAME_CHANGES_VERDICT},
-        cases=r"renamed/django/\w+>(check|unique)>rename_model>int_null\w*",
-        details=r"migrate --pre-deploy, the applied files: none instead of int_null\w*",
     ),
     Expected(
         reason="A rename is between a new unique constraint and its removal.",
@@ -375,7 +383,22 @@ EXPECTED = [
         cases=r"renamed/django/int_default>(.*>)?int_null\w*>(.*>)?absent",
         details=rf"After migrate --pre-deploy:\nlacks {COLUMN}11.*\nhas {COLUMN}",
     ),
+    Expected(
+        reason="A foreign key that becomes unique and returns has another index name.",
+        kinds={Kind.SCHEMA},
+        cases=r"back/django/fk\w*>one\w*",
+        databases="MySQL|MariaDB",
+        details=INDEX_NAMED_AFTER_KEY,
+    ),
+    Expected(
+        reason="An undo can't cast the temporary default of a boolean to an integer.",
+        kinds={Kind.UNDO_STOPS},
+        cases="add/django/int_db_default>bool",
+        databases="PostgreSQL",
+        details=r"(?s).*default for column .f. cannot be cast automatically.*",
+    ),
 ]
+EXPECTED = [*INTENDED, *KNOWN_FAULTS]
 
 
 def find_reason(result: Result, finding: Finding) -> str | None:

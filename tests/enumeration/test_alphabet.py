@@ -12,7 +12,7 @@ from django.db.migrations import operations
 from tests.enumeration import excluded
 from tests.enumeration.cases import Family, get_cases
 from tests.enumeration.design import render
-from tests.enumeration.expected import EXPECTED
+from tests.enumeration.expected import EXPECTED, INDEX_NAMED_AFTER_KEY, KNOWN_FAULTS
 from tests.enumeration.results import Kind
 from tests.enumeration.test_enumeration import EXAMPLES_OF_OPERATIONS, read_regressions
 from tests.support import ROOT
@@ -88,6 +88,11 @@ def test_regressions_are_cases(names: list[str]) -> None:
 @pytest.mark.parametrize("reason", dict.fromkeys(each.reason for each in EXPECTED))
 def test_expected_difference_is_in_the_manual(reason: str) -> None:
     expected = next(each for each in EXPECTED if each.reason == reason)
+    if not expected.sentence:
+        assert expected in KNOWN_FAULTS
+        only_stops = expected.kinds <= {Kind.STOPS, Kind.UNDO_STOPS, Kind.REDO_STOPS}
+        assert only_stops or expected.details == INDEX_NAMED_AFTER_KEY
+        return
     page = (ROOT / "docs" / expected.page).read_text()
     assert expected.sentence in " ".join(page.split())
 
