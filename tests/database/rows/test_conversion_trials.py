@@ -46,6 +46,7 @@ from tests.support.books import (
     drop_sync_triggers,
     execute,
     find_sync_triggers,
+    is_mariadb,
     migrate,
     only_mysql,
     only_postgresql,
@@ -716,6 +717,20 @@ def test_rollback_goes_on_if_its_losses_are_unknown(books: Books) -> None:
     books.add(*convert(NUMBER, F("a"), F("b")))
     migrate(PRE)
     with before_statement(".* AS converted WHERE", partial(execute, "SELECT 1 / 0")):
+        assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
+    migrate("--undo")
+    assert column("a") == [5]
+
+
+@only_mysql
+def test_rollback_goes_on_if_the_search_for_losses_times_out(books: Books) -> None:
+    deploy_field(books, NUMBER, "5")
+    books.add(*convert(NUMBER, F("a"), F("b")))
+    migrate(PRE)
+    slow = "SELECT /*+ MAX_EXECUTION_TIME(1) */ id FROM shop_book WHERE SLEEP(60)"
+    if is_mariadb():
+        slow = f"SET STATEMENT max_statement_time = 0.001 FOR {slow}"
+    with before_statement(".* AS converted WHERE", partial(execute, slow)):
         assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
     migrate("--undo")
     assert column("a") == [5]
