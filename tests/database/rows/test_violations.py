@@ -6,6 +6,7 @@ from django.db import migrations as m
 from django.db.models import (
     BigIntegerField,
     CheckConstraint,
+    F,
     Field,
     IntegerField,
     PositiveBigIntegerField,
@@ -16,6 +17,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Lower
 
+from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     execute,
@@ -103,3 +105,19 @@ def test_numbers_that_do_not_fit_are_counted(
         execute(f"DELETE FROM shop_book WHERE id = {key}")
     migrate()
     assert schema() == schema("other")
+
+
+def test_numbers_of_a_replaced_column_do_not_have_to_fit(books: Books) -> None:
+    books.deploy("'a', 99900", price=IntegerField(null=True))
+    books.add(
+        m.AddField("Book", "euros", money(6, 2, null=True, db_column="euros")),
+        ConvertFields("Book", {"euros": F("price") / 100}, {"price": F("euros") * 100}),
+        m.RemoveField("Book", "price"),
+    )
+    books.add(
+        m.RenameField("Book", "euros", "price"),
+        m.AlterField("Book", "price", money(6, 2, db_column="euros")),
+    )
+    assert "out of range" not in migrate("--pre-deploy")
+    migrate()
+    assert query("SELECT euros FROM shop_book") == [(999,)]
