@@ -271,6 +271,8 @@ def test_same_word_in_another_app_does_not_postpone_the_constraint(
         "each.subject.ref = '1'; each.subject.save()",
         "[each.objects.update(ref='1') for each in apps.get_models() "
         "if hasattr(each, 'ref')]",
+        "[each.objects.update(ref='1') for app in apps.get_app_configs() "
+        "for each in app.models.values() if hasattr(each, 'ref')]",
         "UPDATE shop_book SET ref = '1'",
     ],
 )
@@ -285,9 +287,12 @@ def test_fill_by_another_app_postpones_the_constraint(
     assert column("ref") == ["1", "1"]
 
 
-def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(shop: Books) -> None:
+@pytest.mark.parametrize("base", ["shop.book", "shop.Book"])
+def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
+    shop: Books, base: str
+) -> None:
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    proxy = m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",))
+    proxy = m.CreateModel("Novel", [], {"proxy": True}, bases=(base,))
     shop.project.add(
         "press", "0001_initial", [proxy], dependencies=[("shop", "0001_step")]
     )
