@@ -156,7 +156,7 @@ class PreDeployPlanner(Planner):
         postponed = self._get_postponed()
         exemptions = temporary.Exemptions(
             kept=replaced_constraints.find_kept(self.history, self.schedule),
-            constrained=self.history.find_constrained_columns(postponed),
+            constrained=self.history.find_constrained_columns(postponed, postponed),
             taken_over=taken_over,
         )
         yield from temporary.relax(self.database, schema, postponed, exemptions)
