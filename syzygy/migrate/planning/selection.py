@@ -9,6 +9,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.usage import forgets_field
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import History, Loader
 from syzygy.database.journal.records import Status
@@ -177,6 +178,17 @@ def find_begun(loader: Loader) -> list[Migration]:
         for key, recorded in last.migrations.items()
         if key in applied and not recorded.is_faked
     ]
+
+
+def has_forgotten_columns(loader: Loader, migrations: Iterable[Migration]) -> bool:
+    """Return whether migrations or an open rollout take a field out of the state.
+
+    The old release may still use its column. On SQLite, Django would drop that column
+    with the next copy of its table.
+    """
+    applied = loader.applied_migrations.keys() & loader.graph.nodes.keys()
+    earlier = map(loader.get_node, applied & loader.journal.get_open_migrations())
+    return any(map(forgets_field, [*earlier, *migrations]))
 
 
 def _keep_postponed(

@@ -8,6 +8,7 @@ from typing import Any, Self
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
+from django.db.backends.utils import strip_quotes
 from django.db.models import Field, Model
 
 from syzygy.analysis.sql.text import PLACEHOLDER, parse
@@ -185,7 +186,7 @@ class SQLiteEditor(Editor):
 
     def _find_unknown_columns(self, model: type[Model]) -> list[_UnknownColumn]:
         """Return a field for each column of a table that its model doesn't declare."""
-        table = model._meta.db_table
+        table = strip_quotes(model._meta.db_table)
         declared_fields = model._meta.local_concrete_fields
         known_columns = {str(field.column).lower() for field in declared_fields}
         columns = self._backend.query_rows(_FIND_COLUMNS, table)
