@@ -9,7 +9,7 @@ import pytest
 from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate
+from tests.support.books import Books, column, execute, migrate
 from tests.support.diagnostics import find_diagnostics, find_places, find_warnings
 from tests.support.sources import check_migrations, refusal, write
 
@@ -712,3 +712,63 @@ def test_only_a_backfill_of_the_same_field_fills_its_nulls(
     write(shop, 3, f"Backfill({target}, 1)", f"{POST}; atomic = False")
     write(shop, 4, 'm.AlterField("book", "total", models.IntegerField())')
     assert ("nulls-not-filled" not in check_migrations()) == is_filled
+
+
+FORGET = f"m.SeparateDatabaseAndState([], [{DROP}])"
+RELAX = 'm.AlterField("book", "pages", models.IntegerField(null=True, db_default=0))'
+TAKE_OVER = """m.SeparateDatabaseAndState([], [
+    m.AddField("book", "size", models.IntegerField(null=True, db_column="pages")),
+])"""
+
+
+@pytest.mark.parametrize("is_third_party", [False, True])
+@pytest.mark.parametrize(
+    "files", [[f"{FORGET}, {ADD}, {COPY}"], [ADD, FORGET, COPY]], ids=["one", "three"]
+)
+def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
+    books: Books, files: list[str], is_third_party: bool
+) -> None:
+    books.deploy("'a', 3", pages=IntegerField(null=True))
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: is_third_party)
+    drop = 'm.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")'
+    for number, operations in enumerate([*files, drop], start=2):
+        write(books, number, operations)
+    [error] = find_diagnostics(refusal(), "error", "copy-then-drop")
+    assert "depend on the copy" not in error  # That would be a circle.
+    execute("UPDATE shop_book SET pages = 4")
+    migrate()
+    assert column("total") == [4]
+
+
+def test_copy_of_a_relaxed_and_forgotten_column_can_be_accepted(books: Books) -> None:
+    books.deploy("'a', 3", pages=IntegerField())
+    write(books, 2, f"{ADD}, m.SeparateDatabaseAndState([{RELAX}], [{DROP}])")
+    write(books, 3, COPY, PRE)
+    comment = "# syzygy: ignore[copy-then-drop]"
+    assert comment in refusal()
+    write(books, 3, f"\n{comment}\n{COPY}", PRE)
+    migrate("--pre-deploy")
+    assert column("total") == [3]
+
+
+@pytest.mark.parametrize(
+    ("operations", "stage"),
+    [
+        ('m.RunSQL("UPDATE shop_book SET total = 1")', PRE),
+        ('m.RunSQL("CREATE INDEX by_pages ON shop_book (pages)")', PRE),
+        ('m.RunSQL("SELECT * FROM shop_book")', PRE),
+        ("m.RunPython(lambda apps, _: apps.get_models())", PRE),
+        (f"{TAKE_OVER}, {COPY}", PRE),
+        ('m.RunSQL("CREATE TABLE archive AS SELECT pages FROM shop_book")', POST),
+    ],
+    ids=["other-column", "index", "unreadable", "python", "taken-over", "archive"],
+)
+def test_other_code_may_follow_a_forgotten_column(
+    books: Books, operations: str, stage: str
+) -> None:
+    books.deploy("'a', 3", pages=IntegerField(null=True))
+    write(books, 2, f"{ADD}, {FORGET}")
+    write(books, 3, operations, stage)
+    migrate("--pre-deploy")
+    migrate()
+    assert column("pages") == [3]
