@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import py_compile
+import re
 from typing import Any
 
 import pytest
@@ -556,6 +557,30 @@ def test_compiled_migration_is_unreadable(shop: Books, settings: Any) -> None:
 
     settings.MIGRATION_IGNORED_CHECKS = {"shop.0002_step": ["copy-then-drop"]}
     migrate("--pre-deploy")
+
+
+@pytest.mark.parametrize("ignored", [{}, {"shop.0002_step": ["irreversible"]}])
+def test_image_without_source_is_deployed_with_the_advised_setting(
+    books: Books, settings: Any, ignored: dict[str, list[str]]
+) -> None:
+    name = "MIGRATION_IGNORED_CHECKS"
+    settings.MIGRATION_IGNORED_CHECKS = ignored
+    books.deploy("'a', 3", pages=IntegerField())
+    code = "lambda apps, _: apps.get_model('shop.Book').objects.update(title='b')"
+    write(books, 2, f"m.RunPython({code})", PRE)
+    write(books, 3, DROP)
+    for migration in "0002_step", "0003_step":
+        path = books.project.path("shop", migration)
+        py_compile.compile(str(path), f"{path}c")
+        path.unlink()
+    message = refusal()
+    assert "# syzygy" not in message
+    [assignment] = re.findall(name + r" [^}]*}", message)
+    namespace = {name: dict(ignored)}
+    exec(assignment, namespace)
+    settings.MIGRATION_IGNORED_CHECKS = namespace[name]
+    migrate("--pre-deploy")
+    assert (column("title"), column("pages")) == (["b"], [3])
 
 
 def test_edited_function_is_read_again(shop: Books) -> None:
