@@ -22,7 +22,15 @@ from django.db.models.functions import Coalesce, Lower
 
 from syzygy.operations import Backfill
 from syzygy.stages.unsupported import is_unsupported
-from tests.support.books import Books, applied, column, execute, migrate, only_servers
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    only_servers,
+)
 from tests.support.changes import develop
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
@@ -314,3 +322,77 @@ def test_default_that_sql_sets_postpones_the_constraint(related: Books) -> None:
     execute(OLD_ROW)
     execute(OLD_ROW)
     assert column("ref") == [None, None, "1", "1"]
+
+
+CREATE_INDEX = "CREATE UNIQUE INDEX one_ref ON shop_book"
+CREATE_PAIR = f"{CREATE_INDEX} (title, ref)"
+BUILD_PAIR = m.RunSQL(CREATE_PAIR.replace("INDEX", "INDEX CONCURRENTLY"))
+ATTACH_PAIR = m.RunSQL(
+    "ALTER TABLE shop_book ADD CONSTRAINT one_ref UNIQUE USING INDEX one_ref"
+)
+CREATE_PARTIAL = m.RunSQL(
+    f"{CREATE_INDEX} (title) WHERE ref IS NOT NULL",
+    state_operations=[
+        m.AddConstraint("book", unique("title", condition=Q(ref__isnull=False)))
+    ],
+)
+
+
+@pytest.mark.parametrize(
+    "files",
+    [
+        [m.RunSQL(CREATE_PAIR, "", [ADD_PAIR])],
+        [m.RunSQL(CREATE_PAIR)],
+        pytest.param([CREATE_PARTIAL], marks=only_postgresql),
+        pytest.param(
+            [m.SeparateDatabaseAndState([BUILD_PAIR, ATTACH_PAIR], [ADD_PAIR])],
+            marks=only_postgresql,
+        ),
+        pytest.param(
+            [BUILD_PAIR, m.SeparateDatabaseAndState([ATTACH_PAIR], [ADD_PAIR])],
+            marks=only_postgresql,
+        ),
+    ],
+    ids=["described", "undescribed", "partial", "attached", "attached-later"],
+)
+def test_no_advice_postpones_the_sql_of_the_constraint(
+    shop: Books, files: list[Any]
+) -> None:
+    shop.add(ADD_REF)
+    for operation in files:
+        shop.add(operation, atomic=False)
+    assert not find_warnings(check_migrations() + migrate(PRE), "wrong-stage")
+    assert_only_new_duplicates_are_rejected()
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"{CREATE_PAIR}; CREATE UNIQUE INDEX b ON shop_book (title) WHERE ref IS NULL",
+        f"{CREATE_PAIR}; ALTER TABLE shop_book ADD EXCLUDE (title WITH =)",
+        f"{CREATE_PAIR}; ALTER TABLE shop_book ADD CHECK (note > 0)",
+        f"{CREATE_PAIR} NULLS NOT DISTINCT",
+        f"{CREATE_INDEX} (title, COALESCE(ref, ''))",
+    ],
+    ids=["second-index", "exclusion", "check", "nulls", "expression"],
+)
+def test_sql_that_is_stricter_than_the_state_is_reported(shop: Books, sql: str) -> None:
+    shop.add(ADD_REF)
+    shop.add(m.RunSQL(sql, "", [ADD_PAIR]))
+    assert find_warnings(check_migrations(), "wrong-stage")
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [ADD_REF, m.RunPython(fill_refs)],
+        [m.AddField("book", "ref", char(null=True, db_default="x"))],
+    ],
+    ids=["filled", "db_default"],
+)
+def test_early_index_on_a_field_with_values_is_reported(
+    shop: Books, operations: list[Any]
+) -> None:
+    shop.add_pre_deploy(*operations)
+    shop.add_pre_deploy(m.RunSQL(CREATE_PAIR))
+    assert find_warnings(check_migrations(), "wrong-stage")
