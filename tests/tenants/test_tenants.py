@@ -234,6 +234,33 @@ def test_query_for_missed_rows_selects_its_tenant(shop: Shop, fill: str) -> None
         assert len(cursor.fetchall()) == 1
 
 
+def test_missed_rows_of_a_shared_and_of_a_quoted_table_are_reported_once(
+    shop: Shop,
+) -> None:
+    fill = (
+        'migrations.AddField("{model}", "nick", models.TextField(null=True)), '
+        "migrations.RunPython(lambda apps, _: "
+        'apps.get_model("{app}", "{model}").objects.update(nick="a"))'
+    )
+    quote = """migrations.AlterModelTable("customer", '"shop_customer"')"""
+    add_migration(
+        shop, "0004_quote", f"migrations.SeparateDatabaseAndState([], [{quote}])"
+    )
+    succeed(shop, "migrate")
+    add_migration(shop, "0005_fill", fill.format(app="shop", model="customer"))
+    operation = fill.format(app="tenants", model="domain")
+    text = MIGRATION.format(previous="0001_initial", operation=operation)
+    shop.write("tenants/migrations/0002_fill.py", text.replace("shop", "tenants"))
+    succeed(shop, "migrate --pre-deploy")
+    assert can_add_customer("name, email", "acme")
+    execute_outside(
+        "INSERT INTO tenants_domain (domain, is_primary, tenant_id) "
+        "VALUES ('a', true, 1)"
+    )
+    missed = re.findall(r"(\S+) has NULL in 1 row", succeed(shop, "migrate"))
+    assert missed == ["tenants.domain.nick", "shop.customer.nick"]
+
+
 def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(
     shop: Shop,
 ) -> None:

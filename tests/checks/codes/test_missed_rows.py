@@ -282,6 +282,13 @@ def test_nulls_of_a_renamed_field_in_a_table_that_was_empty(books: Books) -> Non
     assert CODE not in migrate()
 
 
+@only_postgresql
+def test_nulls_of_a_table_whose_name_has_a_schema(books: Books) -> None:
+    books.deploy("'early'", options={"db_table": '"public"."shop_book"'})
+    pre_deploy(books, ADD_NULLABLE, PYTHON)
+    assert find_missed(migrate()) == ["late"]
+
+
 def test_negative_key_leaves_the_journal_valid(shop: Books) -> None:
     execute("UPDATE shop_book SET id = -id")
     pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
