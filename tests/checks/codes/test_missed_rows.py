@@ -557,3 +557,64 @@ def test_slow_search_among_the_older_rows_is_given_up(shop: Books) -> None:
     # On a busy machine, the count may be given up too.
     assert f"[{CODE}]" in output
     assert "IS NULL" in output
+
+
+ADD_OPTIONAL = ADD.replace("default=", "null=True, default=")
+REFILL = """
+def fill(apps, editor) -> None:
+    for book in apps.get_model("shop", "Book").objects.filter({lookup}):
+        if {condition}:
+            book.slug = book.title
+            book.save()
+"""
+
+
+def refill_by_sql(assignment: str) -> tuple[str, str]:
+    return f'm.RunSQL("UPDATE shop_book SET slug = {assignment}")', ""
+
+
+def refill_by_python(lookup: str = "", condition: str = "True") -> tuple[str, str]:
+    return PYTHON, REFILL.format(lookup=lookup, condition=condition)
+
+
+def fill_twice(shop: Books, addition: str, refill: tuple[str, str]) -> str:
+    """Fill the slugs in both stages, and return the output of the second command."""
+    operation, head = refill
+    write(shop, 4, operation, "stage = Stage.POST_DEPLOY; atomic = False", head)
+    pre_deploy(shop, addition, FILL_ALL)
+    return migrate()
+
+
+@pytest.mark.parametrize(
+    "refill",
+    [
+        refill_by_sql("title WHERE slug IS NULL"),
+        refill_by_sql("COALESCE(slug, title)"),
+        refill_by_python("slug__isnull=True"),
+        refill_by_python("slug=None"),
+        refill_by_python(condition="book.slug is None"),
+        ('Backfill("book", "slug", models.F("title"), where=models.Q(slug=None))', ""),
+    ],
+)
+def test_rows_that_the_temporary_default_hides_from_a_second_fill(
+    shop: Books, refill: tuple[str, str]
+) -> None:
+    assert find_missed(fill_twice(shop, ADD_OPTIONAL, refill)) == ["late"]
+
+
+@pytest.mark.parametrize(
+    ("addition", "refill"),
+    [
+        (ADD_OPTIONAL, refill_by_sql("title WHERE title IS NOT NULL")),
+        (ADD_OPTIONAL, refill_by_sql("COALESCE(title, slug)")),
+        (ADD_OPTIONAL, refill_by_python("slug=''")),
+        (ADD_OPTIONAL.replace('""', "None"), refill_by_python("slug=None")),
+        (ADD_NULLABLE, refill_by_python("slug=None")),
+    ],
+    ids=["other-field", "fallback", "by-default", "default-none", "no-default"],
+)
+def test_no_warning_if_a_second_fill_finds_the_rows(
+    shop: Books, addition: str, refill: tuple[str, str]
+) -> None:
+    assert CODE not in fill_twice(shop, addition, refill)
+    assert column("slug") == column("title")
