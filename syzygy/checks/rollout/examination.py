@@ -29,6 +29,7 @@ from syzygy.checks.codes.third_party import (
     report_early_drops,
     report_third_party_copies,
 )
+from syzygy.checks.codes.wrong_stage import report_early_index_removals
 from syzygy.checks.rollout import rows_at_stake
 from syzygy.checks.rollout.accepted_risks import find_exempt_copies, find_risks
 from syzygy.checks.rollout.linter import is_overruled, lint, select_own
@@ -67,9 +68,13 @@ class RolloutFindings:
 
     @cached_property
     def gap_warnings(self) -> list[Finding]:
-        """The warnings about postponed constraints, and about MySQL's order of DDL."""
+        """The warnings about constraints and indexes that are missing for a time."""
         arguments = self.schedule, self.checked, self.connection
-        return [*report_late_constraints(*arguments), *report_mysql_gaps(*arguments)]
+        return [
+            *report_late_constraints(*arguments),
+            *report_mysql_gaps(*arguments),
+            *report_early_index_removals(self.schedule, self.checked),
+        ]
 
     @cached_property
     def of_guards(self) -> list[Finding]:

@@ -17,7 +17,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.operations.models import IndexOperation, ModelOptionOperation
-from django.db.models import DecimalField, Field
+from django.db.models import DecimalField, Field, Q, UniqueConstraint
 
 from syzygy.analysis.code_text import may_change_schema, read_names
 from syzygy.analysis.dynamic_code import explain_sql
@@ -121,6 +121,24 @@ def can_swap(
             if not _can_swap_pair(overtaking, overtaken, unrelated_fields):
                 return False
     return True
+
+
+def is_lost_with_index(addition: OperationInfo, removal: OperationInfo) -> bool:
+    """Return whether the removal of an index would also drop a unique constraint.
+
+    If a field loses ``db_index``, Django drops each index that has only its column.
+    """
+    alteration = removal.operation
+    if not isinstance(alteration, ops.AlterField) or addition.model != removal.model:
+        return False
+    names = {alteration.name, f"{alteration.name}_id"}
+    match addition.operation:
+        case ops.AlterUniqueTogether(option_value=sets):
+            return any(map(names.issuperset, sets or ()))
+        case ops.AddConstraint(constraint=UniqueConstraint() as unique):
+            keys = unique.fields or Q(*unique.expressions).referenced_base_fields
+            return names.issuperset(keys)
+    return False
 
 
 def _follows_its_table(later: OperationInfo, earlier: OperationInfo) -> bool:

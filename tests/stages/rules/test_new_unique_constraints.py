@@ -13,6 +13,7 @@ from django.db.models import (
     AutoField,
     BooleanField,
     Field,
+    Index,
     IntegerField,
     Q,
     UniqueConstraint,
@@ -396,3 +397,114 @@ def test_early_index_on_a_field_with_values_is_reported(
     shop.add_pre_deploy(*operations)
     shop.add_pre_deploy(m.RunSQL(CREATE_PAIR))
     assert find_warnings(check_migrations(), "wrong-stage")
+
+
+def generate(books: Books, *steps: dict[str, Any]) -> None:
+    state = MigrationLoader(None).project_state()
+    for step in steps:
+        state = develop(books.project, state, step, disable_syzygy=False)
+
+
+def has_index_on_title() -> bool:
+    with connection.cursor() as cursor:
+        found = connection.introspection.get_constraints(cursor, "shop_book")
+    return any(each["columns"] == ["title"] for each in found.values())
+
+
+@pytest.mark.parametrize("runs", ["one", "two"])
+@pytest.mark.parametrize("index", ["db_index", "meta"])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"constraints": [unique("title", "ref")]},
+        {"unique_together": {("ref", "title")}},
+    ],
+    ids=["constraint", "together"],
+)
+def test_old_release_keeps_the_index_that_the_constraint_replaces(
+    books: Books, options: dict[str, Any], index: str, runs: str
+) -> None:
+    if index == "meta":
+        books.deploy("'a'", options={"indexes": [Index(fields=["title"], name="old")]})
+    else:
+        books.deploy("'a'", title=char(db_index=True))
+    before = schema()
+    addition = {"Book.ref": OPTIONAL}
+    replacement = {"Book.title": char(), "Book": {"indexes": [], **options}}
+    if runs == "one":
+        generate(books, {**addition, **replacement})
+    else:
+        generate(books, addition, replacement)
+    assert not find_warnings(migrate(PRE))
+    assert has_index_on_title()
+    assert_only_new_duplicates_are_rejected()
+    execute("DELETE FROM shop_book WHERE id > 1")
+    migrate()
+    books.assert_same_as_django()
+    assert not has_index_on_title()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert schema() == before
+
+
+def test_constraint_holds_beside_a_shorter_field(shop: Books) -> None:
+    options = {"constraints": [unique("title", "ref")]}
+    generate(shop, {"Book.title": char(5), "Book.ref": OPTIONAL, "Book": options})
+    migrate(PRE)
+    assert_only_new_duplicates_are_rejected()
+
+
+def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="one_ref")]})
+    options = {"indexes": [], "constraints": [unique("title", "ref")]}
+    generate(books, {"Book.ref": OPTIONAL}, {"Book": options})
+    [warning] = find_warnings(migrate(PRE), "wrong-stage")
+    assert "Move this operation" not in warning
+    assert_only_new_duplicates_are_rejected()
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"constraints": [unique("title")]},
+        {"unique_together": {("title",)}},
+        pytest.param(
+            {"constraints": [unique("title", condition=Q(ref="1"))]},
+            marks=only_postgresql,
+        ),
+    ],
+)
+def test_removal_of_an_index_spares_the_constraint_on_its_column(
+    books: Books, options: dict[str, Any]
+) -> None:
+    books.deploy(title=char(db_index=True))
+    generate(books, {"Book.ref": OPTIONAL}, {"Book.title": char(), "Book": options})
+    migrate(PRE)
+    migrate()
+    execute(NEW_ROW)
+    with pytest.raises(IntegrityError):
+        execute(NEW_ROW)
+
+
+@pytest.mark.parametrize("is_moved", [True, False])
+def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
+    books: Books, is_moved: bool
+) -> None:
+    removal = 'm.RemoveIndex("book", "old")'
+    addition = 'm.AlterUniqueTogether("book", {("ref", "title")})'
+    comment = "# syzygy: ignore[wrong-stage]"
+    books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
+    books.add(ADD_REF)
+    write(books, 3, f"{removal}, {addition}")
+    for output in (check_migrations(), migrate(PRE, "--plan")):
+        [warning] = find_warnings(output, "wrong-stage")
+        assert "a migration of its own, after this one" in warning
+        assert comment in warning
+    if is_moved:
+        write(books, 3, addition)
+        write(books, 4, removal)
+    else:
+        write(books, 3, f"\n{comment}\n{removal}, {addition}")
+    assert not find_warnings(migrate(PRE))
+    assert has_index_on_title() == is_moved
+    assert_only_new_duplicates_are_rejected()
