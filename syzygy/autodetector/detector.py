@@ -433,9 +433,18 @@ def _separate_unique_constraints(
     """Return files in which nothing holds back a unique constraint on a new field."""
     constraints: list[JudgedOperation] = []
     others: list[JudgedOperation] = []
+    obeyed = [
+        judged.info
+        for judged in judged_operations
+        if judged.verdict.code == UNIQUE_OF_NEW_FIELD.code
+    ]
     for judged in judged_operations:
-        is_obeyed = judged.verdict.code == UNIQUE_OF_NEW_FIELD.code
-        if is_obeyed and can_swap([judged.info], [other.info for other in others]):
+        # The removal of an index stays ahead of a constraint that it would drop.
+        must_precede = any(map(judged.would_drop, obeyed))
+        is_early = judged.info in obeyed or must_precede
+        if any(other.would_drop(judged.info) for other in others):
+            others.append(judged)
+        elif is_early and can_swap([judged.info], [other.info for other in others]):
             constraints.append(judged)
         else:
             others.append(judged)

@@ -36,7 +36,7 @@ from tests.support.changes import develop
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
 from tests.support.schema import schema
-from tests.support.sources import check, check_migrations, write
+from tests.support.sources import check, check_migrations, refusal, write
 
 PRE = "--pre-deploy"
 OPTIONAL = char(null=True)
@@ -507,4 +507,45 @@ def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
         write(books, 3, f"\n{comment}\n{removal}, {addition}")
     assert not find_warnings(migrate(PRE))
     assert has_index_on_title() == is_moved
+    assert_only_new_duplicates_are_rejected()
+
+
+PARTIAL_ON_TITLE: dict[str, Any] = {
+    "Book.ref": OPTIONAL,
+    "Book": {"constraints": [unique("title", condition=Q(ref="1"))]},
+}
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [{"Book.title": char(), "Book.note": None, **PARTIAL_ON_TITLE}],
+        [{"Book.title": char()}, PARTIAL_ON_TITLE],
+        [{"Book.title": char(5, db_index=True)}, PARTIAL_ON_TITLE],
+    ],
+    ids=["one-run", "two-runs", "index-stays"],
+)
+def test_early_partial_constraint_outlasts_the_index_of_its_column(
+    books: Books, steps: list[dict[str, Any]]
+) -> None:
+    books.deploy(title=char(db_index=True), note=IntegerField(null=True))
+    generate(books, *steps)
+    for arguments in [PRE], []:
+        migrate(*arguments)
+        assert_only_new_duplicates_are_rejected()
+        execute("DELETE FROM shop_book")
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
+    books: Books,
+) -> None:
+    books.deploy(title=char(db_index=True), note=IntegerField(null=True))
+    generate(books, {"Book.title": char(), "Book.note": None}, PARTIAL_ON_TITLE)
+    assert "in an earlier rollout" in refusal()
+    migrate("shop", "0002")
+    migrate(PRE)
+    migrate()
     assert_only_new_duplicates_are_rejected()
