@@ -8,8 +8,6 @@ ended, only the user can tell which rollouts to revert.
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from itertools import groupby
-from operator import itemgetter
 
 from django.core.management import CommandError
 
@@ -68,7 +66,7 @@ def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
         # This code may withdraw a newer release, or be rolled back itself.
         earlier = earlier or _find_own_rollouts(loader, before=last)
         may_stay = last.status is Status.EXPANDED and not last.remaining
-    return _list_choices(earlier, last, may_stay=may_stay)
+    return _list_choices(loader, earlier, last, may_stay=may_stay)
 
 
 def find_advised_choices(loader: Loader) -> list[Choice]:
@@ -81,7 +79,8 @@ def find_advised_choices(loader: Loader) -> list[Choice]:
     if last is None:
         return []
     may_stay = last.is_repeated and _is_own(loader, last)
-    return _list_choices(_find_overlapping(loader, last), last, may_stay=may_stay)
+    earlier = _find_overlapping(loader, last)
+    return _list_choices(loader, earlier, last, may_stay=may_stay)
 
 
 def _is_own(loader: Loader, rollout: Rollout) -> bool:
@@ -132,7 +131,7 @@ def _has_undeployed_migration(loader: Loader, last: Rollout, stage: Stage) -> bo
 
 
 def _list_choices(
-    earlier: Sequence[Rollout], last: Rollout, *, may_stay: bool
+    loader: Loader, earlier: Sequence[Rollout], last: Rollout, *, may_stay: bool
 ) -> list[Choice]:
     """Return a choice before each rollout, and one after ``last`` if it ``may_stay``.
 
@@ -140,19 +139,39 @@ def _list_choices(
     """
     has_work = bool(last.migrations) and last.status is not Status.UNDONE
     rollouts = [*earlier, last] if has_work else earlier
-    choices = []
-    previous: list[MigrationKey] = []
-    for rollout in rollouts:
-        # A release that has only a part of a rollout must meet none of the conditions.
-        keys = sorted(rollout.remaining or rollout.migrations)
-        keys_of_apps = [list(group) for _, group in groupby(keys, itemgetter(0))]
-        first = [app_keys[0] for app_keys in keys_of_apps]
-        choices.append(Choice(has=previous, lacks=first, rollout=rollout))
-        previous = [app_keys[-1] for app_keys in keys_of_apps]
+    boundaries: list[Rollout | None] = [*rollouts]
     if may_stay or not has_work:
-        choices.append(Choice(has=previous, lacks=[], rollout=None))
-    choices.reverse()
-    return choices if len(choices) > 1 else []
+        boundaries.append(None)
+    if len(boundaries) < 2:
+        return []
+    choices = []
+    for position, rollout in enumerate(boundaries):
+        # The release needs all that is kept, and nothing that is reverted. Thanks to
+        # the dependencies, it is enough to name the migrations next to the boundary.
+        kept = _find_parents(loader, rollouts[:position])
+        reverted = _find_parents(loader, rollouts[position:])
+        has = set(kept).difference(*kept.values())
+        lacks = [key for key, parents in reverted.items() if not parents]
+        choices.insert(0, Choice(sorted(has), sorted(lacks), rollout))
+    return choices
+
+
+def _find_parents(
+    loader: Loader, rollouts: Sequence[Rollout]
+) -> dict[MigrationKey, set[MigrationKey]]:
+    """Return the migrations of some rollouts, each with its dependencies among them.
+
+    A dependency on a later rollout was added to a deployed file, and doesn't count.
+    """
+    parents: dict[MigrationKey, set[MigrationKey]] = {}
+    for rollout in rollouts:
+        keys = rollout.remaining or list(rollout.migrations)
+        deployed = {*parents, *keys}
+        for key in keys:
+            migration = loader.disk_migrations.get(key)
+            dependencies = migration.dependencies if migration else []
+            parents[key] = deployed & {(app, name) for app, name in dependencies}
+    return parents
 
 
 def make_unclear_error(

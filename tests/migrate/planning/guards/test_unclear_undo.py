@@ -15,6 +15,7 @@ from django.utils import timezone
 from tests.support.books import (
     Books,
     applied,
+    both_pipelines,
     column,
     execute,
     migrate,
@@ -178,17 +179,57 @@ def test_rollback_of_a_revert_may_return_to_the_reverted_release(shop: Books) ->
     assert "stay applied" in migrate("--undo")
 
 
-def test_release_that_is_merged_again_can_be_rolled_back(shop: Books) -> None:
+@both_pipelines
+def test_release_that_is_merged_again_can_be_rolled_back(
+    shop: Books, first_step: list[str]
+) -> None:
     add_likes(shop)
     migrate(PRE)
     shop.project.path("press", "0002_likes").unlink()
     add_field(shop, "size")
     roll_out()
     add_likes(shop)
-    roll_out()
+    migrate(*first_step)
+    migrate()
     return_to(ask(), SECOND)
     execute("INSERT INTO press_post (id) VALUES (1)")
     assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
+def test_pipeline_of_an_earlier_commit_runs_late(shop: Books) -> None:
+    add_field(shop, "size")
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    roll_out()
+    add_likes(shop)
+    migrate()
+    return_to(ask(), SECOND)
+    execute("INSERT INTO press_post (id) VALUES (1)")
+    assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
+def test_release_with_only_the_later_rollout_meets_no_condition(shop: Books) -> None:
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    add_field(shop, "size")
+    migrate(PRE)
+    add_likes(shop)
+    roll_out()
+    with pytest.raises(LookupError, match="0 conditions"):
+        return_to(ask(), SECOND)
+
+
+def test_second_command_without_the_id_names_what_is_left(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    add_field(shop, "pages")
+    roll_out()
+    migrate(PRE, "--undo", "1")
+    [rest] = find_commands(migrate("--undo"))
+    assert not find_commands(migrate(*rest))
+    assert schema() == schema("other")
 
 
 def test_only_the_choice_that_needs_a_reverse_asks_for_it(shop: Books) -> None:
