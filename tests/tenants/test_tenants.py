@@ -480,10 +480,16 @@ def test_second_cluster_of_a_quorum_leaves_the_undo_clear(shop: Shop) -> None:
         "LOCATION": str(shop.folder / "cache"),
     }
     shop.write("config/settings.py", f"{backend}\nCACHES = {{'default': {cache!r}}}")
-    succeed(shop, "migrate --pre-deploy")
-    succeed(shop, "migrate --pre-deploy --quorum 2")
+    succeed(shop, "migrate")
+    # With nothing to do before the rollout, no cluster waits for the other.
+    pair = 'migrations.AlterUniqueTogether("customer", {("name", "email")})'
+    add_migration(shop, "0004_unique", pair)
+    for _ in range(2):
+        succeed(shop, "migrate --pre-deploy --quorum 2")
+    succeed(shop, "migrate")
     succeed(shop, "migrate --undo")
-    assert not find_tenants("name, email")
+    for _ in range(2):
+        assert find_tenants("name, email") == TENANTS
 
 
 def test_undo_that_is_declined_reverts_nothing(shop: Shop) -> None:

@@ -326,7 +326,7 @@ def test_no_value_of_an_entry_can_carry_sql(
         {"highest_keys": {LINE: 1}},
         {"highest_keys": {"shop_book": LINE}},
         {"withdrawn": LINE},
-        {"later_runs": LINE},
+        {"awaited_runs": LINE},
         {"repeated": LINE},
         {"finished_with": LINE},
     ],

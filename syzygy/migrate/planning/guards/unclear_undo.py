@@ -11,7 +11,7 @@ from datetime import timedelta
 
 from django.core.management import CommandError
 
-from syzygy.analysis.graph import MigrationKey
+from syzygy.analysis.graph import MigrationKey, find_squashes
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Rollout, Status
@@ -34,18 +34,19 @@ class Choice:
     has: list[MigrationKey]
     lacks: list[MigrationKey]
     rollout: Rollout | None
+    # Whether the release may have one of these migrations without its file.
+    is_squashed: bool
 
     def describe(self) -> str:
         """Return the condition, as a sentence that introduces the command, if any."""
-        conditions = []
-        if self.has:
-            conditions.append(f"has {' and '.join(map(format_migration, self.has))}")
-        if self.lacks:
-            conditions.append(
-                f"lacks {' and '.join(map(format_migration, self.lacks))}"
-            )
-        action = "run:" if self.rollout else "run no undo. Only deploy its code."
-        return f"If that release {', but '.join(conditions)}, {action}"
+        has = " and ".join(f"has {format_migration(key)}" for key in self.has)
+        lacks = " and ".join(f"lacks {format_migration(key)}" for key in self.lacks)
+        condition = ", but ".join(filter(None, [has, lacks]))
+        if self.is_squashed:
+            condition += " (a squash counts as the migrations that it replaces)"
+        if self.rollout is None:
+            return f"If that release {condition}, run no undo. Only deploy its code."
+        return f"If that release {condition}, run with the current code:"
 
 
 def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
@@ -70,7 +71,7 @@ def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
 
 
 def find_advised_choices(loader: Loader) -> list[Choice]:
-    """Return the ways to roll back the release that is being deployed, if it has two.
+    """Return the ways back from the release that is being deployed, if it has several.
 
     People may follow the advice of ``--pre-deploy`` after ``migrate`` has run, so each
     rollout counts that is still open.
@@ -152,7 +153,8 @@ def _list_choices(
         reverted = _find_parents(loader, rollouts[position:])
         has = set(kept).difference(*kept.values())
         lacks = [key for key, parents in reverted.items() if not parents]
-        choices.insert(0, Choice(sorted(has), sorted(lacks), rollout))
+        is_squashed = any(find_squashes(loader, key) for key in [*has, *lacks])
+        choices.insert(0, Choice(sorted(has), sorted(lacks), rollout, is_squashed))
     return choices
 
 
@@ -194,7 +196,8 @@ def make_unclear_error(
         items.append(Paragraph(choice.describe(), code=code))
     by_app = (
         f'run "{command} APP NAME{options}" for each app to revert. '
-        "NAME is the app's last migration in the release that you return to."
+        "NAME is the app's last migration in the release that you return to, or "
+        '"zero". Unlike --undo, that also drops the columns of faked migrations.'
     )
     advice: Prose = f"Instead of --undo, {by_app}"
     if items:

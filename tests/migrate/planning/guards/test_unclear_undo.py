@@ -97,6 +97,17 @@ def test_clusters_of_a_quorum_are_one_deployment(shop: Books, settings: Any) -> 
     assert find_commands(refusal) == [[PRE, "--undo", "1", "--quorum", "3"]]
 
 
+@pytest.mark.parametrize("quorums", [(1, 2), (2, 1)], ids=str)
+def test_run_outside_of_the_quorum_may_be_another_release(
+    shop: Books, settings: Any, quorums: tuple[int, int]
+) -> None:
+    settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+    shop.add(m.RemoveField("Book", "note"))
+    for quorum in quorums:
+        migrate(PRE, f"--quorum={quorum}")
+    assert choose(ask(), lambda name: True) == []
+
+
 def test_fast_clock_makes_no_orderly_history_unclear(shop: Books) -> None:
     add_field(shop, "size")
     with clock_off_by(minutes=1):
@@ -125,7 +136,9 @@ def test_each_choice_works_after_a_squash(shop: Books, own: list[str]) -> None:
     add_field(shop, "pages")
     roll_out()
     call_command("squashmigrations", "shop", "0003", "--noinput", "-v0")
-    return_to(ask(), *own)
+    refusal = ask()
+    assert refusal.count("a squash counts as") == 2
+    return_to(refusal, *own)
     expected = (1, "a", 5, 3) if own else (1, "a", 5)
     assert query("SELECT * FROM shop_book") == [expected]
 
