@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from tests.support import ROOT
 from tests.support.books import only_postgresql
-from tests.support.diagnostics import find_statements
+from tests.support.diagnostics import find_statements, find_warnings
 from tests.support.example_shop import Shop, follow_page, succeed
 from tests.support.plugin import require_module
 from tests.support.postgresql import connect, driver, temporary_database
@@ -259,6 +259,14 @@ def test_missed_rows_of_a_shared_and_of_a_quoted_table_are_reported_once(
     )
     missed = re.findall(r"(\S+) has NULL in 1 row", succeed(shop, "migrate"))
     assert missed == ["tenants.domain.nick", "shop.customer.nick"]
+
+
+def test_review_warns_of_sql_that_locks_a_table_of_the_tenants(shop: Shop) -> None:
+    """The router keeps that table out of the schema in which the review runs."""
+    index = 'migrations.RunSQL("CREATE INDEX by_name ON shop_customer (name)", "")'
+    add_migration(shop, "0004_index", index)
+    output, _ = shop.run("python manage.py check_migrations --all")
+    assert find_warnings(output, "long-lock"), output
 
 
 def test_both_releases_use_all_tenants_during_a_rollout_and_its_undo(

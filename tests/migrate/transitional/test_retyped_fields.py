@@ -549,3 +549,30 @@ def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
     migrate(*first_step)
     migrate()
     assert len({*column("a"), *column("b")} - {None}) == 4
+
+
+def add_shelf(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Shelf").objects.create()
+
+
+def test_two_unique_fields_precede_another_field_and_code_beside_a_foreign_key(
+    books: Books,
+) -> None:
+    """PostgreSQL checks the keys of a row that one transaction updates twice."""
+    books.deploy("'a'", "'b'")
+    books.add(
+        m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
+        m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)),
+    )
+    migrate()
+    books.add(
+        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        m.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
+        m.AddField("book", "ref", char(null=True)),
+        m.RunPython(add_shelf, m.RunPython.noop),
+    )
+    migrate("--pre-deploy")
+    migrate()
+    assert len({*column("a"), *column("b")} - {None}) == 4
+    assert column("ref") == [None, None]
+    assert query("SELECT count(*) FROM shop_shelf") == [(1,)]
