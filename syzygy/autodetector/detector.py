@@ -36,7 +36,6 @@ from syzygy.exceptions import Refused
 from syzygy.stages.classifier import (
     JudgedMigration,
     JudgedOperation,
-    can_remove_index_last,
     combine_verdicts,
     find_first_part,
     has_conversion,
@@ -163,7 +162,6 @@ class MigrationAutodetector(RenameDetector, internals.AutodetectorHooks):
             self._refuse_order(judged_operations, app_label)
             files = [judged_operations]
         files[-1:] = _separate_unique_constraints(files[-1])
-        files[-1:] = _separate_index_removals(files[-1])
         for file_operations in files:
             self._add_migration(file_operations, detected)
 
@@ -449,27 +447,6 @@ def _separate_unique_constraints(
         else:
             others.append(judged)
     return [each for each in (constraints, others) if each]
-
-
-def _separate_index_removals(
-    judged_operations: list[JudgedOperation],
-) -> list[list[JudgedOperation]]:
-    """Return files in which no new constraint takes the removal of an index along.
-
-    A constraint may run before the rollout if another migration of that rollout adds
-    one of its fields. The old release still needs the index then.
-    """
-    verdicts = [each.verdict for each in judged_operations if each.verdict.required]
-    if not verdicts or not all(each.has(Trait.ADDS_CONSTRAINT) for each in verdicts):
-        return [judged_operations]
-    others = []
-    removals = []
-    for position, judged in enumerate(judged_operations):
-        if can_remove_index_last(judged_operations, position):
-            removals.append(judged)
-        else:
-            others.append(judged)
-    return [each for each in (others, removals) if each]
 
 
 def _place_index(

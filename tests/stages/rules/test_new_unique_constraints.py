@@ -421,7 +421,7 @@ def has_index_on_title() -> bool:
     ],
     ids=["constraint", "together"],
 )
-def test_old_release_keeps_the_index_that_the_constraint_replaces(
+def test_old_release_loses_no_replaced_index_without_a_warning(
     books: Books, options: dict[str, Any], index: str, runs: str
 ) -> None:
     if index == "meta":
@@ -435,8 +435,9 @@ def test_old_release_keeps_the_index_that_the_constraint_replaces(
         generate(books, {**addition, **replacement})
     else:
         generate(books, addition, replacement)
-    assert not find_warnings(migrate(PRE))
-    assert has_index_on_title()
+    # The second run can't know that the field is new, and writes one file.
+    assert bool(find_warnings(migrate(PRE), "wrong-stage")) == (runs == "two")
+    assert has_index_on_title() == (runs == "one")
     assert_only_new_duplicates_are_rejected()
     execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
@@ -445,6 +446,18 @@ def test_old_release_keeps_the_index_that_the_constraint_replaces(
     migrate(PRE, "--undo")
     migrate("--undo")
     assert schema() == before
+
+
+def test_index_stays_beside_a_pair_of_old_fields_and_a_longer_field(
+    books: Books,
+) -> None:
+    books.deploy(title=char(db_index=True), ref=OPTIONAL)
+    options = {"constraints": [unique("title", "ref")]}
+    generate(books, {"Book.title": char(), "Book": options}, {"Book.title": char(200)})
+    migrate(PRE)
+    assert has_index_on_title()
+    migrate()
+    books.assert_same_as_django()
 
 
 def test_constraint_holds_beside_a_shorter_field(shop: Books) -> None:
@@ -521,10 +534,9 @@ PARTIAL_ON_TITLE: dict[str, Any] = {
     "steps",
     [
         [{"Book.title": char(), "Book.note": None, **PARTIAL_ON_TITLE}],
-        [{"Book.title": char()}, PARTIAL_ON_TITLE],
         [{"Book.title": char(5, db_index=True)}, PARTIAL_ON_TITLE],
     ],
-    ids=["one-run", "two-runs", "index-stays"],
+    ids=["one-run", "index-stays"],
 )
 def test_early_partial_constraint_outlasts_the_index_of_its_column(
     books: Books, steps: list[dict[str, Any]]
@@ -539,11 +551,12 @@ def test_early_partial_constraint_outlasts_the_index_of_its_column(
 
 
 @only_postgresql
+@pytest.mark.parametrize("more", [{}, {"Book.note": None}], ids=["alone", "with-drop"])
 def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
-    books: Books,
+    books: Books, more: dict[str, Any]
 ) -> None:
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
-    generate(books, {"Book.title": char(), "Book.note": None}, PARTIAL_ON_TITLE)
+    generate(books, {"Book.title": char(), **more}, PARTIAL_ON_TITLE)
     assert "in an earlier rollout" in refusal()
     migrate("shop", "0002")
     migrate(PRE)
