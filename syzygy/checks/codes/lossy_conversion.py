@@ -31,8 +31,8 @@ Good, because each stock comes back as it was::
         migrations.RemoveField("product", "stock"),
     ]
 
-``migrate --pre-deploy`` finds this error in the real rows, and ``rehearse`` in
-generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
+``migrate --pre-deploy`` finds this error in the real rows. The ``rehearse`` command
+finds it in generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
 """
 
 from collections.abc import Iterator

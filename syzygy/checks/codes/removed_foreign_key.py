@@ -17,7 +17,7 @@ Good, in the second release::
 
 Nothing enforces the order of the two releases, unless you add a ``RequiredStop``.
 
-This code also warns if a foreign key or its model is removed from the state only, as
+Syzygy also warns if a foreign key or its model is removed from the state only, as
 with ``SeparateDatabaseAndState``. The constraint then stays in the database, so the
 new release can't delete the rows that the key refers to. Give the field
 ``db_constraint=False`` in an earlier migration.

@@ -202,7 +202,11 @@ def make_unclear_error(
     advice: Prose = f"Instead of --undo, {by_app}"
     if items:
         question = "Look at the migration files of the release that you return to."
-        advice = Paragraph(question, items=tuple(items)), f"In any other case, {by_app}"
+        advice = (
+            Paragraph(question, items=tuple(items)),
+            "The argument of --undo selects the earliest rollout to revert.",
+            f"If no condition holds, {by_app}",
+        )
     return make_error(
         "unclear-undo",
         "It isn't clear which release you return to. Nothing was undone.",
