@@ -1,6 +1,7 @@
 """A new field gets a ``db_default``, which hides rows from its ``Backfill``.
 
-The column has that default during the rollout, because the new release relies on it.
+Syzygy sets that default before the rollout, even if its migration follows the backfill,
+because the new release relies on it.
 The rows that the old release inserts then get the default instead of NULL, and the
 backfill skips them.
 
