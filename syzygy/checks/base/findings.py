@@ -27,6 +27,7 @@ class Finding:
     # The identifier for "--explain" and for ignore comments, such as "long-lock". The
     # linter sets the check's identifier, unless the check has set another one.
     code: str = ""
+    headline: str = ""  # By default, that of the code.
     # Whether values are changed without an error. A declared stage doesn't accept that.
     rounds_values: bool = False
 
@@ -73,6 +74,7 @@ class Finding:
             location = f"{shorten_path(self.path)}:{self.line}"
         return Diagnostic(
             self.level,
+            self.headline,
             code=self.code,
             location=location,
             operation=self.operation,

@@ -513,6 +513,7 @@ def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
         [warning] = find_warnings(output, "wrong-stage")
         assert "a migration of its own, after this one" in warning
         assert comment in warning
+        assert "loses an index" in warning.splitlines()[0]
     if is_moved:
         write(books, 3, addition)
         write(books, 4, removal)
