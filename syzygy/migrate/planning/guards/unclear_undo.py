@@ -145,7 +145,7 @@ def _list_choices(
         boundaries.append(None)
     if len(boundaries) < 2:
         return []
-    choices = []
+    choices: list[Choice] = []
     for position, rollout in enumerate(boundaries):
         # The release needs all that is kept, and nothing that is reverted. Thanks to
         # the dependencies, it is enough to name the migrations next to the boundary.
