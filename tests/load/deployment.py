@@ -1,5 +1,6 @@
 """One run: the rollouts of a scenario, while clients write."""
 
+from datetime import UTC, datetime
 from pathlib import Path
 
 from django.db import DatabaseError
@@ -60,6 +61,7 @@ class LoadedDeployment:
                 rollout()
 
     def deploy(self) -> None:
+        self.began = datetime.now(UTC).isoformat()
         self.run_command("migrate --pre-deploy")
         if self.scenario.is_sabotaged:
             with self.site.paused():
@@ -80,7 +82,9 @@ class LoadedDeployment:
         self.check_end(self.old, self.new, self.reference.deployed_schema)
 
     def roll_back(self) -> None:
-        self.run_command("migrate --pre-deploy --undo")
+        # A command that is killed at its very end has succeeded, so its retry looks
+        # like another release. A bare --undo would then ask.
+        self.run_command(f"migrate --pre-deploy --undo {self.began}")
         self.replace_release(self.new, self.old)
         self.run_command("migrate --undo --wait 0")
         self.check_end(self.new, self.old, self.reference.reverted_schema)
