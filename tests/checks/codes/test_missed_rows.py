@@ -405,7 +405,7 @@ def test_rollout_without_the_key_and_with_a_forged_one(shop: Books) -> None:
     write_items([{**item, "highest_keys": {table: "0; DROP TABLE shop_book"}}])
     with refused_with("malformed-journal"):
         migrate()
-    # 2.0.0rc9 has kept the key in an item of its own.
+    # An earlier version has kept the key in an item of its own.
     write_items([{**item, "first_part": [key], "operations": [table]}, item])
     assert CODE not in migrate()
     assert read_status()["next"] == "Nothing."

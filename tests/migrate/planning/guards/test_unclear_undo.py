@@ -209,6 +209,19 @@ def test_release_that_is_merged_again_can_be_rolled_back(
     assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
 
 
+def test_release_that_is_merged_again_can_be_called_off(shop: Books) -> None:
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    add_field(shop, "size")
+    roll_out()
+    add_likes(shop)
+    migrate(PRE)
+    return_to(ask(), SECOND)
+    execute("INSERT INTO press_post (id) VALUES (1)")
+    assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
 def test_pipeline_of_an_earlier_commit_runs_late(shop: Books) -> None:
     add_field(shop, "size")
     add_likes(shop)
