@@ -11,7 +11,7 @@ from syzygy.analysis.sql.actions import find_destructive_keyword
 from syzygy.exceptions import AmbiguousStage
 from syzygy.stages.recipes import IMPORT_STAGE
 from syzygy.stages.rules.registry import has_project_rule
-from syzygy.stages.rules.verdicts import KEEP_COLUMN
+from syzygy.stages.rules.verdicts import KEEP_COLUMN, REMOVE_INDEX
 from syzygy.stages.schedule import Problem, Schedule
 
 
@@ -22,6 +22,8 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
     its text, or a custom operation whose ``category`` is a removal, if it runs before
     the rollout although nothing declares that stage.
     """
+    # The rename of one index may be why the old release would lose another one.
+    loses_index = _removes_index_early(schedule)
     for judged in schedule.judged:
         migration = judged.migration
         if judged.has_chosen_stage or conf.is_third_party(migration.app_label):
@@ -31,11 +33,21 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
                 continue
             if item.verdict.code == KEEP_COLUMN.code:  # It drops no data.
                 continue
-            evidence = _find_evidence(item.info)
+            evidence = _find_evidence(item.info, counts_index_renames=loses_index)
             if evidence and schedule.is_running(judged, position):
                 error = _destructive_sql_error(migration, evidence)
                 yield Problem(migration, error, cause=None)
                 break
+
+
+def _removes_index_early(schedule: Schedule) -> bool:
+    """Return whether an index is removed now, although nothing declares that stage."""
+    return any(
+        REMOVE_INDEX in item.verdict.changes and schedule.is_running(judged, position)
+        for judged in schedule.judged
+        if not judged.has_chosen_stage
+        for position, item in enumerate(judged.operations)
+    )
 
 
 def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStage:
@@ -51,16 +63,18 @@ def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStag
     return AmbiguousStage(migration, reason, fix)
 
 
-def _find_evidence(info: OperationInfo) -> str | None:
+def _find_evidence(info: OperationInfo, *, counts_index_renames: bool) -> str | None:
     if info.declared_stage:
         return None
     for nested in info.database_operations:
-        evidence = _find_evidence(nested)
+        evidence = _find_evidence(nested, counts_index_renames=counts_index_renames)
         if evidence:
             return evidence
     if _is_unknown_removal(info):
         return f'"{info.operation.describe()}" is a removal'
-    keyword = find_destructive_keyword(info.sql)
+    keyword = find_destructive_keyword(
+        info.sql, counts_index_renames=counts_index_renames
+    )
     return f"Its SQL contains {keyword}" if keyword else None
 
 

@@ -6,7 +6,7 @@ from django.db.models import Index
 
 from tests.support.books import Books, column, migrate, only_postgresql, roll_out
 from tests.support.schema import schema
-from tests.support.sources import refusal
+from tests.support.sources import refusal, run_plan
 
 pytestmark = only_postgresql
 
@@ -59,6 +59,31 @@ def test_rename_waits_for_the_removal_that_frees_its_name(shop: Books) -> None:
     before = schema()
     shop.add(m.RemoveIndex("book", "titles"))
     shop.add(m.RunSQL(RENAME, REVERSE, [IN_STATE]))
+    migrate("--pre-deploy")
+    assert schema() == before
+    migrate()
+    shop.assert_same_as_django()
+
+
+@pytest.mark.parametrize("state_operations", [[], [IN_STATE]])
+@pytest.mark.parametrize("files", ["one", "two"])
+def test_rename_takes_no_other_index_from_the_old_release(
+    shop: Books, files: str, state_operations: list[m.RenameIndex]
+) -> None:
+    shop.add(m.AddIndex("book", Index(fields=["title", "id"], name="pairs")))
+    migrate()
+    before = schema()
+    operations = [
+        m.RemoveIndex("book", "pairs"),
+        m.RunSQL(RENAME, REVERSE, state_operations),
+    ]
+    if files == "two":
+        shop.add(operations.pop(0))
+    shop.add(*operations)
+    _, error, _ = run_plan("--pre-deploy")
+    if error:
+        assert "add stage = Stage.POST_DEPLOY" in error
+        shop.correct(*operations, stage="post_deploy")
     migrate("--pre-deploy")
     assert schema() == before
     migrate()

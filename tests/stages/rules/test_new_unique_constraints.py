@@ -296,6 +296,19 @@ def test_fill_by_another_app_postpones_the_constraint(
     assert column("ref") == ["1", "1"]
 
 
+def test_fill_of_a_model_that_a_row_names_postpones_the_constraint(
+    related: Books,
+) -> None:
+    execute("UPDATE press_author SET ref = 'shop.Book'")
+    related.add(ADD_REF)
+    related.add(ADD_PAIR)
+    model = f"apps.get_model({AUTHORS}.get().ref)"
+    add_to_press(related, f"{model}.objects.update(ref='1')")
+    migrate(PRE)
+    execute("UPDATE shop_book SET title = 'a'")
+    assert column("ref") == ["1", "1"]
+
+
 @pytest.mark.parametrize("base", ["shop.book", "shop.Book"])
 def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
     shop: Books, base: str
