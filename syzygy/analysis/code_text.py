@@ -13,10 +13,12 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import cast
 
 from django.conf import settings
 from django.db.migrations.operations.base import Operation
 from django.db.models import Model, Q
+from django.db.models.base import ModelBase
 from django.db.models.expressions import Combinable
 
 # These aren't the fields "order" and "group".
@@ -46,6 +48,8 @@ class CodeText:
     words: set[str] = field(default_factory=set)
     # Its Python functions and their helpers.
     functions: list[FunctionType] = field(default_factory=list)
+    # The model classes that its module has imported for it, by name and in lower case.
+    imported_models: set[str] = field(default_factory=set)
 
     def add_string(self, text: str) -> None:
         """Add a string of Python code, or an SQL statement."""
@@ -113,6 +117,8 @@ class CodeReader:
             self.text.add_string(str(value))
         elif issubclass(kind, Combinable | Q):
             self.text.add_string(repr(value))
+        elif issubclass(kind, ModelBase):
+            self.text.imported_models.add(cast(ModelBase, value).__name__.lower())
         elif kind.__module__ != "django.utils.functional":
             for item in self._get_contents(value):
                 self.read(item)

@@ -273,3 +273,12 @@ def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
     with pytest.raises(CommandError):
         migrate()
     assert 'waiting for "migrate" to succeed.' in migrate("--status")
+
+
+@pytest.mark.parametrize(
+    "source", ["import gone", "import os; os.gone", "gone", "<<<<<<< HEAD", "pass"]
+)
+def test_broken_file_does_not_hide_the_status(books: Books, source: str) -> None:
+    books.deploy()
+    books.project.write("shop", "0002_step", source)
+    assert read_status()["next"].startswith("Repair the migration files.")

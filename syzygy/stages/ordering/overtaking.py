@@ -17,7 +17,7 @@ from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.operations.fields import FieldOperation
 from django.db.migrations.operations.models import IndexOperation, ModelOptionOperation
-from django.db.models import DecimalField, Field, Q, UniqueConstraint
+from django.db.models import DecimalField, F, Field, UniqueConstraint
 
 from syzygy.analysis.code_text import may_change_schema, read_names
 from syzygy.analysis.dynamic_code import explain_sql
@@ -136,9 +136,17 @@ def is_lost_with_index(addition: OperationInfo, removal: OperationInfo) -> bool:
         case ops.AlterUniqueTogether(option_value=sets):
             return any(map(names.issuperset, sets or ()))
         case ops.AddConstraint(constraint=UniqueConstraint() as unique):
-            keys = unique.fields or Q(*unique.expressions).referenced_base_fields
+            keys = unique.fields or map(_get_plain_key, unique.expressions)
             return names.issuperset(keys)
     return False
+
+
+def _get_plain_key(expression: Any) -> str | None:
+    """Return the field that is a key of an index, or ``None`` for a computed key."""
+    # By name, because OpClass belongs to django.contrib.postgres.
+    while type(expression).__name__ in {"Collate", "OpClass", "OrderBy"}:
+        [expression] = expression.get_source_expressions()
+    return expression.name if isinstance(expression, F) else None
 
 
 def _follows_its_table(later: OperationInfo, earlier: OperationInfo) -> bool:

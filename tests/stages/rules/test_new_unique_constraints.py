@@ -12,6 +12,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     AutoField,
     BooleanField,
+    F,
     Field,
     Index,
     IntegerField,
@@ -309,6 +310,31 @@ def test_fill_of_a_model_that_a_row_names_postpones_the_constraint(
     assert column("ref") == ["1", "1"]
 
 
+IMPORTED_MODEL = """
+from django.apps.registry import Apps
+from django.db import models
+
+class Book(models.Model):
+    ref = models.TextField(null=True)
+
+    class Meta:
+        app_label, apps = "shop", Apps()
+
+item = Book  # As with User = get_user_model().
+"""
+
+
+def test_fill_of_an_imported_model_postpones_the_constraint(related: Books) -> None:
+    related.add(ADD_REF)
+    related.add(ADD_PAIR)
+    add_to_press(related, "item.objects.update(ref='1')")
+    path = related.project.path("press", "0002_code")
+    path.write_text(IMPORTED_MODEL + path.read_text())
+    migrate(PRE)
+    execute("UPDATE shop_book SET title = 'a'")
+    assert column("ref") == ["1", "1"]
+
+
 @pytest.mark.parametrize("base", ["shop.book", "shop.Book"])
 def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
     shop: Books, base: str
@@ -575,4 +601,23 @@ def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
     migrate("shop", "0002")
     migrate(PRE)
     migrate()
+    assert_only_new_duplicates_are_rejected()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    ("key", "keeps_index"),
+    [(Lower("title"), True), (F("title"), False), (F("title").desc(), False)],
+)
+def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
+    books: Books, key: Any, keeps_index: bool
+) -> None:
+    books.deploy(title=char(db_index=True))
+    constraint = UniqueConstraint(key, name="one_ref", condition=Q(ref="1"))
+    options = {"constraints": [constraint]}
+    generate(books, {"Book.title": char(), "Book.ref": OPTIONAL, "Book": options})
+    assert bool(find_warnings(migrate(PRE), "wrong-stage")) != keeps_index
+    assert has_index_on_title()
+    migrate()
+    books.assert_same_as_django()
     assert_only_new_duplicates_are_rejected()

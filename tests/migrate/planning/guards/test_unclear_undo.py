@@ -20,6 +20,7 @@ from tests.support.books import (
     execute,
     migrate,
     query,
+    read_status,
     roll_out,
 )
 from tests.support.diagnostics import refused_with
@@ -233,6 +234,60 @@ def test_pipeline_of_an_earlier_commit_runs_late(shop: Books) -> None:
     return_to(ask(), SECOND)
     execute("INSERT INTO press_post (id) VALUES (1)")
     assert (query("SELECT * FROM press_post"), column("size")) == ([(1,)], [3])
+
+
+def withdraw_from_press(books: Books, operation: Any) -> None:
+    """Pre-deploy an operation, deploy a release without it, and restore its file."""
+    books.project.add("press", "0002_change", [operation])
+    migrate(PRE)
+    books.project.path("press", "0002_change").unlink()
+    add_field(books, "size")
+    roll_out()
+    books.project.add("press", "0002_change", [operation])
+
+
+def test_migration_that_was_merged_again_joins_no_later_rollout(shop: Books) -> None:
+    withdraw_from_press(shop, m.AddField("Post", "likes", IntegerField(null=True)))
+    roll_out()
+    execute("INSERT INTO press_post (id, likes) VALUES (1, 42)")
+    add_field(shop, "pages")
+    migrate(PRE)
+    commands = find_commands(migrate())
+    migrate(PRE, "shop", "0002")
+    migrate()  # That calls the rollback off.
+    for command in commands:
+        migrate(*command)
+    assert query("SELECT * FROM press_post") == [(1, 42)]
+    assert query("SELECT * FROM shop_book") == [(1, "a", 5, 3)]
+
+
+def test_clean_up_after_a_withdrawn_removal_is_no_rollout(shop: Books) -> None:
+    shop.project.add(
+        "press", "0001_rank", [m.AddField("Post", "rank", IntegerField(default=1))]
+    )
+    roll_out()
+    withdraw_from_press(shop, m.RemoveField("Post", "rank"))
+    migrate("press", "0001_rank")
+    shop.project.path("press", "0002_change").unlink()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert query("SELECT * FROM shop_book") == [(1, "a", 5)]
+
+
+def test_status_after_a_late_pipeline_spares_the_live_release(shop: Books) -> None:
+    add_likes(shop)
+    shop.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    path = shop.project.path("shop", "0002_step")
+    hidden = path.rename(path.with_suffix(".txt"))
+    roll_out()
+    hidden.rename(path)
+    assert read_status()["next"].endswith(f'begin with "migrate {PRE}".')
+    for arguments in [PRE], []:
+        migrate(*arguments)
+        execute("INSERT INTO shop_book (note) VALUES (6)")
+    assert query("SELECT * FROM shop_book ORDER BY id") == [(1, 5), (2, 6), (3, 6)]
+    assert read_status()["next"] == "Nothing."
 
 
 def test_release_with_only_the_later_rollout_meets_no_condition(shop: Books) -> None:
