@@ -303,3 +303,15 @@ def test_rename_between_a_new_field_and_its_conversion_is_refused(
     migrate("--undo")
     execute("INSERT INTO shop_book (title, n) VALUES ('d', 4)")
     assert column("n") == [1, 2, 3, 4]
+
+
+def test_unique_field_that_is_renamed_in_the_state_gets_its_values(
+    books: Books,
+) -> None:
+    deploy(books)
+    field = define("default=uuid.uuid4, unique=True", "UUIDField")
+    operations = f'm.AddField("book", "size", {field}), {in_state(RENAME_FIELD)}'
+    write(books, 2, operations, head="import uuid")
+    write(books, 3, 'm.RunSQL("UPDATE shop_book SET n = 0 WHERE size IS NULL")')
+    migrate()
+    assert column("n") == [1, 2]

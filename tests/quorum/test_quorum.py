@@ -293,7 +293,7 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     found: list[Any] = []
     connection.ensure_connection()
     with (
-        pytest.raises(CommandError, match="Only 1 of 2"),
+        pytest.raises(CommandError, match="Only 1 of 2") as caught,
         waiting_for_turn(
             connection,
             Quorum(2, timeout=0.1),
@@ -303,6 +303,7 @@ def test_no_connection_is_idle_while_it_waits(database: None, local: Any) -> Non
     ):
         pass
     assert found == [None]
+    assert caught.value.returncode == 3
 
 
 def test_next_holder_of_the_lock_does_not_repeat_a_failed_migration(
@@ -310,17 +311,32 @@ def test_next_holder_of_the_lock_does_not_repeat_a_failed_migration(
 ) -> None:
     def fail_in_another_cluster() -> bool:
         with (
-            pytest.raises(QuorumFailed),
+            pytest.raises(QuorumFailed) as own,
             waiting_for_turn(connection, Quorum(2), lambda: True, print),
         ):
             raise LookupError("The shelf is empty.")
+        assert own.value.returncode == 4
         return True
 
     with (
-        pytest.raises(QuorumFailed, match="The shelf is empty"),
+        pytest.raises(QuorumFailed, match=r"\) failed: .*The shelf is empty") as caught,
         waiting_for_turn(connection, Quorum(2), fail_in_another_cluster, print),
     ):
         pass
+    assert caught.value.returncode == 4
+
+
+def test_cluster_that_has_migrated_releases_a_latecomer(
+    database: None, local: Any
+) -> None:
+    def migrate_in_another_cluster(message: str) -> None:
+        with waiting_for_turn(connection, Quorum(3), lambda: True, print):
+            pass
+
+    with waiting_for_turn(
+        connection, Quorum(3, timeout=20), lambda: False, migrate_in_another_cluster
+    ) as has_turn:
+        assert has_turn
 
 
 def test_lock_of_a_server_is_needed_even_if_nothing_is_pending(
@@ -348,7 +364,6 @@ def test_parties_with_different_plans_complete_no_quorum(local: Any) -> None:
         assert not poll(party)
 
 
-@pytest.mark.slow
 def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
     local: Any,
 ) -> None:
@@ -358,6 +373,55 @@ def test_restarted_cluster_counts_another_only_after_its_next_heartbeat(
     assert not poll(restarted)
     other.notify()  # It has migrated.
     assert poll(restarted)
+
+
+def test_killed_cluster_and_its_replacement_are_not_two(local: Any) -> None:
+    killed, replacement = (Party(CacheQuorum(), "database", "plan", 2) for _ in "ab")
+    assert not any(map(poll, [killed, *[replacement] * 3]))
+
+
+def test_cluster_that_completes_the_quorum_releases_the_others(local: Any) -> None:
+    first, second, late = (Party(CacheQuorum(), "database", "plan", 2) for _ in "abc")
+    assert not any(map(poll, [first, second, first]))
+    assert poll(second)
+    assert poll(late)
+
+
+def test_cluster_outlasts_an_outage_of_the_cache(
+    local: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    party = Party(CacheQuorum(), "database", "plan", 2)
+    assert not poll(party)
+    with override_settings(CACHES={"default": AWAY}):
+        client = caches["default"]
+        assert not poll(party)
+        assert "can't be used" in party.status
+        assert caches["default"] is not client
+        party.notify()
+        party.leave()
+    assert "can't be notified" in caplog.text
+    assert not poll(party)
+    assert party.status.startswith("Joined")
+
+
+@pytest.mark.parametrize(
+    ("size", "overrides", "code", "message"),
+    [
+        (0, {}, 2, "at least 1"),
+        (2, {"MIGRATION_LOCK": False}, 1, "needs the migration lock"),
+        (2, {"MIGRATION_QUORUM_BACKEND": None}, 1, "add to the settings"),
+    ],
+)
+def test_impossible_quorum_is_refused_without_a_query(
+    local: Any, size: int, overrides: dict[str, Any], code: int, message: str
+) -> None:
+    with (
+        override_settings(**overrides),
+        pytest.raises(CommandError, match=message) as caught,
+        waiting_for_turn(connection, Quorum(size), lambda: False, print),
+    ):
+        pass
+    assert caught.value.returncode == code
 
 
 @pytest.mark.slow
@@ -571,6 +635,23 @@ def test_severed_quorum_is_dissolved_for_those_who_join_later(local: Any) -> Non
         True,
         True,
     ]
+
+
+def test_quorum_of_one_is_complete_once_it_is_joined(local: Any) -> None:
+    assert not poll_quorum("a", 1)
+    assert join_quorum("a", 1)
+    assert poll_quorum("a", 1)
+
+
+def test_quorum_that_nobody_has_joined_can_be_severed(local: Any) -> None:
+    sever_quorum("a", 1)
+    assert join_quorum("a", 1)
+
+
+@pytest.mark.parametrize("method", ["join", "poll", "sever"])
+def test_backend_has_to_implement_each_method(method: str) -> None:
+    with pytest.raises(NotImplementedError):
+        getattr(QuorumBase(), method)("a", 2)
 
 
 def test_cleared_cache_dissolves_the_quorum(local: Any) -> None:

@@ -26,7 +26,9 @@ from django.db.models.functions import Lower
 
 from syzygy import Stage
 from syzygy.analysis.graph import get_migration
+from syzygy.operations import Backfill
 from syzygy.stages.classifier import judge_migrations
+from syzygy.stages.ordering.overtaking import find_blockers
 from syzygy.stages.ordering.skipping import restore_skipped
 from syzygy.stages.schedule import Schedule, make_schedule
 from tests.support.fields import char, refer
@@ -291,6 +293,18 @@ def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
     assert "declares no stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
 
 
+@pytest.mark.parametrize("stage", [PRE, POST])
+def test_new_field_becomes_required_in_the_stage_of_its_fill(stage: Stage) -> None:
+    required = m.AlterField("Book", "size", IntegerField(default=0))
+    assert find_needed_stage(required, [ADD_SIZE, stage, UPDATE, required]) is stage
+
+
+def test_drop_by_sql_of_a_removed_field_concerns_the_old_release() -> None:
+    drop = m.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
+    verdict = schedule_steps([REMOVE_N], [drop]).verdicts["shop", "0003"]
+    assert verdict.reason.startswith("The old release uses")
+
+
 # Restrictions that neither release obeys
 
 
@@ -374,6 +388,13 @@ def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
     graph = make_graph([ADD_ONE_N], [REMOVE_ONE_N])
     assert not is_skipped(graph)
     assert is_skipped(graph, ("shop", "0003"))
+
+
+def test_foreign_key_is_skipped_only_if_its_constraint_is_removed() -> None:
+    addition = m.AlterField("Book", "shelf", refer("shop.Shelf"))
+    for stays in (False, True):
+        later = m.AlterField("Book", "shelf", refer("shop.Shelf", db_constraint=stays))
+        assert is_skipped(make_graph([addition], [later]), ("shop", "0003")) != stays
 
 
 @pytest.mark.parametrize(
@@ -501,3 +522,99 @@ def test_name_of_the_old_release_is_not_used_again(
     earlier: Operation, later: Operation, reason: str
 ) -> None:
     assert reason in find_problems([earlier], [later])
+
+
+# Deleted models
+
+
+@pytest.mark.parametrize(
+    ("removal", "stage", "overtakes"),
+    [
+        (REMOVE_N, PRE, True),
+        (REMOVE_N, POST, False),
+        (m.RemoveField("Book", "shelf"), PRE, False),
+        (m.RemoveField("Shelf", "id"), PRE, False),
+        (m.RemoveField("Book", "unknown"), PRE, False),
+    ],
+)
+def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
+    removal: Operation, stage: Stage, overtakes: bool
+) -> None:
+    graph = make_graph([removal], [stage, DELETE_SHELF])
+    assert bool(find_blockers(graph, ("shop", "0003"), {("shop", "0002")})) != overtakes
+
+
+@pytest.mark.parametrize(("model", "overtakes"), [("Book", False), ("Shelf", True)])
+def test_parent_is_not_renamed_before_its_child_is_deleted(
+    model: str, overtakes: bool
+) -> None:
+    graph = make_graph([m.DeleteModel("Novel")], [m.RenameModel(model, "Other")])
+    assert bool(find_blockers(graph, ("shop", "0003"), {("shop", "0002")})) != overtakes
+
+
+# Constraints that Django drops with the index of their column
+
+UNINDEX = m.AlterField(
+    "Book", "shelf", refer("shop.Shelf", db_constraint=False, db_index=False)
+)
+
+
+def add_unique_with_size(*keys: Any, **options: Any) -> Operation:
+    unique = UniqueConstraint(*keys, name="new", condition=Q(size=1), **options)
+    return m.AddConstraint("Book", unique)
+
+
+@pytest.mark.parametrize("others", [[], [REMOVE_N]], ids=["preferred", "required"])
+@pytest.mark.parametrize(
+    ("addition", "is_refused"),
+    [
+        (add_unique_with_size(fields=["shelf"]), True),
+        (add_unique_with_size(F("shelf_id").desc()), True),
+        (add_unique_with_size(F("shelf") + 1), False),
+        (add_unique_with_size(fields=["shelf", "rank"]), False),
+        (m.AlterUniqueTogether("Book", {("shelf",)}), False),
+    ],
+)
+def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
+    others: Step, addition: Operation, is_refused: bool
+) -> None:
+    problems = find_problems([ADD_SIZE], [UNINDEX, *others], [addition])
+    assert ("removes db_index" in problems) == is_refused
+    assert not find_problems([ADD_SIZE], [PRE, UNINDEX], [addition])
+
+
+# Third-party apps
+
+REMOVE_ONE_TITLE = m.RemoveConstraint("Book", "one_title")
+RESTORE_ONE_TITLE = m.AddConstraint("Book", BOOK_CONSTRAINTS[0])
+
+
+@pytest.fixture
+def third_party(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
+
+
+def test_mixed_file_is_split_without_a_fallback(third_party: None) -> None:
+    schedule = schedule_steps([REMOVE_N, ADD_SIZE])
+    assert not schedule.problems
+    assert schedule.first_parts == {("shop", "0002"): [1]}
+
+
+def test_file_is_split_although_the_next_one_restores_its_constraint(
+    third_party: None,
+) -> None:
+    schedule = schedule_steps(
+        [REMOVE_ONE_TITLE, REMOVE_N], [ADD_SIZE, RESTORE_ONE_TITLE]
+    )
+    assert schedule.judged[0].first_part == [0]
+
+
+def test_file_is_not_split_between_a_removal_and_its_restoration(
+    third_party: None,
+) -> None:
+    late = Backfill("Book", "n", 1)
+    [judged] = schedule_steps(
+        [ADD_SIZE, REMOVE_ONE_TITLE, late, RESTORE_ONE_TITLE]
+    ).judged
+    assert (1 in judged.first_part) == (3 in judged.first_part)

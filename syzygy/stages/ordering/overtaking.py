@@ -146,7 +146,8 @@ def _get_plain_key(expression: Any) -> str | None:
     # By name, because OpClass belongs to django.contrib.postgres.
     while type(expression).__name__ in {"Collate", "OpClass", "OrderBy"}:
         [expression] = expression.get_source_expressions()
-    return expression.name if isinstance(expression, F) else None
+    is_plain = isinstance(expression, F)
+    return str(expression.name) if is_plain else None
 
 
 def _follows_its_table(later: OperationInfo, earlier: OperationInfo) -> bool:

@@ -8,10 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
+from django.db import connection
 
 from syzygy.database.backends.errors import CannotLock
 from syzygy.database.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
+from syzygy.database.journal.lock import migration_lock
 from tests.settings import VENDOR
+from tests.support.books import Books, applied, migrate
 from tests.support.diagnostics import refused_with
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
@@ -65,3 +69,32 @@ def test_link_that_is_created_after_the_check_is_not_followed(
         with pytest.raises(CannotLock):
             is_free(path)
     assert not target.exists()
+
+
+def test_lock_works_without_the_flags_that_windows_lacks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(os, "O_NOFOLLOW", raising=False)
+    monkeypatch.delattr(os, "O_NONBLOCK", raising=False)
+    path = tmp_path / "lock"
+    with try_to_lock(path) as is_locked:
+        assert is_locked
+        assert not is_free(path)
+    assert not path.exists()
+
+
+def test_folder_without_locks_is_not_waited_for(books: Books) -> None:
+    books.deploy()
+    books.add()
+    books.monkeypatch.setattr("django.core.files.locks.lock", lambda *arguments: False)
+    with pytest.raises(CommandError, match="Files can't be locked in"):
+        migrate()
+    assert applied() == ["0001"]
+
+
+def test_status_tells_a_held_lock_from_a_file_that_is_left(books: Books) -> None:
+    books.deploy()
+    with migration_lock(connection, print):
+        assert "Migration lock: held by" in migrate("--status")
+    Path(f"{connection.settings_dict['NAME']}-migrate-lock").touch()
+    assert "Migration lock: free" in migrate("--status")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from datetime import UTC, datetime
 from itertools import product
 from typing import Any
 
@@ -280,6 +281,11 @@ def test_malformed_entry_is_refused(shop: Books, case: str) -> None:
 
 LINE = "a\nDROP TABLE shop_book;"
 SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
+NULL_DEFAULT = DEFINITIONS[EntryKind.TEMPORARY_DEFAULT]
+
+
+def qualify(*names: str) -> str:
+    return ".".join(map(connection.ops.quote_name, names))
 
 
 @pytest.mark.parametrize(
@@ -291,6 +297,23 @@ SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
         (EntryKind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
         (EntryKind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
         (EntryKind.PREBUILT_INDEX, "definition", {"name": LINE}),
+        (EntryKind.PREBUILT_INDEX, "definition", {"name": 1}),
+        (EntryKind.PREBUILT_INDEX, "definition", []),
+        (EntryKind.PREBUILT_INDEX, "column_name", "title"),
+        (EntryKind.SYNC_TRIGGER, "column_name", "audit"),
+        (EntryKind.DROPPED_NOT_NULL, "kind", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "status", "backfilled"),
+        (EntryKind.DROPPED_NOT_NULL, "since", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "since", datetime(9999, 1, 1, tzinfo=UTC)),
+        (EntryKind.DROPPED_NOT_NULL, "version", -1),
+        (EntryKind.DROPPED_NOT_NULL, "table_name", qualify("a", "b", "c", "d")),
+        (EntryKind.DROPPED_NOT_NULL, "column_name", qualify("a", "b")),
+        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"purpose": LINE}),
+        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"is_null": LINE}),
+        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"highest_key": ""}),
+        (EntryKind.WIDENED_COLUMN, "definition", {"type": LINE}),
+        (EntryKind.WIDENED_COLUMN, "definition", {"type": "A", "base_field": LINE}),
+        (EntryKind.WIDENED_COLUMN, "definition", {"type": "A", "max_digits": 5}),
         (
             EntryKind.WIDENED_COLUMN,
             "definition",
@@ -321,6 +344,10 @@ def test_no_value_of_an_entry_can_carry_sql(
     [
         {"app": LINE},
         {"name": LINE},
+        {"stage": LINE},
+        {"faked": LINE},
+        {"first_part": [LINE]},
+        {"first_part": [0, 1]},
         {"operations": [LINE]},
         {"highest_keys": LINE},
         {"highest_keys": {LINE: 1}},
@@ -343,6 +370,8 @@ def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
     row = {"status": "expanded", "began": timezone.now(), "ended": None, "version": 1}
     assert find_invalid_in_rollout({**row, "migrations": [migration]}) is None
     assert find_invalid_in_rollout({**row, "migrations": [migration | forged]})
+    assert find_invalid_in_rollout({**row, "migrations": [forged]})
+    assert find_invalid_in_rollout({**row, "migrations": [LINE]})
 
 
 @pytest.mark.parametrize(

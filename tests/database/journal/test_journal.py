@@ -14,14 +14,19 @@ from django.core.management import CommandError
 from django.db import connection
 from django.db import migrations as m
 from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import (
     CASCADE,
     BigAutoField,
     BigIntegerField,
+    CheckConstraint,
+    F,
     ForeignKey,
+    GeneratedField,
     Index,
     IntegerField,
     ManyToManyField,
+    Q,
 )
 from django.db.models.functions import Cast
 from django.test.utils import CaptureQueriesContext
@@ -32,6 +37,7 @@ from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     column,
+    drop_sync_triggers,
     execute,
     find_sync_triggers,
     migrate,
@@ -43,7 +49,12 @@ from tests.support.books import (
     roll_out,
     run_advised_sql,
 )
-from tests.support.diagnostics import find_warnings, read_warnings, refused_with
+from tests.support.diagnostics import (
+    find_queries,
+    find_warnings,
+    read_warnings,
+    refused_with,
+)
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
@@ -220,6 +231,46 @@ def test_journal_is_restored_from_before_a_rollout(shop: Books) -> None:
     assert "shop_book.size has a default" in read_warnings(migrate())
 
 
+def test_restored_journal_names_only_the_columns_that_differ(shop: Books) -> None:
+    shop.add(CREATE_SHELF)
+    roll_out()
+    restore_journal = back_up(JOURNAL)
+    twice = GeneratedField(
+        expression=F("pages") * 2, output_field=IntegerField(), db_persist=True
+    )
+    shop.add(
+        m.AddField("Book", "shelves", ManyToManyField("shop.Shelf")),
+        m.AddField("Book", "twice", twice),
+        m.AddField("Book", "year", IntegerField(db_default=0)),
+        m.AddField("Book", "rank", IntegerField(null=True)),
+        m.AddField("Book", "gone", IntegerField(null=True)),
+        m.RemoveField("Book", "gone"),
+        ADD_SIZE,
+    )
+    migrate(PRE)
+    restore_journal()
+    [warning] = find_warnings(migrate())
+    assert "shop_book.size" in warning
+
+
+def test_columns_of_a_faked_first_part_are_not_missed(shop: Books) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    shop.add(CREATE_SHELF, m.RemoveField("Book", "pages"))
+    migrate(PRE, "--fake")
+    migrate()
+    assert query("SELECT * FROM shop_book") == [(1, "a", "12")]
+
+
+def test_first_part_without_temporary_changes_is_missed(shop: Books) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    shop.add(CREATE_SHELF, m.RemoveField("Book", "pages"))
+    migrate(PRE)
+    execute("DROP TABLE shop_shelf")
+    run_advised_sql(refuse())
+    roll_out()
+    assert_nothing_is_next(shop)
+
+
 def test_table_of_the_journal_is_missing(shop: Books) -> None:
     shop.add(ADD_SIZE)
     roll_out()
@@ -371,6 +422,42 @@ def test_history_is_rewritten_during_a_conversion(shop: Books) -> None:
     assert column("n") == [12, 1]
 
 
+def test_conversion_that_was_ended_by_hand_needs_no_caution(shop: Books) -> None:
+    shop.add(*CONVERSION)
+    migrate(PRE)
+    rewrite_history(shop, is_recorded_again=True, n=IntegerField(null=True))
+    drop_sync_triggers()
+    execute("ALTER TABLE shop_book DROP COLUMN code")
+    advice = migrate()
+    assert "shop_book.code stays" in advice
+    assert "may be incomplete" not in advice
+
+
+def test_postponed_deletion_is_faked(shop: Books) -> None:
+    shop.add(m.CreateModel("Note", [KEY, ("book", ForeignKey("shop.Book", CASCADE))]))
+    roll_out()
+    shop.add(m.DeleteModel("Note"))
+    migrate(PRE)
+    migrate("--fake")
+    run_advised_sql(migrate())
+    assert_nothing_is_next(shop)
+
+
+def test_postponed_schema_migration_may_be_renamed(shop: Books) -> None:
+    remove_pages = m.RemoveField("Book", "pages")
+    shop.add(remove_pages)
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    # Beside a data migration, this record could be its earlier name.
+    MigrationRecorder(connection).record_applied("shop", "0000_gone")
+    delete_file(shop, 2)
+    delete_file(shop, 3)
+    shop.project.add("shop", "0002_pages", [remove_pages])
+    shop.project.add("shop", "0003_step", [ADD_SIZE])
+    migrate()
+    shop.assert_same_as_django()
+
+
 def test_postponed_drop_is_faked(shop: Books) -> None:
     shop.add(REMOVE_CODE)
     migrate(PRE)
@@ -467,6 +554,15 @@ def test_partially_applied_migration_is_edited(
 
 
 # Messages.
+
+
+def test_rows_are_counted_in_the_column_of_a_first_part(shop: Books) -> None:
+    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
+    shop.add(ADD_SIZE, REMOVE_CODE)
+    check = CheckConstraint(condition=Q(size__gt=5), name="large")
+    shop.add(m.AddConstraint("Book", check))
+    [sql] = find_queries(migrate(PRE))
+    assert query(sql) == [(1,)]
 
 
 @only_servers

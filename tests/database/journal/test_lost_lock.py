@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -15,8 +15,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F, Index, IntegerField
 from django.db.models.signals import post_migrate
 
+from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History
-from syzygy.database.journal.lock import claim
+from syzygy.database.journal.lock import claim, migration_lock
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.signals import post_step, pre_step
 from syzygy.stages.ordering.split import get_first_part_key
@@ -122,6 +123,42 @@ def test_nothing_changes_after_the_step_that_loses_the_lock(
     assert snapshots == [read_everything()]
     migrate()
     assert column("n") == [1, 1]
+
+
+def test_command_without_its_lock_can_only_read() -> None:
+    recorder = History(connection).recorder
+    with migration_lock(connection, print):
+        lose_locks()
+        assert [record.name for record in recorder.migration_qs] == ["0001_step"]
+        assert get_backend(connection).query_value("SELECT 1") == 1
+        for _ in range(2):
+            with refused_with("lost-lock"):
+                execute("UPDATE shop_book SET n = 1")
+    assert column("n") == [None, None]
+
+
+def test_transaction_that_loses_the_lock_is_not_committed() -> None:
+    def write() -> None:
+        with transaction.atomic():
+            execute("UPDATE shop_book SET n = 1")
+            lose_locks()
+
+    with migration_lock(connection, print), suppress(CommandError):
+        write()
+    assert column("n") == [None, None]
+
+
+def test_error_before_the_loss_of_the_lock_is_reported_too() -> None:
+    def fail_and_clean_up() -> None:
+        try:
+            execute("DELETE FROM missing")
+        finally:
+            lose_locks()
+            execute("DELETE FROM shop_book")
+
+    with migration_lock(connection, print), refused_with("lost-lock") as error:
+        fail_and_clean_up()
+    assert "missing" in str(error.value)
 
 
 def must_not_run(*arguments: object) -> None:

@@ -60,6 +60,7 @@ from tests.support.diagnostics import find_diagnostics, read_warnings, refused_w
 from tests.support.fields import char, money
 from tests.support.interference import before_statement, other_session, press_ctrl_c
 from tests.support.kills import before_each_change
+from tests.support.planned import read_plan
 from tests.support.sampling import Examples
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
@@ -734,3 +735,74 @@ def test_rollback_goes_on_if_the_search_for_losses_times_out(books: Books) -> No
         assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
     migrate("--undo")
     assert column("a") == [5]
+
+
+def test_value_that_follows_from_the_old_field_is_no_loss(books: Books) -> None:
+    books.deploy("'', 5", a=NUMBER)
+    books.add(*convert(NUMBER, F("a") + 1, F("b")))
+    books.project.ignore(LOSSY)
+    migrate(PRE)
+    assert not read_warnings(migrate(PRE, "--undo"))
+
+
+def fill_disk() -> None:
+    raise OperationalError("No space left on device")
+
+
+def test_error_while_backwards_is_tried_stops_the_conversion(books: Books) -> None:
+    books.deploy("'', '5'", a=TEXT)
+    books.add(*TO_NUMBER)
+    with (
+        before_statement("INSERT .* AS converted", fill_disk),
+        pytest.raises(CommandError, match="No space left"),
+    ):
+        migrate(PRE)
+    assert schema() == schema("other")
+
+
+@only_servers
+def test_trials_wait_for_no_row(books: Books) -> None:
+    books.deploy("'', '007'", a=TEXT)
+    books.add(*TO_NUMBER)
+    with other_session() as client:
+        client("BEGIN")
+        client("SELECT id FROM shop_book FOR UPDATE")
+        with refused_with(LOSSY):
+            migrate(PRE)
+
+
+def test_field_whose_type_is_edited_after_a_refusal_is_refused(books: Books) -> None:
+    books.deploy("'', '007'", a=TEXT)
+    books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
+    books.add(*TO_NUMBER)
+    with refused_with(LOSSY):
+        migrate(PRE)
+    books.correct(*convert(TEXT, F("a"), F("b")))
+    with refused_with("edited-converted-field"):
+        migrate(PRE)
+    assert column("a") == ["007"]
+
+
+def test_row_without_a_value_is_the_old_releases_if_it_allows_null(
+    books: Books,
+) -> None:
+    books.deploy(a=NUMBER)
+    books.add(*convert(NUMBER, Coalesce("a", 1), Coalesce("b", 2)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, a) VALUES ('', NULL)")
+    assert query("SELECT a, b FROM shop_book") == [(None, 1)]
+
+
+def test_row_without_a_required_value_is_the_new_releases(books: Books) -> None:
+    books.deploy(a=IntegerField())
+    books.add(*convert(NUMBER, Coalesce("a", 1), Coalesce("b", 2)))
+    migrate(PRE)
+    execute("INSERT INTO shop_book (title, b) VALUES ('', NULL)")
+    assert query("SELECT a, b FROM shop_book") == [(2, None)]
+
+
+@only_postgresql
+def test_plan_shows_the_lock_of_a_conversion_without_triggers(books: Books) -> None:
+    books.deploy("'', '5'", a=TEXT)
+    books.add(*TO_NUMBER)
+    assert 'LOCK TABLE "shop_book"' in str(read_plan())

@@ -300,3 +300,11 @@ def test_stop_holds_in_a_new_app_that_needs_all_rows_of_the_old_release(
     write_third_party_app(shop, copy)
     settings.MIGRATION_STAGES_OVERRIDE = {"press.0004_last": "post_deploy"}
     assert "is a required stop" in refusal()
+
+
+def test_stop_holds_in_a_new_app_whose_late_code_is_unreadable(
+    shop: Books, settings: Any
+) -> None:
+    write_third_party_app(shop, m.RunSQL("CALL copy_rows()", ""))
+    settings.MIGRATION_STAGES_OVERRIDE = {"press.0004_last": "post_deploy"}
+    assert "is a required stop" in refusal()

@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
-from django.contrib.postgres.operations import ValidateConstraint
+from django.contrib.postgres.operations import CreateExtension, ValidateConstraint
 from django.db import connection
 from django.db import migrations as m
 from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
-from django.db.models import DateTimeField, Field, Index, IntegerField, ManyToManyField
+from django.db.models import (
+    DateTimeField,
+    Field,
+    Index,
+    IntegerField,
+    ManyToManyField,
+    UniqueConstraint,
+)
 
 from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering.overtaking import can_swap
@@ -95,3 +104,99 @@ def test_foreign_key_is_not_altered_before_a_validation() -> None:
     validation = ValidateConstraint("Book", "book_has_shelf")
     assert may_overtake(m.AlterField("Book", "title", char()), validation)
     assert not may_overtake(m.AlterField("Book", "shelf", refer("Shelf")), validation)
+
+
+class OwnSQL(m.RunSQL):
+    """It may run more than its SQL."""
+
+
+class OwnConstraint(m.AddConstraint):
+    """It may do more than add its constraint."""
+
+
+def read_books(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.count()
+
+
+def delete_books(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.all().delete()
+
+
+def run_sql(apps: Any, editor: Any) -> None:
+    editor.execute("SELECT 1")
+
+
+DROP_SIZE = m.RunSQL("ALTER TABLE shop_shelf DROP COLUMN size")
+REMOVE_SIZE = m.RemoveField("Book", "size")
+ONE_N = UniqueConstraint(fields=["n"], name="one_n")
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"),
+    [
+        (UPDATE, True),
+        (OwnSQL(UPDATE.sql), False),
+        (m.RunSQL("INSERT INTO shop_shelf VALUES (1)"), False),
+        (m.RunSQL("DELETE FROM shop_book"), False),
+        (m.RunSQL("CALL clean_up()"), False),
+        (m.RunSQL("CREATE INDEX IF NOT EXISTS by_n ON shop_book (n)"), False),
+        (m.RunPython(read_books), True),
+        (m.RunPython(delete_books), False),
+        (m.RunPython(run_sql), False),
+        (m.AlterField("Book", "n", IntegerField()), True),
+        (m.AlterField("Book", "n", IntegerField(unique=True)), False),
+        (m.AlterField("Shelf", "n", IntegerField(db_column="size")), False),
+        (m.AlterModelTable("Shelf", "shelves"), False),
+        (m.RenameField("Shelf", "n", "size"), False),
+        (m.RemoveIndex("Book", "by_n"), True),
+        (m.AddField("Shelf", "n", IntegerField()), True),
+        (m.AddField("Shelf", "size", IntegerField()), False),
+        (m.CreateModel("Tag", [("books", ManyToManyField("shop.Book"))]), True),
+    ],
+)
+def test_only_what_cannot_need_a_drop_by_sql_overtakes_it(
+    later: Operation, expected: bool
+) -> None:
+    assert may_overtake(later, DROP_SIZE) is expected
+    assert not may_overtake(later, OwnSQL(DROP_SIZE.sql))
+
+
+@pytest.mark.parametrize(
+    ("later", "expected"),
+    [
+        (m.AlterModelOptions("Book", {"managed": False}), False),
+        (m.AlterModelOptions("Shelf", {"managed": False}), True),
+        (m.AlterModelOptions("Book", {"ordering": ["n"]}), True),
+        (m.DeleteModel("Shelf"), False),
+        (m.AddField("Shelf", "size", IntegerField()), True),
+        (m.AddField("Book", "size", IntegerField()), False),
+    ],
+)
+def test_removal_is_overtaken_only_if_it_still_works_afterwards(
+    later: Operation, expected: bool
+) -> None:
+    assert may_overtake(later, REMOVE_SIZE) is expected
+
+
+def test_validation_is_overtaken_unless_its_constraint_is_concerned() -> None:
+    validation = ValidateConstraint("Book", "positive")
+    assert may_overtake(m.RemoveConstraint("Book", "other"), validation)
+    assert not may_overtake(m.RemoveConstraint("Book", "positive"), validation)
+    assert not may_overtake(UPDATE, CreateExtension("hstore"))
+
+
+@pytest.mark.parametrize(
+    ("constraint", "earlier", "expected"),
+    [
+        (m.AddConstraint("Tag", ONE_N), UPDATE, True),
+        (m.AlterUniqueTogether("Tag", {("n", "id")}), UPDATE, True),
+        (m.AddConstraint("Book", ONE_N), UPDATE, False),
+        (OwnConstraint("Tag", ONE_N), UPDATE, False),
+        (m.AddConstraint("Tag", ONE_N), m.RunSQL("DROP INDEX one_n"), False),
+    ],
+)
+def test_constraint_overtakes_sql_together_with_its_new_table(
+    constraint: Operation, earlier: Operation, expected: bool
+) -> None:
+    later = analyze([m.CreateModel("Tag", []), constraint], "shop")
+    assert can_swap(later, analyze([earlier], "shop")) is expected

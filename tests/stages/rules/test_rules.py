@@ -145,6 +145,7 @@ def state() -> ProjectState:
         "level": IntegerField(null=True, db_default=0),
         "supplier": ForeignKey("shop.Brand", CASCADE, db_constraint=False),
         "tags": ManyToManyField("shop.Tag"),
+        "links": ManyToManyField("shop.Tag", through="shop.Foreign"),
         "labels": ManyToManyField(
             "shop.Tag", related_name="labelled", db_table="labels"
         ),
@@ -186,6 +187,18 @@ ADD_SIZE = m.AddField("Product", "size", IntegerField(null=True))
 ADD_SIZE_SQL = "ALTER TABLE shop_product ADD size int"
 REMOVE_NAME = m.RemoveField("Product", "name")
 DROP_NAME = "ALTER TABLE shop_product DROP COLUMN name"
+RELAX = "ALTER TABLE shop_product ALTER COLUMN {} DROP NOT NULL"
+DROP_KEY = "ALTER TABLE shop_product DROP CONSTRAINT shop_product_brand_id_1_fk_brands"
+
+
+def forget(name: str, *others: Operation, sql: str = "") -> Operation:
+    """Return an operation that takes a field out of the state."""
+    in_database = [m.RunSQL(sql)] if sql else []
+    return m.SeparateDatabaseAndState(
+        in_database, [m.RemoveField("Product", name), *others]
+    )
+
+
 CASES: list[tuple[str, Operation]] = [
     ("pre", m.CreateModel("New", [])),
     ("-", m.CreateModel("New", [], {"proxy": True})),
@@ -226,6 +239,16 @@ CASES: list[tuple[str, Operation]] = [
     ("never", m.RenameField("Product", "tags", "labels")),
     ("-", m.RenameField("Product", "pinned", "new")),
     ("-", m.RenameField("Product", "labels", "new")),
+    ("-", m.RenameField("Product", "links", "new")),
+    ("-", m.RemoveField("Product", "links")),
+    ("pre", m.AddField("Tag", "new", ManyToManyField("shop.Tag", db_table="new"))),
+    ("never", m.AddField("Tag", "new", char(primary_key=True, db_default=""))),
+    ("pre", m.AddField("Tag", "new", char(unique=True, db_default=""))),
+    ("pre", m.AddField("Tag", "new", char(unique=True, default=str))),
+    ("never", m.AddField("Tag", "new", char(unique=True, default=""))),
+    ("either", alter("unknown", char())),
+    ("-", alter("tags", ManyToManyField("shop.Tag", null=True))),
+    ("-", m.AlterModelTable("Product", None)),
     ("-", alter("name", char(help_text="what it is called", default="x"))),
     ("pre", alter("name", char(null=True))),
     ("post", alter("note", char())),
@@ -366,6 +389,22 @@ CASES: list[tuple[str, Operation]] = [
             [m.RunSQL("SELECT 1")], [m.RemoveField("Product", "name")]
         ),
     ),
+    # A field that leaves only the state needs no stage if an INSERT can omit it.
+    *[("either", forget(name)) for name in ["note", "tags", "total", "colour"]],
+    ("post", forget("unknown")),
+    ("either", forget("name", m.AddField("Product", "new", char(db_column="name")))),
+    ("post", forget("name", m.AddField("Brand", "name", char()))),
+    ("pre", forget("name", sql=RELAX.format("name"))),
+    ("pre", forget("note", sql=RELAX.format("name"))),
+    ("post", forget("size", sql=RELAX.format("name"))),
+    ("post", forget("tags", sql=RELAX.format("name"))),
+    ("post", forget("unknown", sql=RELAX.format("unknown"))),
+    ("post", forget("name", m.DeleteModel("Tag"), sql=RELAX.format("name"))),
+    ("post", forget("brand", sql=RELAX.format("brand_id"))),
+    ("either", forget("brand", sql=f"{RELAX.format('brand_id')}; {DROP_KEY}")),
+    ("either", forget("supplier", sql=RELAX.format("supplier_id"))),
+    ("either", forget("note", sql=DROP_KEY)),
+    ("never", m.RunSQL(f"CREATE TABLE shop_tag AS SELECT 1; {DROP_NAME}")),
 ]
 
 
@@ -387,6 +426,28 @@ def test_key_can_not_become_wider_and_lose_its_generator_at_once() -> None:
     before.models["shop", "tag"].fields["id"] = models.AutoField(primary_key=True)
     operation = m.AlterField("Tag", "id", BigIntegerField(primary_key=True))
     assert judge(operation, "shop", before).code == "primary-key"
+
+
+def test_key_can_become_narrower_and_lose_its_generator() -> None:
+    before = state()
+    before.models["shop", "tag"].fields["id"] = models.AutoField(primary_key=True)
+    operation = m.AlterField("Tag", "id", models.SmallIntegerField(primary_key=True))
+    assert judge(operation, "shop", before).required_stage is Stage.POST_DEPLOY
+
+
+@pytest.mark.parametrize(
+    ("operation", "reason"),
+    [
+        (alter("brand", IntegerField(db_column="brand_id")), "Only one release has"),
+        (alter("brand", IntegerField()), "No column type is compatible"),
+        (alter("brand", ManyToManyField("shop.Brand")), "different join tables"),
+        (alter("tags", ForeignKey("shop.Tag", CASCADE)), "different join tables"),
+    ],
+)
+def test_changed_relation_is_refused_for_its_own_reason(
+    operation: Operation, reason: str
+) -> None:
+    assert reason in judge(operation, "shop", state()).reason
 
 
 def after(operation: Operation) -> NewRelease:
@@ -415,7 +476,13 @@ UNIQUE_NUMBER = IntegerField(null=True, unique=True)
         ("either", m.RemoveField("Product", "size"), NEW_FIELD),
         ("pre", m.RenameField("Product", "size", "width"), NEW_FIELD),
         ("pre", alter("size", char(default="x")), NEW_FIELD),
+        ("pre", alter("size", char(db_default="x")), NEW_FIELD),
+        ("pre", alter("size", char(null=True)), NEW_FIELD),
+        ("pre", alter("size", char(blank=True)), NEW_FIELD),
+        ("pre", alter("size", BigIntegerField()), NEW_FIELD),
         ("never", alter("size", char()), NEW_FIELD),
+        ("either", forget("size"), NEW_FIELD),
+        ("pre", m.RunSQL("CREATE UNIQUE INDEX a ON shop_product (size)"), NEW_MODEL),
         ("never", alter("size", IntegerField(unique=True)), NEW_FIELD),
         ("never", alter("rank", UNIQUE_NUMBER), with_new_field("rank")),
         ("never", alter("level", UNIQUE_NUMBER), with_new_field("level")),
@@ -443,6 +510,22 @@ def test_verdict_considers_what_only_the_new_release_knows(
     expected: str, operation: Operation, new: NewRelease
 ) -> None:
     assert sum_up(operation, new) == expected
+
+
+@pytest.mark.parametrize(
+    ("added", "advice"),
+    [
+        (IntegerField(), "Backfill("),
+        (IntegerField(default=0), "Backfill("),
+        (IntegerField(default=int), "in the AddField itself"),
+    ],
+)
+def test_only_a_function_gives_distinct_values_to_a_new_field(
+    added: Field, advice: str
+) -> None:
+    before = state()
+    before.models["shop", "product"].fields["size"] = added
+    assert advice in judge(alter("size", UNIQUE_NUMBER), "shop", before, NEW_FIELD).fix
 
 
 @pytest.mark.skipif(not hasattr(models, "DB_CASCADE"), reason="It needs Django 6.1.")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import pytest
 from django.core.management import CommandError
 from django.db import migrations as m
 from django.db.models import BigAutoField, IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.diagnostics import refused_with
 
 OPTIONS = "--pre-deploy", "--fake-initial"
 
@@ -35,3 +38,40 @@ def test_database_with_unrelated_tables_is_new(books: Books) -> None:
     books.add(m.DeleteModel("Book"))
     migrate(*OPTIONS)
     assert applied() == ["0001", "0002"]
+
+
+@pytest.fixture
+def legacy(books: Books) -> Books:
+    """The books have migrations, and another table has none yet."""
+    books.deploy()
+    execute("CREATE TABLE legacy (id bigint PRIMARY KEY, n integer)")
+    return books
+
+
+def adopt(books: Books, **options: object) -> None:
+    fields: Any = [
+        ("id", BigAutoField(primary_key=True)),
+        ("n", IntegerField(null=True)),
+    ]
+    creation = m.CreateModel("Note", fields, {"db_table": "legacy", **options})
+    books.add(m.AlterModelOptions("Book", {}), creation, initial=True)
+
+
+def test_unrecorded_table_is_found_by_its_own_name(legacy: Books) -> None:
+    adopt(legacy)
+    legacy.add(m.RemoveField("Note", "n"))
+    with refused_with("unrecorded-table"):
+        migrate(*OPTIONS)
+    execute("SELECT n FROM legacy")
+
+
+def test_unrecorded_table_without_later_migrations_is_faked(legacy: Books) -> None:
+    adopt(legacy)
+    assert "0002_step... FAKED" in migrate(*OPTIONS)
+
+
+def test_table_of_an_unmanaged_model_needs_no_record(legacy: Books) -> None:
+    adopt(legacy, managed=False)
+    legacy.add(m.RemoveField("Note", "n"))
+    migrate(*OPTIONS)
+    execute("SELECT n FROM legacy")

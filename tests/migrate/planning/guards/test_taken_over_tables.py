@@ -106,13 +106,18 @@ def test_undo_is_refused_while_rows_violate_a_restored_key(
     assert schema() == original
 
 
-def test_undo_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
-    books.deploy("'a'")
-    original = schema()
+def move_books(books: Books) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("title", char())]
     create = m.CreateModel("Volume", fields, {"db_table": "shop_book"})
     books.add(m.SeparateDatabaseAndState(state_operations=[m.DeleteModel("Book")]))
     books.add(m.SeparateDatabaseAndState(state_operations=[create]))
+
+
+def test_undo_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
+    books.deploy("'a'")
+    original = schema()
+    move_books(books)
+    books.add(m.AlterModelOptions("Volume", {"ordering": ["id"]}))
     books.add(m.RemoveField("Volume", "title"))
     migrate()
     assert_undo_is_refused()
@@ -139,3 +144,22 @@ def test_join_table_that_is_dropped_needs_no_keys(
     migrate()
     migrate("shop", "0001_step")
     assert applied() == ["0001"]
+
+
+def test_moved_table_that_is_dropped_needs_no_restoring(books: Books) -> None:
+    books.deploy("'a'")
+    move_books(books)
+    books.add(m.RemoveField("Volume", "title"))
+    migrate()
+    migrate("shop", "zero")
+    assert applied() == []
+
+
+def test_temporary_change_of_another_table_stops_no_undo(
+    books: Books, original: list[str]
+) -> None:
+    add_through_model(books)
+    books.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    migrate("--undo")
+    assert schema() == original

@@ -320,3 +320,27 @@ def test_only_the_choice_that_needs_a_reverse_asks_for_it(shop: Books) -> None:
     _, recent, earlier = migrate(PRE).split("If that release")
     assert "irreversible" not in recent
     assert f"First give {SECOND} a reverse" in earlier
+
+
+def test_rollout_that_is_undone_is_not_offered_again(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    add_field(shop, "pages")
+    roll_out()
+    return_to(ask(), SECOND)
+    refusal = ask()
+    assert choose(refusal, SECOND.__eq__) == []
+    return_to(refusal)
+    assert schema() == schema("other")
+
+
+def test_release_without_migrations_withdraws_the_next_one_unasked(shop: Books) -> None:
+    add_field(shop, "size")
+    roll_out()
+    roll_out()
+    add_likes(shop)
+    migrate(PRE)
+    shop.project.path("press", "0002_likes").unlink()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert column("size") == [3]
