@@ -13,7 +13,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import CodeType, FunctionType, MethodType, ModuleType
-from typing import cast
 
 from django.conf import settings
 from django.db.migrations.operations.base import Operation
@@ -48,8 +47,8 @@ class CodeText:
     words: set[str] = field(default_factory=set)
     # Its Python functions and their helpers.
     functions: list[FunctionType] = field(default_factory=list)
-    # The model classes that its module has imported for it, by name and in lower case.
-    imported_models: set[str] = field(default_factory=set)
+    # Whether it uses an imported model class, whose methods aren't part of the text.
+    uses_model_class: bool = False
 
     def add_string(self, text: str) -> None:
         """Add a string of Python code, or an SQL statement."""
@@ -118,7 +117,7 @@ class CodeReader:
         elif issubclass(kind, Combinable | Q):
             self.text.add_string(repr(value))
         elif issubclass(kind, ModelBase):
-            self.text.imported_models.add(cast(ModelBase, value).__name__.lower())
+            self.text.uses_model_class = True
         elif kind.__module__ != "django.utils.functional":
             for item in self._get_contents(value):
                 self.read(item)

@@ -438,7 +438,8 @@ def _separate_unique_constraints(
     ]
     for judged in judged_operations:
         # The removal of an index stays ahead of a constraint that it would drop.
-        must_precede = any(map(judged.would_drop, obeyed))
+        may_be_early = judged.verdict.required_stage is not Stage.POST_DEPLOY
+        must_precede = may_be_early and any(map(judged.would_drop, obeyed))
         is_early = judged.info in obeyed or must_precede
         if any(other.would_drop(judged.info) for other in others):
             others.append(judged)

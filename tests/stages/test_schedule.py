@@ -581,6 +581,7 @@ def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
     problems = find_problems([ADD_SIZE], [UNINDEX, *others], [addition])
     assert ("removes db_index" in problems) == is_refused
     assert not find_problems([ADD_SIZE], [PRE, UNINDEX], [addition])
+    assert not find_problems([UNINDEX], [CREATE_VIEW], [ADD_SIZE], [addition])
 
 
 # Third-party apps

@@ -320,14 +320,19 @@ class Book(models.Model):
     class Meta:
         app_label, apps = "shop", Apps()
 
-item = Book  # As with User = get_user_model().
+class Order(models.Model):
+    class Meta:
+        app_label, apps = "press", Apps()
+
+    def items(self):
+        return Book.objects.all()
 """
 
 
 def test_fill_of_an_imported_model_postpones_the_constraint(related: Books) -> None:
     related.add(ADD_REF)
     related.add(ADD_PAIR)
-    add_to_press(related, "item.objects.update(ref='1')")
+    add_to_press(related, "done = Order().items().update(ref='1')")
     path = related.project.path("press", "0002_code")
     path.write_text(IMPORTED_MODEL + path.read_text())
     migrate(PRE)
@@ -621,3 +626,18 @@ def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
     migrate()
     books.assert_same_as_django()
     assert_only_new_duplicates_are_rejected()
+
+
+@only_postgresql
+def test_late_removal_of_an_index_holds_back_no_other_constraint(books: Books) -> None:
+    books.deploy(title=char(db_index=True, null=True))
+    partial = UniqueConstraint(fields=["title"], condition=Q(ref="2"), name="partial")
+    options = {"constraints": [partial, unique("title", "ref")]}
+    generate(
+        books, {"Book.title": char(default=""), "Book.ref": OPTIONAL, "Book": options}
+    )
+    migrate(PRE)
+    assert_only_new_duplicates_are_rejected()
+    execute("DELETE FROM shop_book")
+    migrate()
+    books.assert_same_as_django()
