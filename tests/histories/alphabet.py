@@ -28,6 +28,8 @@ class Step(StrEnum):
     PRE_REFUSES = auto()
     POST = auto()
     POST_FAILS = auto()
+    # Both commands of the previous commit, whose pipeline has been overtaken.
+    LATE_PIPELINE = auto()
     # The two commands of a rollback. They have no argument, unless the first one asks.
     UNDO = auto()
     FINISH_UNDO = auto()
@@ -67,6 +69,8 @@ FATES = {
     "off_undo": "pre undo finish_undo",
     "pods": "pre pre out post",
     "pods_undone": "pre pre out post undo back finish_undo",
+    "late": "pre out late_pipeline post status",
+    "late_undone": "pre out late_pipeline post undo back finish_undo",
     "failed": "flaky_before pre_fails",
     "failed_revert": "flaky_before pre_fails revert",
     "failed_undo": "flaky_before pre_fails undo finish_undo",
@@ -100,6 +104,7 @@ LAST_FATES = {
     "advised_early",
     "complete",
     "failed_undo",
+    "late_undone",
     "refused_undo",
     "stalled_undone",
     "undone",
@@ -131,8 +136,8 @@ class Deployment(NamedTuple):
 
     @property
     def is_possible(self) -> bool:
-        """Whether git has something to revert, if the fate needs that."""
-        if Step.REVERT_LAST in self.steps:
+        """Whether it has as many pull requests as its fate needs."""
+        if Step.REVERT_LAST in self.steps or Step.LATE_PIPELINE in self.steps:
             return len(CHANGES[self.change].split()) > 1
         return Step.REVERT not in self.steps or self.steps[0] is not Step.PRE
 

@@ -131,6 +131,8 @@ class Player:
             self._begin_rollback(step)
         elif step is Step.FINISH_UNDO:
             self._finish_rollback(step, self.world.second_command)
+        elif step is Step.LATE_PIPELINE:
+            self._run_late_pipeline(step)
         elif step is Step.STATUS:
             self._follow_status()
         else:
@@ -167,6 +169,13 @@ class Player:
             raise Stop(Outcome.BROKEN, "A data migration hasn't run exactly once.")
         if rollbacks.find_commands(report.output):
             self.world.advice.append(report.output)
+
+    def _run_late_pipeline(self, step: Step) -> None:
+        newest = self.world.main
+        self.world.main = Release(newest.pull_requests[:-1])
+        self._succeed(step, "--pre-deploy")
+        self._succeed(step)
+        self.world.main = newest
 
     def _begin_rollback(self, step: Step) -> None:
         world = self.world

@@ -29,6 +29,9 @@ OUTCOMES = {
     "add:kept none:undone": "asked",
     "add:kept add:aborted_revert": "right",
     "remove:back none:stalled_undone": "asked",
+    "two:late_undone": "asked",
+    "mixed:late_undone": "asked",
+    "add:back two:late_undone": "asked",
     "mixed:retried_undone": "right",
     "mixed:resumed_undone": "right",
 }

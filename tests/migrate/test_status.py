@@ -276,7 +276,16 @@ def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
 
 
 @pytest.mark.parametrize(
-    "source", ["import gone", "import os; os.gone", "gone", "<<<<<<< HEAD", "pass"]
+    "source",
+    [
+        "import gone",
+        "import os; os.gone",
+        "gone",
+        "<<<<<<< HEAD",
+        "pass",
+        "len()",
+        "int('')",
+    ],
 )
 def test_broken_file_does_not_hide_the_status(books: Books, source: str) -> None:
     books.deploy()

@@ -261,6 +261,18 @@ def test_missed_rows_of_a_shared_and_of_a_quoted_table_are_reported_once(
     assert missed == ["tenants.domain.nick", "shop.customer.nick"]
 
 
+def test_tenants_may_be_ordered_by_a_new_field(shop: Shop) -> None:
+    field = "models.IntegerField(default=0)"
+    operation = f'migrations.AddField("tenant", "rank", {field})'
+    text = MIGRATION.format(previous="0001_initial", operation=operation)
+    shop.write("tenants/migrations/0002_rank.py", text.replace("shop", "tenants"))
+    path = shop.folder / "tenants/models.py"
+    body = f'(TenantMixin):\n    rank = {field}\n    class Meta: ordering = ["rank"]'
+    path.write_text(path.read_text().replace("(TenantMixin): pass", body))
+    succeed(shop, "migrate --pre-deploy")
+    assert find_tenants("name, phone") == find_tenants("name, email") == TENANTS
+
+
 def test_review_warns_of_sql_that_locks_a_table_of_the_tenants(shop: Shop) -> None:
     """The router keeps that table out of the schema in which the review runs."""
     index = 'migrations.RunSQL("CREATE INDEX by_name ON shop_customer (name)", "")'

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, cast
 
 from django.core.management import CommandError, CommandParser
-from django.db import DEFAULT_DB_ALIAS, transaction
+from django.db import DEFAULT_DB_ALIAS, ProgrammingError, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
@@ -220,7 +220,12 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         if self.options["stage"] is not Stage.PRE_DEPLOY:
             return False
         known = Loader(None).get_known()
-        records = self._survey().records.values()
+        try:
+            records = self._survey().records.values()
+        except ProgrammingError:
+            # Listing the tenants may need a column that the public schema has yet to
+            # get. Any other cause fails again when the tenants are migrated.
+            return False
         return any(record.awaits_pre_deploy(known) for record in records)
 
     def _print_next_command(self, command: str) -> None:

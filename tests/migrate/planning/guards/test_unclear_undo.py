@@ -281,6 +281,7 @@ def test_status_after_a_late_pipeline_spares_the_live_release(shop: Books) -> No
     path = shop.project.path("shop", "0002_step")
     hidden = path.rename(path.with_suffix(".txt"))
     roll_out()
+    assert read_status()["next"].startswith(f"If a release with {SECOND} is live")
     hidden.rename(path)
     assert read_status()["next"].endswith(f'begin with "migrate {PRE}".')
     for arguments in [PRE], []:
@@ -288,6 +289,43 @@ def test_status_after_a_late_pipeline_spares_the_live_release(shop: Books) -> No
         execute("INSERT INTO shop_book (note) VALUES (6)")
     assert query("SELECT * FROM shop_book ORDER BY id") == [(1, 5), (2, 6), (3, 6)]
     assert read_status()["next"] == "Nothing."
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RemoveField("Book", "title"),
+        m.AddField("Book", "size", IntegerField(default=3)),
+    ],
+    ids=["postponed", "applied"],
+)
+@pytest.mark.parametrize("late_runs", [1, 2])
+@both_pipelines
+def test_rollout_that_a_late_pipeline_has_split_is_undone_as_a_whole(
+    shop: Books, first_step: list[str], late_runs: int, operation: Any
+) -> None:
+    add_likes(shop)
+    shop.add(operation)
+    migrate(PRE)
+    path = shop.project.path("shop", "0002_step")
+    hidden = path.rename(path.with_suffix(".txt"))
+    for _ in range(late_runs):
+        roll_out()
+    hidden.rename(path)
+    migrate(*first_step)
+    migrate()
+    return_to(ask())
+    assert schema() == schema("other")
+
+
+def test_withdrawn_release_that_reverts_its_apps_adds_no_rollout(shop: Books) -> None:
+    withdraw_from_press(shop, m.AddField("Post", "likes", IntegerField(default=3)))
+    migrate("shop", "0002_step")
+    migrate("press", "0001_post")
+    shop.project.path("press", "0002_change").unlink()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert schema() == schema("other")
 
 
 def test_release_with_only_the_later_rollout_meets_no_condition(shop: Books) -> None:
