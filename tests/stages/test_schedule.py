@@ -299,9 +299,14 @@ def test_new_field_becomes_required_in_the_stage_of_its_fill(stage: Stage) -> No
     assert find_needed_stage(required, [ADD_SIZE, stage, UPDATE, required]) is stage
 
 
-def test_drop_by_sql_of_a_removed_field_concerns_the_old_release() -> None:
+def test_field_that_neither_release_has_is_removed_before_the_rollout() -> None:
+    assert not schedule_steps([ADD_SIZE], [m.RemoveField("Book", "size")]).postponed
+
+
+@pytest.mark.parametrize("earlier", [[], [REMOVE_N]], ids=["declared", "removed"])
+def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
     drop = m.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
-    verdict = schedule_steps([REMOVE_N], [drop]).verdicts["shop", "0003"]
+    verdict = schedule_steps(earlier, [drop]).verdicts["shop", "0003"]
     assert verdict.reason.startswith("The old release uses")
 
 

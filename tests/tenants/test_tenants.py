@@ -261,6 +261,15 @@ def test_missed_rows_of_a_shared_and_of_a_quoted_table_are_reported_once(
     assert missed == ["tenants.domain.nick", "shop.customer.nick"]
 
 
+def test_history_of_each_tenant_is_checked(shop: Shop) -> None:
+    succeed(shop, "migrate")
+    execute_outside(
+        "DELETE FROM globex.django_migrations "
+        "WHERE app = 'shop' AND name = '0001_initial'"
+    )
+    assert "is applied before its dependency" in fail(shop, "migrate")
+
+
 def test_tenants_may_be_ordered_by_a_new_field(shop: Shop) -> None:
     field = "models.IntegerField(default=0)"
     operation = f'migrations.AddField("tenant", "rank", {field})'

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from contextlib import ExitStack, closing
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from syzygy.database.backends.errors import CannotLock
 from syzygy.database.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
 from syzygy.database.journal.lock import migration_lock
 from tests.settings import VENDOR
-from tests.support.books import Books, applied, migrate
+from tests.support.books import Books, applied, execute, migrate
 from tests.support.diagnostics import refused_with
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
@@ -98,3 +99,13 @@ def test_status_tells_a_held_lock_from_a_file_that_is_left(books: Books) -> None
         assert "Migration lock: held by" in migrate("--status")
     Path(f"{connection.settings_dict['NAME']}-migrate-lock").touch()
     assert "Migration lock: free" in migrate("--status")
+
+
+def test_lock_that_was_lost_does_not_come_back(books: Books) -> None:
+    books.deploy("'a'")
+    path = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
+    with migration_lock(connection, print):
+        for source, target in permutations([path, path.with_suffix(".moved")]):
+            source.rename(target)
+            with refused_with("lost-lock"):
+                execute("DELETE FROM shop_book")

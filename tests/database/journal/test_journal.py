@@ -37,6 +37,7 @@ from syzygy.operations import ConvertFields
 from tests.support.books import (
     Books,
     column,
+    create_without_title,
     drop_sync_triggers,
     execute,
     find_sync_triggers,
@@ -455,6 +456,17 @@ def test_postponed_schema_migration_may_be_renamed(shop: Books) -> None:
     shop.project.add("shop", "0002_pages", [remove_pages])
     shop.project.add("shop", "0003_step", [ADD_SIZE])
     migrate()
+    shop.assert_same_as_django()
+
+
+def test_failed_rollout_does_not_wait_for_a_deleted_file(shop: Books) -> None:
+    shop.add(ADD_SIZE)
+    shop.add(m.RunPython(create_without_title), stage="pre_deploy")
+    with pytest.raises(CommandError, match="title"):
+        migrate(PRE)
+    delete_file(shop, 3)
+    migrate()
+    assert query("SELECT status FROM syzygy_rollout") == [("complete",)]
     shop.assert_same_as_django()
 
 

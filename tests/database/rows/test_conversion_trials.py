@@ -58,7 +58,12 @@ from tests.support.books import (
 from tests.support.casts import change_type
 from tests.support.diagnostics import find_diagnostics, read_warnings, refused_with
 from tests.support.fields import char, money
-from tests.support.interference import before_statement, other_session, press_ctrl_c
+from tests.support.interference import (
+    before_statement,
+    cancel,
+    other_session,
+    press_ctrl_c,
+)
 from tests.support.kills import before_each_change
 from tests.support.planned import read_plan
 from tests.support.sampling import Examples
@@ -758,6 +763,18 @@ def test_error_while_backwards_is_tried_stops_the_conversion(books: Books) -> No
     ):
         migrate(PRE)
     assert schema() == schema("other")
+
+
+@only_mysql
+def test_cancelled_search_for_losses_stops_the_rollback(books: Books) -> None:
+    books.deploy("'', '5'", a=TEXT)
+    books.add(*TO_NUMBER)
+    migrate(PRE)
+    with (
+        before_statement(".* AS converted WHERE", cancel),
+        pytest.raises(CommandError, match="interrupted"),
+    ):
+        migrate(PRE, "--undo")
 
 
 @only_servers

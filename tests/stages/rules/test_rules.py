@@ -145,6 +145,7 @@ def state() -> ProjectState:
         "level": IntegerField(null=True, db_default=0),
         "supplier": ForeignKey("shop.Brand", CASCADE, db_constraint=False),
         "tags": ManyToManyField("shop.Tag"),
+        "extras": ManyToManyField("shop.Tag", null=True),
         "links": ManyToManyField("shop.Tag", through="shop.Foreign"),
         "labels": ManyToManyField(
             "shop.Tag", related_name="labelled", db_table="labels"
@@ -246,6 +247,7 @@ CASES: list[tuple[str, Operation]] = [
     ("pre", m.AddField("Tag", "new", char(unique=True, db_default=""))),
     ("pre", m.AddField("Tag", "new", char(unique=True, default=str))),
     ("never", m.AddField("Tag", "new", char(unique=True, default=""))),
+    ("-", alter("extras", ManyToManyField("shop.Tag", default=list))),
     ("either", alter("unknown", char())),
     ("-", alter("tags", ManyToManyField("shop.Tag", null=True))),
     ("-", m.AlterModelTable("Product", None)),

@@ -7,7 +7,6 @@ ended, only the user can tell which rollouts to revert.
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import timedelta
 
 from django.core.management import CommandError
 
@@ -19,9 +18,6 @@ from syzygy.diagnostics import Paragraph, Prose, make_error
 from syzygy.migrate.planning.guards.taken_over_tables import takes_over_table
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import format_migration
-
-# The most by which the clocks of two commands are expected to differ.
-_CLOCK_SKEW = timedelta(days=1)
 
 
 @dataclass(frozen=True)
@@ -67,6 +63,11 @@ def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
         # This code may withdraw a newer release, or be rolled back itself.
         earlier = earlier or _find_own_rollouts(loader, before=last)
         may_stay = last.status is Status.EXPANDED and not last.remaining
+    elif not last.migrations:
+        # The pipeline of an earlier commit may have added it, and not this release.
+        own = _find_own_rollouts(loader, before=last)
+        if any(rollout.withdrawn & loader.get_known() for rollout in own):
+            earlier = own
     return _list_choices(loader, earlier, last, may_stay=may_stay)
 
 
@@ -93,10 +94,8 @@ def _is_own(loader: Loader, rollout: Rollout) -> bool:
 
 def _find_overlapping(loader: Loader, last: Rollout) -> list[Rollout]:
     """Return this release's rollouts that overlap a later one, oldest first."""
-    # The time only limits how many rows are read.
-    recent = loader.journal.get_open_since(last.began - _CLOCK_SKEW)
     overlapping = []
-    for rollout in recent:
+    for rollout in loader.journal.get_concurrent(last):
         was_open = not rollout.status.is_closed or rollout.finished_with == last.id
         if was_open and rollout.id < last.id and _is_own(loader, rollout):
             overlapping.append(rollout)

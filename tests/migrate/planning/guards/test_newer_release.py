@@ -129,3 +129,12 @@ def rename(books: Books, old: str, new: str) -> None:
     books.project.write("shop", new, path.read_text())
     books.project.forget("shop", new)
     path.unlink()
+
+
+def test_table_of_an_app_without_newer_migrations_is_not_examined(shop: Books) -> None:
+    fields: Any = [("id", IntegerField(primary_key=True)), ("n", IntegerField())]
+    shop.project.add("press", "0001_post", [m.CreateModel("Post", fields)])
+    migrate("--pre-deploy")
+    execute("ALTER TABLE press_post DROP COLUMN n")
+    remove(shop, 2, 3)
+    migrate("--pre-deploy")

@@ -72,6 +72,17 @@ def clock_off_by(minutes: int) -> Iterator[None]:
         yield
 
 
+@contextmanager
+def without(books: Books, *numbers: int) -> Iterator[None]:
+    """Check out an earlier commit, which lacks these migrations of the books."""
+    paths = [books.project.path("shop", f"{number:04}_step") for number in numbers]
+    for path in paths:
+        path.rename(path.with_suffix(".txt"))
+    yield
+    for path in paths:
+        path.with_suffix(".txt").rename(path)
+
+
 def test_second_command_is_refused_until_the_first_has_run(shop: Books) -> None:
     add_field(shop, "size")
     migrate(PRE)
@@ -278,11 +289,9 @@ def test_status_after_a_late_pipeline_spares_the_live_release(shop: Books) -> No
     add_likes(shop)
     shop.add(m.RemoveField("Book", "title"))
     migrate(PRE)
-    path = shop.project.path("shop", "0002_step")
-    hidden = path.rename(path.with_suffix(".txt"))
-    roll_out()
-    assert read_status()["next"].startswith(f"If a release with {SECOND} is live")
-    hidden.rename(path)
+    with without(shop, 2):
+        roll_out()
+        assert read_status()["next"].startswith(f"If a release with {SECOND} is live")
     assert read_status()["next"].endswith(f'begin with "migrate {PRE}".')
     for arguments in [PRE], []:
         migrate(*arguments)
@@ -307,21 +316,65 @@ def test_rollout_that_a_late_pipeline_has_split_is_undone_as_a_whole(
     add_likes(shop)
     shop.add(operation)
     migrate(PRE)
-    path = shop.project.path("shop", "0002_step")
-    hidden = path.rename(path.with_suffix(".txt"))
-    for _ in range(late_runs):
-        roll_out()
-    hidden.rename(path)
+    with without(shop, 2):
+        for _ in range(late_runs):
+            roll_out()
     migrate(*first_step)
     migrate()
     return_to(ask())
     assert schema() == schema("other")
 
 
+def test_two_late_pipelines_are_undone_as_a_whole(shop: Books) -> None:
+    add_likes(shop)
+    add_field(shop, "size")
+    shop.add(m.RemoveField("Book", "title"))
+    migrate(PRE)
+    for missing in [2, 3], [3]:
+        with without(shop, *missing):
+            roll_out()
+    migrate()
+    return_to(ask())
+    assert schema() == schema("other")
+
+
+def test_undo_asks_after_a_late_pipeline_and_a_restart(shop: Books) -> None:
+    add_likes(shop)
+    add_field(shop, "size")
+    migrate(PRE)
+    with without(shop, 2):
+        roll_out()
+        migrate(PRE)
+    return_to(ask())
+    assert schema() == schema("other")
+
+
+def test_target_finishes_what_a_late_pipeline_has_left(shop: Books) -> None:
+    add_likes(shop)
+    add_field(shop, "size")
+    migrate(PRE)
+    with without(shop, 2):
+        roll_out()
+    migrate("shop", "0002")
+    return_to(ask(), "press.0002_likes")
+    execute("INSERT INTO shop_book (title) VALUES ('b')")
+
+
 def test_withdrawn_release_that_reverts_its_apps_adds_no_rollout(shop: Books) -> None:
     withdraw_from_press(shop, m.AddField("Post", "likes", IntegerField(default=3)))
     migrate("shop", "0002_step")
     migrate("press", "0001_post")
+    shop.project.path("press", "0002_change").unlink()
+    migrate(PRE, "--undo")
+    migrate("--undo")
+    assert schema() == schema("other")
+
+
+def test_code_of_a_withdrawn_release_adds_no_rollout(shop: Books) -> None:
+    withdraw_from_press(shop, m.AddField("Post", "likes", IntegerField(default=3)))
+    with without(shop, 2):
+        migrate("press", "0002_change")
+        migrate("press", "0001_post")
     shop.project.path("press", "0002_change").unlink()
     migrate(PRE, "--undo")
     migrate("--undo")
