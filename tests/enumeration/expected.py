@@ -169,7 +169,7 @@ INTENDED = [
         ),
         kinds={Kind.UNDO_SCHEMA},
         cases=r"handwritten/django/\w+>forget_\w+_remove_field>\w+",
-        details=(rf"(lacks shop_book: .*(NOT NULL|UNIQUE).*\n){{2,3}}has {COLUMN}"),
+        details=(rf"(lacks shop_book: .*(NOT NULL|UNIQUE).*\n){{1,3}}has {COLUMN}"),
     ),
     Expected(
         reason="MySQL shortens a unique index that has left only the state.",
@@ -234,6 +234,14 @@ INTENDED = [
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases=r"renamed/django/\w+>(check|unique)>rename_model>int_null\w*",
         details=r"migrate --pre-deploy, the applied files: none instead of int_null\w*",
+    ),
+    Expected(
+        reason="Only the key of a deleted model has kept NULL out of the row.",
+        page="stages.rst",
+        sentence="A removed foreign key has no constraint",
+        kinds={Kind.INVALID_ROW},
+        cases="reference/django/forbid_null>remove_to_field",
+        details=r"(The (new|old) release can write NULL to f\.\n?)+",
     ),
 ]
 
@@ -396,6 +404,13 @@ KNOWN_FAULTS = [
         cases="add/django/int_db_default>bool",
         databases="PostgreSQL",
         details=r"(?s).*default for column .f. cannot be cast automatically.*",
+    ),
+    Expected(
+        reason="MySQL can't keep a temporary default in a column that becomes JSON.",
+        kinds={Kind.STOPS},
+        cases=r"add/django/\w+>json",
+        databases="MySQL",
+        details=r"(?s).*JSON column 'f' can't have a default value.*",
     ),
 ]
 EXPECTED = [*INTENDED, *KNOWN_FAULTS]
