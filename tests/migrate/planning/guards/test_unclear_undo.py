@@ -381,6 +381,21 @@ def test_code_of_a_withdrawn_release_adds_no_rollout(shop: Books) -> None:
     assert schema() == schema("other")
 
 
+def test_withdrawn_branch_that_returns_precedes_its_next_release(shop: Books) -> None:
+    withdraw_from_press(shop, m.AddField("Post", "likes", IntegerField(default=3)))
+    execute("ALTER TABLE shop_book DROP COLUMN size")
+    with without(shop, 2):
+        migrate(PRE)
+        execute("INSERT INTO press_post (id, likes) VALUES (1, 42)")
+        addition = m.AddField("Post", "views", IntegerField(default=3))
+        shop.project.add("press", "0003_views", [addition])
+        advice = migrate(PRE)
+        migrate()
+        for command in choose(advice, "press.0002_change".__eq__):
+            migrate(*command)
+    assert query("SELECT * FROM press_post") == [(1, 42)]
+
+
 def test_release_with_only_the_later_rollout_meets_no_condition(shop: Books) -> None:
     add_likes(shop)
     migrate(PRE)
