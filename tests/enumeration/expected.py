@@ -53,11 +53,13 @@ FORGETS_COLUMN = (
     r"|\w+_forget_field)>\w+"
 )
 COLUMN = r"shop_book: (?!.*(CONSTRAINT|INDEX|KEY)).*"
-# MySQL has named the indexes of one or two foreign keys, which now have Django's names.
+# MySQL has named the indexes of up to three foreign keys, which now get Django's names.
 RENAMED_INDEXES = (
     r"lacks (.* KEY `\w+)_fk_\w+(` .*)\nhas \1\2"
     r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
     r"\nhas \3\4\nhas \5\6"
+    r"|lacks (.* KEY `\w+)_fk_\w+(` .*)\nlacks (.* KEY `\w+)_fk_\w+(` .*)"
+    r"\nlacks (.* KEY `\w+)_fk_\w+(` .*)\nhas \7\8\nhas \9\10\nhas \11\12"
 )
 INDEX_NAMED_AFTER_KEY = r"lacks (.* KEY `\w+)(` .*)\nhas \1_fk_\w+\2"
 OWN_INDEX = r"has shop_book_readers: KEY `\w+` \(`book_id`\)"
@@ -411,6 +413,15 @@ KNOWN_FAULTS = [
         cases=r"add/django/\w+>json",
         databases="MySQL",
         details=r"(?s).*JSON column 'f' can't have a default value.*",
+    ),
+    Expected(
+        reason="A new unique field loses the function that was to fill the old rows.",
+        page="rare-cases.rst",
+        sentence="``migrate`` names these rows, and leaves the column nullable.",
+        kinds={Kind.SCHEMA},
+        cases="add/django/uuid_unique>text",
+        pipelines="staged",
+        details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
     ),
 ]
 EXPECTED = [*INTENDED, *KNOWN_FAULTS]
