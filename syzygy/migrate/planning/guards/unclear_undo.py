@@ -53,7 +53,7 @@ def find_choices(loader: Loader, stage: Stage) -> list[Choice]:
     is_first_stage = stage is Stage.PRE_DEPLOY
     if not is_first_stage and last.status in {Status.UNDOING, Status.UNDONE}:
         return []  # The first command has decided.
-    # An earlier rollout that "migrate" hasn't touched still suits its old release.
+    # Until "migrate" works on an earlier rollout, its old release can still run.
     overlapping = _find_overlapping(loader, last)
     earlier = [each for each in overlapping if each.finished_with == last.id]
     may_stay = False
