@@ -16,6 +16,7 @@ from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Rollout, Status
 from syzygy.diagnostics import Paragraph, Prose, make_error
 from syzygy.migrate.planning.guards.taken_over_tables import takes_over_table
+from syzygy.migrate.planning.undo import Undo
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import format_migration
 
@@ -83,6 +84,22 @@ def find_advised_choices(loader: Loader) -> list[Choice]:
     may_stay = last.is_repeated and _is_own(loader, last)
     earlier = _find_overlapping(loader, last)
     return _list_choices(loader, earlier, last, may_stay=may_stay)
+
+
+def continues_earlier_rollout(loader: Loader, undo: Undo) -> bool:
+    """Return whether an undo reverts the rest of a rollout that it doesn't select.
+
+    That rollout was completed without some of its migrations. Either their release was
+    withdrawn, or it has been live since, and an earlier commit's pipeline has run late.
+    """
+    if not undo.rollouts:
+        return False
+    first = undo.rollouts[0]
+    return any(
+        not rollout.withdrawn.isdisjoint(undo.migrations)
+        for rollout in loader.journal.get_concurrent(first)
+        if rollout.id < first.id <= (rollout.finished_with or 0)
+    )
 
 
 def _is_own(loader: Loader, rollout: Rollout) -> bool:
@@ -181,7 +198,7 @@ def make_unclear_error(
     options: str,
     name_rollout: Callable[[Rollout], str],
 ) -> CommandError:
-    """Return the refusal of a bare ``--undo``.
+    """Return the refusal of an ``--undo`` without an ID.
 
     Each command in it ends with ``options``. ``name_rollout`` returns the argument of
     ``--undo`` that selects a rollout.

@@ -325,6 +325,84 @@ def test_rollout_that_a_late_pipeline_has_split_is_undone_as_a_whole(
     assert schema() == schema("other")
 
 
+def split_rollout(books: Books, operation: Any) -> None:
+    """Pre-deploy two commits, and then run the pipeline of the first one."""
+    add_likes(books)
+    books.add(operation)
+    migrate(PRE)
+    with without(books, 2):
+        roll_out()
+
+
+def undo_since(time: str) -> None:
+    migrate(PRE, "--undo", time)
+    migrate("--undo", time)
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        m.RemoveField("Book", "title"),
+        m.AddField("Book", "size", IntegerField(default=3)),
+    ],
+    ids=["postponed", "applied"],
+)
+@pytest.mark.parametrize("days", [0, 3])
+@both_pipelines
+def test_time_between_the_parts_of_a_rollout_is_refused(
+    shop: Books, first_step: list[str], days: int, operation: Any
+) -> None:
+    with clock_off_by(-days * 24 * 60):
+        split_rollout(shop, operation)
+    time = timezone.now().isoformat()
+    add_field(shop, "weight")
+    migrate(*first_step)
+    migrate()
+    rows = query("SELECT * FROM shop_book")
+    with refused_with("unclear-undo"):
+        migrate("--undo", time)
+    assert f'"migrate {PRE} APP NAME"' in ask(time)
+    migrate(PRE, "shop", "0002")
+    migrate("shop", "0002")
+    assert query("SELECT shop_book.*, 3 FROM shop_book") == rows
+
+
+def test_time_before_or_after_both_parts_is_obeyed(shop: Books) -> None:
+    before = timezone.now().isoformat()
+    split_rollout(shop, m.AddField("Book", "size", IntegerField(default=3)))
+    migrate()
+    after, expected = timezone.now().isoformat(), schema()
+    add_field(shop, "weight")
+    roll_out()
+    undo_since(after)
+    assert schema() == expected
+    undo_since(before)
+    assert schema() == schema("other")
+
+
+def test_time_before_a_withdrawn_release_returns_is_obeyed(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    add_likes(shop)
+    with without(shop, 2):
+        roll_out()
+    time = timezone.now().isoformat()
+    roll_out()
+    undo_since(time)
+    assert query("SELECT * FROM shop_book") == [(1, "a", 5)]
+    assert query("SELECT likes FROM press_post") == []
+
+
+def test_time_between_overlapping_rollouts_is_obeyed(shop: Books) -> None:
+    add_field(shop, "size")
+    migrate(PRE)
+    time = timezone.now().isoformat()
+    add_field(shop, "weight")
+    roll_out()
+    undo_since(time)
+    assert query("SELECT * FROM shop_book") == [(1, "a", 5, 3)]
+
+
 def test_two_late_pipelines_are_undone_as_a_whole(shop: Books) -> None:
     add_likes(shop)
     add_field(shop, "size")
