@@ -457,6 +457,35 @@ def test_unclear_undo_names_a_time_for_all_schemas(shop: Shop, returns_to: str) 
     assert not find_tenants(f"{returns_to}, nick")
 
 
+@pytest.mark.parametrize("has_time", [False, True])
+@pytest.mark.parametrize("columns", ["name, email", "name, email, phone, nick"])
+def test_undo_after_a_late_pipeline_changes_no_schema(
+    shop: Shop, columns: str, has_time: bool
+) -> None:
+    path = shop.folder / "shop/migrations/0003_phone.py"
+    if "nick" in columns:  # Only the tenants have a temporary default for it.
+        path.unlink()
+        add_migration(shop, path.stem, ADD_EMAIL.replace("email", "nick"))
+    succeed(shop, "migrate --pre-deploy")
+    hidden = path.rename(path.with_suffix(".txt"))
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate")
+    hidden.rename(path)
+    time = timezone.now().isoformat() if has_time else ""
+    add_migration(shop, "0004_city", ADD_EMAIL.replace("email", "city"))
+    succeed(shop, "migrate --pre-deploy")
+    succeed(shop, "migrate")
+
+    refusal = fail(shop, f"migrate --undo {time}")
+    assert 'Instead of --undo, run "migrate APP NAME" for each app' in refusal
+    succeed(shop, "migrate --check")
+    succeed(shop, "migrate --pre-deploy shop 0003")
+    assert find_tenants(columns) == find_tenants(f"{columns}, city") == TENANTS
+    succeed(shop, "migrate shop 0003")
+    assert find_tenants(columns) == TENANTS
+    assert not find_tenants(f"{columns}, city")
+
+
 def test_undo_of_a_fix_drops_no_column_in_any_schema(shop: Shop) -> None:
     succeed(shop, "migrate --pre-deploy")
     succeed(shop, "migrate --pre-deploy")

@@ -14,6 +14,7 @@ from syzygy.analysis.graph import MigrationKey, find_squashes
 from syzygy.constants import Stage
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Rollout, Status
+from syzygy.database.journal.tables import Journal
 from syzygy.diagnostics import Paragraph, Prose, make_error
 from syzygy.migrate.planning.guards.taken_over_tables import takes_over_table
 from syzygy.migrate.planning.undo import Undo
@@ -86,7 +87,7 @@ def find_advised_choices(loader: Loader) -> list[Choice]:
     return _list_choices(loader, earlier, last, may_stay=may_stay)
 
 
-def continues_earlier_rollout(loader: Loader, undo: Undo) -> bool:
+def continues_earlier_rollout(journal: Journal, undo: Undo) -> bool:
     """Return whether an undo reverts the rest of a rollout that it doesn't select.
 
     That rollout was completed without some of its migrations. Either their release was
@@ -97,7 +98,7 @@ def continues_earlier_rollout(loader: Loader, undo: Undo) -> bool:
     first = undo.rollouts[0]
     return any(
         not rollout.withdrawn.isdisjoint(undo.migrations)
-        for rollout in loader.journal.get_concurrent(first)
+        for rollout in journal.get_concurrent(first)
         if rollout.id < first.id <= (rollout.finished_with or 0)
     )
 
@@ -196,7 +197,7 @@ def make_unclear_error(
     choices: Sequence[Choice],
     stage: Stage,
     options: str,
-    name_rollout: Callable[[Rollout], str],
+    name_rollout: Callable[[Rollout], str] = lambda rollout: str(rollout.id),
 ) -> CommandError:
     """Return the refusal of an ``--undo`` without an ID.
 

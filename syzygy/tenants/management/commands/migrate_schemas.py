@@ -38,7 +38,12 @@ from syzygy.management.migrate_options import (
 )
 from syzygy.migrate.passing import LockWatcher
 from syzygy.migrate.planning import waiting
-from syzygy.migrate.planning.guards.unclear_undo import find_choices, make_unclear_error
+from syzygy.migrate.planning.guards.unclear_undo import (
+    continues_earlier_rollout,
+    find_choices,
+    make_unclear_error,
+)
+from syzygy.migrate.planning.undo import select_rollouts
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.step import Step
 from syzygy.quorum.barrier import Quorum, waiting_for_turn
@@ -333,6 +338,7 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
             problem = "Each schema numbers its own rollouts, so an id needs --schema."
             raise CommandError(f'{problem} {advice} --undo "TIME"', returncode=2)
         if argument != LAST:
+            self._refuse_unclear_time(argument)
             return
         last_rollouts = {
             schema: record.rollouts[-1]
@@ -357,6 +363,15 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
                 f'an earlier release. {advice} --undo "{format_time(began)}"',
                 returncode=2,
             )
+
+    def _refuse_unclear_time(self, time: str) -> None:
+        """Refuse ``--undo TIME`` before the first schema, if any would refuse it."""
+        options = self._format_command().removeprefix("migrate")
+        for schema in self._survey().records:
+            with self._using(schema):
+                journal = Journal(self.connection)
+                if continues_earlier_rollout(journal, select_rollouts(journal, time)):
+                    raise make_unclear_error([], self.options["stage"], options)
 
     def _refuse_unclear_undo(
         self, last_rollouts: dict[Schema, RolloutSummary], newest: RolloutSummary
@@ -385,6 +400,9 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
 
         # Only if the schemas share their history does a time mean the same in each one.
         shared_choices = choices if len(conditions) == 1 else []
+        times = [name_by_time(each.rollout) for each in shared_choices if each.rollout]
+        if len(set(times)) < len(times):
+            shared_choices = []  # Two rollouts share a migration, and so a time.
         options = self._format_command().removeprefix("migrate")
         raise make_unclear_error(shared_choices, stage, options, name_by_time)
 
