@@ -486,6 +486,25 @@ def test_undo_after_a_late_pipeline_changes_no_schema(
     assert not find_tenants(f"{columns}, city")
 
 
+def test_undo_offers_no_time_if_one_pipeline_has_overtaken_another(shop: Shop) -> None:
+    succeed(shop, "migrate --pre-deploy --shared")
+    add_migration(shop, "0004_city", ADD_EMAIL.replace("email", "city"))
+    succeed(shop, "migrate --pre-deploy --shared")
+    path = shop.folder / "shop/migrations/0004_city.py"
+    hidden = path.rename(path.with_suffix(".txt"))
+    succeed(shop, "migrate --pre-deploy --tenant")
+    hidden.rename(path)
+    succeed(shop, "migrate --pre-deploy --tenant")
+    succeed(shop, "migrate")
+
+    refusal = fail(shop, "migrate --pre-deploy --undo")
+    assert 'Instead of --undo, run "migrate --pre-deploy APP NAME"' in refusal
+    succeed(shop, "migrate --pre-deploy shop 0003")
+    succeed(shop, "migrate shop 0003")
+    assert find_tenants("name, email") == TENANTS
+    assert not find_tenants("name, email, city")
+
+
 def test_undo_of_a_fix_drops_no_column_in_any_schema(shop: Shop) -> None:
     succeed(shop, "migrate --pre-deploy")
     succeed(shop, "migrate --pre-deploy")

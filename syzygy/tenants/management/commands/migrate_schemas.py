@@ -380,31 +380,44 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         stage = self.options["stage"]
         is_unclear = False
         conditions = set()
-        rollouts = []
+        offered = {}
         for schema, last in last_rollouts.items():
             with self._using(schema):
                 choices = find_choices(Loader(self.connection), stage)
             conditions.add(tuple(choice.describe() for choice in choices))
-            rollouts += [choice.rollout for choice in choices if choice.rollout]
+            offered[schema] = [choice.rollout for choice in choices if choice.rollout]
             if last.migrations == newest.migrations:
                 is_unclear |= bool(choices)
             elif last.migrations & newest.migrations:
                 is_unclear = True  # One schema has got two releases as one rollout.
         if not is_unclear:
             return
+        rollouts = [rollout for own in offered.values() for rollout in own]
 
         def name_by_time(rollout: Rollout) -> str:
             keys = rollout.migrations.keys()
             times = [each.began for each in rollouts if keys & each.migrations.keys()]
             return min(times).astimezone().isoformat()
 
-        # Only if the schemas share their history does a time mean the same in each one.
-        shared_choices = choices if len(conditions) == 1 else []
-        times = [name_by_time(each.rollout) for each in shared_choices if each.rollout]
-        if len(set(times)) < len(times):
-            shared_choices = []  # Two rollouts share a migration, and so a time.
+        # A time has to mean the same in each schema. It doesn't if their histories
+        # differ, or if one deployment began before another had reached all schemas.
+        times = [name_by_time(choice.rollout) for choice in choices if choice.rollout]
+        are_times_exact = len(conditions) == 1 and all(
+            self._is_exact(time, rollout, schema)
+            for schema, own in offered.items()
+            for time, rollout in zip(times, own, strict=True)
+        )
+        shared_choices = choices if are_times_exact else []
         options = self._format_command().removeprefix("migrate")
         raise make_unclear_error(shared_choices, stage, options, name_by_time)
+
+    def _is_exact(self, time: str, rollout: Rollout, schema: Schema) -> bool:
+        """Return whether ``--undo`` reverts the same for a time as for a rollout."""
+        with self._using(schema):
+            journal = Journal(self.connection)
+            by_time = select_rollouts(journal, time)
+            by_id = select_rollouts(journal, str(rollout.id))
+        return by_time.migrations == by_id.migrations
 
     def _wait_for_quorum(self) -> None:
         """Wait for the other clusters. Then each schema's lock decides who migrates."""
