@@ -432,10 +432,14 @@ def test_undo_is_refused_if_it_would_revert_different_releases(shop: Shop) -> No
     add_migration(shop, "0004_name", 'migrations.RemoveField("customer", "name")')
     succeed(shop, "migrate --pre-deploy --schema acme")
     assert "an id needs --schema" in fail(shop, "migrate --undo 1", code=2)
-    assert "hasn't reached public, template, globex" in fail(
-        shop, "migrate --undo", code=2
-    )
+    refusal = fail(shop, "migrate --undo", code=2)
+    assert "hasn't reached public, template, globex" in refusal
+    assert find_tenants("email") == ["acme"]
+    _, option = refusal.strip().split("began: ")
+    succeed(shop, f"migrate --pre-deploy {option}")
+    succeed(shop, f"migrate {option}")
     assert find_tenants("name, email") == TENANTS
+    assert not find_tenants("email")
 
 
 @pytest.mark.parametrize("returns_to", ["name, phone", "name, email"])
@@ -486,16 +490,23 @@ def test_undo_after_a_late_pipeline_changes_no_schema(
     assert not find_tenants(f"{columns}, city")
 
 
-def test_undo_offers_no_time_if_one_pipeline_has_overtaken_another(shop: Shop) -> None:
-    succeed(shop, "migrate --pre-deploy --shared")
+@pytest.mark.parametrize("is_partial", [False, True])
+def test_undo_offers_no_time_if_one_pipeline_has_overtaken_another(
+    shop: Shop, is_partial: bool
+) -> None:
+    first = "migrate" if is_partial else "migrate --pre-deploy"
+    succeed(shop, f"{first} --shared")
     add_migration(shop, "0004_city", ADD_EMAIL.replace("email", "city"))
     succeed(shop, "migrate --pre-deploy --shared")
     path = shop.folder / "shop/migrations/0004_city.py"
     hidden = path.rename(path.with_suffix(".txt"))
-    succeed(shop, "migrate --pre-deploy --tenant")
+    succeed(shop, f"{first} --tenant")
     hidden.rename(path)
-    succeed(shop, "migrate --pre-deploy --tenant")
-    succeed(shop, "migrate")
+    if is_partial:
+        succeed(shop, "migrate --pre-deploy --schema acme")
+    else:
+        succeed(shop, "migrate --pre-deploy --tenant")
+        succeed(shop, "migrate")
 
     refusal = fail(shop, "migrate --pre-deploy --undo")
     assert 'Instead of --undo, run "migrate --pre-deploy APP NAME"' in refusal

@@ -20,6 +20,7 @@ from django_tenants import utils
 from django_tenants.management.commands import SyncCommon, migrate_schemas
 from django_tenants.migration_executors.base import MigrationExecutor
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.constants import LAST, Stage
 from syzygy.database.backends import get_backend, replicas
 from syzygy.database.backends.postgresql.tenant_schemas import try_migration_lock
@@ -63,7 +64,7 @@ from syzygy.tenants.survey import (
     make_survey,
 )
 from syzygy.utils import internals, memo
-from syzygy.utils.output import format_time, printing_to
+from syzygy.utils.output import printing_to
 
 # With one of these, even a tenant that is up to date may have something to do.
 _OPTIONS_FOR_EVERY_TENANT = ("no_skip", "undo", "app_label", "prune", "run_syncdb")
@@ -356,22 +357,27 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
                 began = min(began, rollout.began)
             else:
                 behind.append(schema)
-        if behind:
-            names = status.abbreviate(behind)
-            raise CommandError(
-                f"The last rollout hasn't reached {names}, where --undo would revert "
-                f'an earlier release. {advice} --undo "{format_time(began)}"',
-                returncode=2,
-            )
+        if not behind:
+            return
+        time = began.astimezone().isoformat()
+        for schema in last_rollouts:
+            if self._find_reverted(schema, time) - newest.migrations:
+                # Another deployment has reached this schema since that time.
+                raise self._make_error_without_times()
+        names = status.abbreviate(behind)
+        raise CommandError(
+            f"The last rollout hasn't reached {names}, where --undo would revert "
+            f'an earlier release. {advice} --undo "{time}"',
+            returncode=2,
+        )
 
     def _refuse_unclear_time(self, time: str) -> None:
         """Refuse ``--undo TIME`` before the first schema, if any would refuse it."""
-        options = self._format_command().removeprefix("migrate")
         for schema in self._survey().records:
             with self._using(schema):
                 journal = Journal(self.connection)
                 if continues_earlier_rollout(journal, select_rollouts(journal, time)):
-                    raise make_unclear_error([], self.options["stage"], options)
+                    raise self._make_error_without_times()
 
     def _refuse_unclear_undo(
         self, last_rollouts: dict[Schema, RolloutSummary], newest: RolloutSummary
@@ -403,7 +409,8 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         # differ, or if one deployment began before another had reached all schemas.
         times = [name_by_time(choice.rollout) for choice in choices if choice.rollout]
         are_times_exact = len(conditions) == 1 and all(
-            self._is_exact(time, rollout, schema)
+            self._find_reverted(schema, time)
+            == self._find_reverted(schema, str(rollout.id))
             for schema, own in offered.items()
             for time, rollout in zip(times, own, strict=True)
         )
@@ -411,13 +418,15 @@ class Command(InterruptibleCommand, DropInCommand, migrate_schemas.Command):  # 
         options = self._format_command().removeprefix("migrate")
         raise make_unclear_error(shared_choices, stage, options, name_by_time)
 
-    def _is_exact(self, time: str, rollout: Rollout, schema: Schema) -> bool:
-        """Return whether ``--undo`` reverts the same for a time as for a rollout."""
+    def _find_reverted(self, schema: Schema, argument: str) -> set[MigrationKey]:
+        """Return the migrations that an argument of ``--undo`` selects in a schema."""
         with self._using(schema):
-            journal = Journal(self.connection)
-            by_time = select_rollouts(journal, time)
-            by_id = select_rollouts(journal, str(rollout.id))
-        return by_time.migrations == by_id.migrations
+            return set(select_rollouts(Journal(self.connection), argument).migrations)
+
+    def _make_error_without_times(self) -> CommandError:
+        """Return the refusal of an ``--undo`` that advises to revert each app."""
+        options = self._format_command().removeprefix("migrate")
+        return make_unclear_error([], self.options["stage"], options)
 
     def _wait_for_quorum(self) -> None:
         """Wait for the other clusters. Then each schema's lock decides who migrates."""
