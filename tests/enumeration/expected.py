@@ -401,9 +401,9 @@ KNOWN_FAULTS = [
         details=INDEX_NAMED_AFTER_KEY,
     ),
     Expected(
-        reason="An undo can't cast the temporary default of a boolean to an integer.",
+        reason="An undo can't cast a temporary default back to an integer.",
         kinds={Kind.UNDO_STOPS},
-        cases="add/django/int_db_default>bool",
+        cases="add/django/int_db_default>(bool|char10_index)",
         databases="PostgreSQL",
         details=r"(?s).*default for column .f. cannot be cast automatically.*",
     ),
