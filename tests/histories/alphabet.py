@@ -33,6 +33,10 @@ class Step(StrEnum):
     # The two commands of a rollback. They have no argument, unless the first one asks.
     UNDO = auto()
     FINISH_UNDO = auto()
+    # The first of them, with a time at which the release to return to was live.
+    UNDO_SINCE = auto()
+    # Instead of the first one, "migrate --pre-deploy APP NAME" for each app.
+    UNDO_BY_NAME = auto()
     # The rollback that the deployment's first or last command has advised.
     FIRST_ADVICE = auto()
     LAST_ADVICE = auto()
@@ -42,6 +46,13 @@ class Step(StrEnum):
     END = auto()
 
 
+ROLLBACKS = {
+    Step.UNDO,
+    Step.UNDO_SINCE,
+    Step.UNDO_BY_NAME,
+    Step.FIRST_ADVICE,
+    Step.LAST_ADVICE,
+}
 CHANGES = {
     "none": "",
     "add": "add_field",
@@ -58,6 +69,10 @@ FATES = {
     "kept": "pre out post undo",
     "advised": "pre out post last_advice back status",
     "advised_early": "pre out post first_advice back finish_undo",
+    "undone_by_time": "pre out post undo_since back finish_undo",
+    "undone_by_name": "pre out post undo_by_name back finish_undo",
+    "half_undone_by_name": "pre out post undo_by_name back",
+    "kept_by_name": "pre out post undo_by_name",
     "unfinished": "pre out",
     "back": "pre out back",
     "back_revert": "pre out back revert",
@@ -70,6 +85,7 @@ FATES = {
     "pods": "pre pre out post",
     "pods_undone": "pre pre out post undo back finish_undo",
     "late": "pre out late_pipeline post status",
+    "late_unfinished": "pre out late_pipeline",
     "late_undone": "pre out late_pipeline post undo back finish_undo",
     "failed": "flaky_before pre_fails",
     "failed_revert": "flaky_before pre_fails revert",
@@ -95,6 +111,8 @@ ORDERLY_FATES = {
     "retried_undone",
     "stalled_undone",
     "undone",
+    "undone_by_name",
+    "undone_by_time",
     "undone_revert",
 }
 # Only these can show more at the end of a longer history.
@@ -108,6 +126,7 @@ LAST_FATES = {
     "refused_undo",
     "stalled_undone",
     "undone",
+    "undone_by_time",
 }
 # These leave the same behind as "undone" or "aborted", so no history goes on from them.
 REDUNDANT_FATES = {
@@ -116,6 +135,7 @@ REDUNDANT_FATES = {
     "off_undo",
     "resumed_undone",
     "retried_undone",
+    "undone_by_time",
 }
 
 

@@ -4,12 +4,13 @@ import re
 import shlex
 from copy import deepcopy
 from dataclasses import dataclass, field
+from datetime import UTC, datetime
 from enum import StrEnum
 
 from django.db import DatabaseError
 
 from tests.enumeration.project import APPS, EnumeratedProject
-from tests.histories.alphabet import ORDERLY_FATES, History, Step
+from tests.histories.alphabet import ORDERLY_FATES, ROLLBACKS, History, Step
 from tests.histories.releases import OPERATIONS, Release
 from tests.simulator.commands import Report, Status
 from tests.support import rollbacks
@@ -24,6 +25,7 @@ class Outcome(StrEnum):
     RIGHT = "right"
     ASKED = "asked"
     REFUSED = "refused"
+    KNOWN = "known"
     LOSS = "LOSS"
     BROKEN = "BROKEN"
     NEEDLESS = "NEEDLESS"
@@ -53,6 +55,8 @@ class World:
     # The same two, when the deployment began.
     old_main: Release = field(default_factory=Release)
     old_live: Release = field(default_factory=Release)
+    # When a deployment last ended with main being live, in ISO 8601.
+    settled_at: str = ""
     last_number: int = 1
     # The app and the name of each column in which the first row has VALUE.
     written: set[tuple[str, str]] = field(default_factory=set)
@@ -60,12 +64,18 @@ class World:
     ledger: list[int] = field(default_factory=list)
     # The outputs of this deployment that say how to roll it back.
     advice: list[str] = field(default_factory=list)
-    # The arguments of the rollback's second command, if it has one.
-    second_command: list[str] = field(default_factory=list)
+    # The arguments of each command that finishes the rollback.
+    second_stage: list[list[str]] = field(default_factory=list)
     is_rolled_back: bool = False
     was_asked: bool = False
     # Whether git has reverted a whole release, which only its own code can finish.
     has_withdrawn: bool = False
+    # Whether a late pipeline ran last in this deployment, and in an earlier one.
+    is_split: bool = False
+    was_split: bool = False
+    # The same for "migrate APP NAME", if its rollback wasn't completed.
+    is_half_reverted: bool = False
+    was_half_reverted: bool = False
 
 
 class Player:
@@ -86,7 +96,8 @@ class Player:
                 self._serve(steps[position])
                 self._back_up(steps[: position + 1])
         except Stop as stop:
-            outcome, reason = stop.outcome, str(stop)
+            outcome = Outcome.KNOWN if self._is_known(stop) else stop.outcome
+            reason = str(stop)
         else:
             outcome = Outcome.ASKED if self.world.was_asked else Outcome.RIGHT
             reason = ""
@@ -94,6 +105,12 @@ class Player:
         if is_orderly and outcome is Outcome.ASKED:
             return Outcome.NEEDLESS, "An orderly history is asked."
         return outcome, reason
+
+    def _is_known(self, stop: Stop) -> bool:
+        """Return whether README.rst lists a fault. No lost column is excused."""
+        world = self.world
+        is_later_rollback = world.was_half_reverted and world.is_rolled_back
+        return is_later_rollback and " destroys " not in str(stop)
 
     def _restore(self, steps: tuple[Step, ...]) -> int:
         """Skip as many steps as a backup allows, and return their number."""
@@ -113,6 +130,7 @@ class Player:
         self._succeed(Step.POST)
         self.database.execute("CREATE TABLE ledger (n integer)")
         self._serve(Step.POST)
+        self._end_deployment()
         self._back_up(())
         return 0
 
@@ -127,10 +145,10 @@ class Player:
             self._deploy(step, "--pre-deploy")
         elif step in {Step.POST, Step.POST_FAILS}:
             self._deploy(step)
-        elif step in {Step.UNDO, Step.FIRST_ADVICE, Step.LAST_ADVICE}:
+        elif step in ROLLBACKS:
             self._begin_rollback(step)
         elif step is Step.FINISH_UNDO:
-            self._finish_rollback(step, self.world.second_command)
+            self._finish_rollback(step, self.world.second_stage)
         elif step is Step.LATE_PIPELINE:
             self._run_late_pipeline(step)
         elif step is Step.STATUS:
@@ -153,11 +171,20 @@ class Player:
         elif step is Step.BACK:
             world.live = world.old_live
         else:
-            world.old_main, world.old_live = world.main, world.live
-            world.advice, world.second_command = [], []
-            world.is_rolled_back = False
+            self._end_deployment()
+
+    def _end_deployment(self) -> None:
+        world = self.world
+        world.old_main, world.old_live = world.main, world.live
+        world.advice, world.second_stage = [], []
+        world.is_rolled_back = False
+        world.was_split |= world.is_split
+        world.was_half_reverted |= world.is_half_reverted
+        if world.main == world.live:
+            world.settled_at = datetime.now(UTC).isoformat()
 
     def _deploy(self, step: Step, *arguments: str) -> None:
+        self.world.is_split = False
         report = self._migrate(step, *arguments)
         if step is Step.PRE and report.status is Status.DECLINED:
             self._serve(step)
@@ -176,29 +203,58 @@ class Player:
         self._succeed(step, "--pre-deploy")
         self._succeed(step)
         self.world.main = newest
+        self.world.is_split = True
 
     def _begin_rollback(self, step: Step) -> None:
         world = self.world
         world.ledger = self._read_ledger()
         world.is_rolled_back = True
-        if step is Step.FIRST_ADVICE and world.advice:
-            self._follow(step, world.advice[0])
-        elif step is Step.LAST_ADVICE and world.advice:
-            self._follow(step, world.advice[-1])
+        advice = [text for text in world.advice if not self._omits_old_release(text)]
+        if step is Step.FIRST_ADVICE and advice:
+            self._follow(step, advice[0])
+        elif step is Step.LAST_ADVICE and advice:
+            self._follow(step, advice[-1])
+        elif step is Step.UNDO_SINCE:
+            self._undo(step, world.settled_at)
+        elif step is Step.UNDO_BY_NAME:
+            self._revert_each_app(step)
         else:
-            self._undo_without_argument(step)
+            self._undo(step)
 
-    def _undo_without_argument(self, step: Step) -> None:
+    def _undo(self, step: Step, *arguments: str) -> None:
         before = self.database.read_snapshot()
-        report = self._migrate(step, "--pre-deploy", "--undo")
+        report = self._migrate(step, "--pre-deploy", "--undo", *arguments)
         if report.status is Status.SUCCEEDED:
-            self.world.second_command = ["--undo"]
+            self.world.second_stage = [["--undo", *arguments]]
             return
         if self.database.read_snapshot() != before:
             raise Stop(Outcome.BROKEN, "A refused undo has changed the database.")
-        if not rollbacks.has_conditions(report.error):
+        needs_targets = step is Step.UNDO_SINCE or self._omits_old_release(report.error)
+        if needs_targets and "migrate --pre-deploy APP NAME" in report.error:
+            self.world.was_asked = True
+            self._revert_each_app(step)
+        elif rollbacks.has_conditions(report.error):
+            self._follow(step, report.error)
+        else:
             raise Stop(Outcome.STUCK, f"{step}: {report.error}")
-        self._follow(step, report.error)
+
+    def _omits_old_release(self, advice: str) -> bool:
+        """Return whether no condition holds, which only a split rollout can excuse."""
+        return (
+            self.world.was_split
+            and rollbacks.has_conditions(advice)
+            and not rollbacks.any_condition_holds(advice, self.world.old_live.has)
+        )
+
+    def _revert_each_app(self, step: Step) -> None:
+        world = self.world
+        for app in APPS:
+            name = world.old_live.get_last_migration(app)
+            if name == world.main.get_last_migration(app):
+                continue
+            self._succeed(step, "--pre-deploy", app, name)
+            world.second_stage.append([app, name])
+            world.is_half_reverted = True
 
     def _follow(self, step: Step, advice: str) -> None:
         """Run the first command that the advice has for the release to return to."""
@@ -212,13 +268,19 @@ class Player:
             output = self._succeed(step, *commands[0])
             # Of all that has named the second command, people read the last line.
             named = [*commands[1:], *rollbacks.find_commands(output)]
-            world.second_command = named[-1] if named else []
+            world.second_stage = named[-1:]
 
-    def _finish_rollback(self, step: Step, arguments: list[str]) -> None:
-        if arguments:
+    def _finish_rollback(self, step: Step, commands: list[list[str]]) -> None:
+        world = self.world
+        own_rows = world.live.get_ledger()
+        expected = [row for row in world.ledger if row in own_rows]
+        # A target that is still postponed is applied, and what follows it stays.
+        if expected == own_rows:
+            world.is_half_reverted = False
+        for arguments in commands:
             self._succeed(step, *arguments)
-        own_rows = self.world.live.get_ledger()
-        expected = [row for row in self.world.ledger if row in own_rows]
+            if arguments[-1].endswith(Step.INSERT_ROW):
+                expected = own_rows
         ledger = self._read_ledger()
         if not set(ledger).issuperset(expected):
             raise Stop(Outcome.LOSS, f"{step} reverts a data migration that stays.")
@@ -231,7 +293,8 @@ class Player:
         _, _, command = advice.partition(": migrate")
         if world.is_rolled_back:
             is_due = advice.startswith("When only the old release is running")
-            self._finish_rollback(Step.STATUS, shlex.split(command) if is_due else [])
+            commands = command.split(", and then: migrate") if is_due else []
+            self._finish_rollback(Step.STATUS, list(map(shlex.split, commands)))
         elif command and not world.has_withdrawn:
             raise Stop(Outcome.STUCK, f"After both commands, --status says: {advice}")
         elif command and all(map(world.main.has, re.findall(r"has ([\w.]+)", advice))):

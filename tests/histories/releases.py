@@ -79,6 +79,11 @@ class Release:
         """Return whether it has a later migration, such as "shop.0002_add_field"."""
         return migration in {f"{each.app}.{each.name}" for each in self.pull_requests}
 
+    def get_last_migration(self, app: str) -> str:
+        """Return the name of an app's last migration."""
+        names = [request.name for request in self.pull_requests if request.app == app]
+        return names[-1] if names else "0001_initial"
+
     def get_columns(self, app: str) -> list[str]:
         """Return the columns that its model has, apart from the key."""
         columns = list(FIRST_COLUMNS[app])

@@ -32,9 +32,22 @@ OUTCOMES = {
     "two:late_undone": "asked",
     "mixed:late_undone": "asked",
     "add:back two:late_undone": "asked",
+    "two:late_unfinished add:undone_by_time": "asked",
+    "mixed:late_unfinished two:advised": "asked",
+    "mixed:late_unfinished two:aborted": "asked",
+    "two:late add:undone_by_time": "right",
+    "add:unfinished add:undone_by_time": "right",
+    "mixed:undone_by_name add:undone": "right",
+    "mixed:half_undone_by_name two:undone_by_name": "right",
+    "mixed:kept_by_name two:undone_by_name": "right",
     "mixed:retried_undone": "right",
     "mixed:resumed_undone": "right",
 }
+KNOWN_FAULTS = [
+    "add:half_undone_by_name add:undone",
+    "mixed:kept_by_name add:undone",
+    "mixed:late_unfinished two:aborted none:undone",
+]
 # A sample is one of so many shards, and takes about ten seconds.
 SHARDS = {"sqlite": 100, "postgresql": 500, "mysql": 1000}
 
@@ -52,6 +65,11 @@ def play(*arguments: str) -> list[str]:
 def test_fixed_faults_stay_fixed() -> None:
     *lines, _ = play(*OUTCOMES)
     assert lines == [f"{history}: {outcome}." for history, outcome in OUTCOMES.items()]
+
+
+def test_known_faults_are_still_faults() -> None:
+    *_, totals = play(*KNOWN_FAULTS)
+    assert totals.endswith(f": {len(KNOWN_FAULTS)} known")
 
 
 # A test with this mark is written for the server, and so no sample thins it out.

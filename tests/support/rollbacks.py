@@ -18,6 +18,11 @@ def has_conditions(text: str) -> bool:
     return _CONDITION.search(text) is not None
 
 
+def any_condition_holds(text: str, has: Callable[[str], bool]) -> bool:
+    """Return whether a release meets a condition. See :func:`choose` for ``has``."""
+    return any(_holds(condition, has) for condition in _CONDITION.findall(text))
+
+
 def choose(text: str, has: Callable[[str], bool]) -> list[list[str]]:
     """Return the commands that lead back to a release. It may need none.
 

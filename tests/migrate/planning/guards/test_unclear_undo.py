@@ -393,6 +393,19 @@ def test_time_before_a_withdrawn_release_returns_is_obeyed(shop: Books) -> None:
     assert query("SELECT likes FROM press_post") == []
 
 
+def test_time_reverts_a_removal_that_was_deployed_again(shop: Books) -> None:
+    add_field(shop, "size")
+    roll_out()
+    expected = schema()
+    shop.add(m.RemoveField("Book", "size"))
+    roll_out()
+    migrate(PRE, "shop", "0002")
+    time = timezone.now().isoformat()
+    roll_out()
+    undo_since(time)
+    assert schema() == expected
+
+
 def test_time_between_overlapping_rollouts_is_obeyed(shop: Books) -> None:
     add_field(shop, "size")
     migrate(PRE)
