@@ -45,6 +45,13 @@ class Stop(Exception):
         self.outcome = outcome
 
 
+class LostColumn(Stop):
+    """The running release has lost the values of a column."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(Outcome.LOSS, reason)
+
+
 @dataclass
 class World:
     """All that the team knows."""
@@ -70,11 +77,13 @@ class World:
     was_asked: bool = False
     # Whether git has reverted a whole release, which only its own code can finish.
     has_withdrawn: bool = False
-    # Whether a late pipeline ran last in this deployment, and in an earlier one.
+    # Whether no deployment command has followed a late pipeline yet.
     is_split: bool = False
+    # Whether a deployment has ended that way.
     was_split: bool = False
-    # The same for "migrate APP NAME", if its rollback wasn't completed.
+    # Whether a rollback with "migrate APP NAME" has begun, and isn't complete.
     is_half_reverted: bool = False
+    # Whether a deployment has ended that way.
     was_half_reverted: bool = False
 
 
@@ -110,7 +119,7 @@ class Player:
         """Return whether README.rst lists a fault. No lost column is excused."""
         world = self.world
         is_later_rollback = world.was_half_reverted and world.is_rolled_back
-        return is_later_rollback and " destroys " not in str(stop)
+        return is_later_rollback and not isinstance(stop, LostColumn)
 
     def _restore(self, steps: tuple[Step, ...]) -> int:
         """Skip as many steps as a backup allows, and return their number."""
@@ -274,7 +283,8 @@ class Player:
         world = self.world
         own_rows = world.live.get_ledger()
         expected = [row for row in world.ledger if row in own_rows]
-        # A target that is still postponed is applied, and what follows it stays.
+        # If NAME is a postponed data migration, "migrate APP NAME" applies it, and
+        # reverts nothing. Such a rollback stays incomplete.
         if expected == own_rows:
             world.is_half_reverted = False
         for arguments in commands:
@@ -346,7 +356,7 @@ class Player:
             if label != app or row.get(column) == VALUE:
                 continue
             if column in used:
-                raise Stop(Outcome.LOSS, f"{step} destroys {app}_item.{column}.")
+                raise LostColumn(f"{step} destroys {app}_item.{column}.")
             self.world.written.remove((app, column))
 
     def _read_ledger(self) -> list[int]:
