@@ -33,14 +33,16 @@ from syzygy.utils.output import format_migration
 
 
 class NotPostponed(CommandError):
-    """The migration of a backfill was applied, or its rollout is being undone."""
+    """The migration of a backfill was applied, or its rollout is being rolled back."""
 
 
 def require_postponed(journal: Journal, key: MigrationKey) -> None:
     """Raise :class:`NotPostponed` unless a migration still waits for ``migrate``."""
     applied = MigrationRecorder(journal.connection).applied_migrations()
     if key in applied or key not in journal.get_postponed_by_deployed():
-        raise NotPostponed(f"Stopped: {format_migration(key)} was applied or undone.")
+        raise NotPostponed(
+            f"Stopped: {format_migration(key)} was applied or rolled back."
+        )
 
 
 @dataclass(frozen=True)

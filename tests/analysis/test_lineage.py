@@ -14,6 +14,7 @@ from django.db.models import IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate, roll_out
 from tests.support.diagnostics import find_codes
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, refusal, write
 
 OPTIONS = {"db_table": "shop_book"}
@@ -253,7 +254,7 @@ def test_temporary_default_is_dropped_by_an_undo(
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     assert column("size") == [7, 7, 7]
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
     roll_out()
     books.execute_in_both("DELETE FROM shop_book WHERE title = 'c'")
@@ -300,7 +301,7 @@ def test_rename_between_a_new_field_and_its_conversion_is_refused(
     write_around(books, advised, [], [add("null=True"), CONVERT])
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, size) VALUES ('c', 3)")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, n) VALUES ('d', 4)")
     assert column("n") == [1, 2, 3, 4]
 

@@ -26,6 +26,7 @@ from tests.support.books import (
 )
 from tests.support.casts import change_type
 from tests.support.fields import char, money
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 # A field whose cast to text isn't the text that Django reads.
@@ -222,7 +223,7 @@ def test_generated_cast_is_undone_after_an_interrupted_backfill(
         pytest.raises(KeyboardInterrupt),
     ):
         migrate(*arguments)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("a") == [7, 8]
     assert schema() == before
     assert not find_sync_triggers()
@@ -251,7 +252,7 @@ def test_generated_cast_is_undone_although_its_field_has_a_default(
     change_type(new)
     roll_out()
     if first_step:
-        migrate(*first_step, "--undo")
-    migrate("--undo")
+        migrate(*first_step, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("a") == values
     assert schema() == before

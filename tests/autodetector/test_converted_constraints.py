@@ -14,6 +14,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from tests.support.books import Books, column, execute, migrate
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 FIELDS = ["title", "day"]
@@ -63,7 +64,7 @@ def test_conversion_is_undone(books: Books, options: dict[str, Any]) -> None:
     books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
     change_day_to_moment()
     migrate()
-    migrate("--pre-deploy", "--undo")
-    migrate("--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("day") == column("day", "other")
     assert schema() == schema("other")

@@ -16,6 +16,16 @@ class Step(StrEnum):
     INSERT_ROW = auto()  # After the rollout.
     FLAKY_BEFORE = auto()  # It fails, or is refused, if a later step says so.
     FLAKY_AFTER = auto()
+    # A hotfix adds a nullable field. The next release doesn't have it, but a later one
+    # does.
+    ADD_HOTFIX = auto()
+    FORGET_HOTFIX = auto()
+    MERGE_HOTFIX = auto()
+    # The second app is removed from INSTALLED_APPS, or put back. Its table stays.
+    SWITCH_OFF = auto()
+    SWITCH_ON = auto()
+    # Instead of getting its own label, the commit reuses that of the live release.
+    REUSE_LABEL = auto()
     # git reverts the pull requests of the deployment, or only the last one.
     REVERT = auto()
     REVERT_LAST = auto()
@@ -30,113 +40,103 @@ class Step(StrEnum):
     POST_FAILS = auto()
     # Both commands of the previous commit, whose pipeline has been overtaken.
     LATE_PIPELINE = auto()
-    # The two commands of a rollback. They have no argument, unless the first one asks.
-    UNDO = auto()
-    FINISH_UNDO = auto()
-    # The first of them, with a time at which the release to return to was live.
-    UNDO_SINCE = auto()
-    # Instead of the first one, "migrate --pre-deploy APP NAME" for each app.
-    UNDO_BY_NAME = auto()
-    # The rollback that the deployment's first or last command has advised.
-    FIRST_ADVICE = auto()
-    LAST_ADVICE = auto()
+    # The first command of a rollback, which names the old release's fingerprint or
+    # label. The third kind runs "migrate --pre-deploy APP NAME" for each app instead.
+    ROLL_BACK = auto()
+    ROLL_BACK_BY_LABEL = auto()
+    ROLL_BACK_BY_APP = auto()
+    # The second command: as a script has it, or as the first command printed it.
+    FINISH_ROLLBACK = auto()
+    FOLLOW_ADVICE = auto()
+    # The second command again, after the release has gone forward again.
+    STALE_COMMAND = auto()
     # The command that "migrate --status" names.
     STATUS = auto()
     # The next deployment may begin.
     END = auto()
 
 
-ROLLBACKS = {
-    Step.UNDO,
-    Step.UNDO_SINCE,
-    Step.UNDO_BY_NAME,
-    Step.FIRST_ADVICE,
-    Step.LAST_ADVICE,
-}
+ROLLBACKS = {Step.ROLL_BACK, Step.ROLL_BACK_BY_LABEL, Step.ROLL_BACK_BY_APP}
 CHANGES = {
     "none": "",
     "add": "add_field",
     "remove": "remove_field",
     "two": "add_field_elsewhere add_field",
     "mixed": "add_field remove_field insert_row",
+    # These two begin with deployments of their own.
+    "app": "switch_off pre out post end switch_on add_field",
+    "hotfix": (
+        "add_hotfix pre out post end "
+        "forget_hotfix add_field pre out post end "
+        "merge_hotfix add_field"
+    ),
 }
+_ROLLBACK = "roll_back back finish_rollback"
+_LABELED_ROLLBACK = "roll_back_by_label back finish_rollback"
 FATES = {
     "complete": "pre out post status",
     "restarted": "pre out post pre",
-    "undone": "pre out post undo back finish_undo",
-    "undone_revert": "pre out post undo back finish_undo revert",
-    "half_undone": "pre out post undo back",
-    "kept": "pre out post undo",
-    "advised": "pre out post last_advice back status",
-    "advised_early": "pre out post first_advice back finish_undo",
-    "undone_by_time": "pre out post undo_since back finish_undo",
-    "undone_by_name": "pre out post undo_by_name back finish_undo",
-    "half_undone_by_name": "pre out post undo_by_name back",
-    "kept_by_name": "pre out post undo_by_name",
+    "same_label": "reuse_label pre out post",
+    "same_label_rolled_back": f"reuse_label pre out post {_LABELED_ROLLBACK}",
+    "rolled_back": f"pre out post {_ROLLBACK}",
+    "rolled_back_revert": f"pre out post {_ROLLBACK} revert",
+    "rolled_back_by_label": "pre out post roll_back_by_label back follow_advice",
+    "half_rolled_back": "pre out post roll_back back",
+    "kept": "pre out post roll_back",
+    "advised": "pre out post roll_back back status",
+    "stale": "pre out post roll_back pre post stale_command",
+    "stale_retry": f"pre out post {_LABELED_ROLLBACK} pre out stale_command post",
+    "rolled_back_by_app": "pre out post roll_back_by_app back finish_rollback",
+    "half_rolled_back_by_app": "pre out post roll_back_by_app back",
+    "kept_by_app": "pre out post roll_back_by_app",
     "unfinished": "pre out",
     "back": "pre out back",
     "back_revert": "pre out back revert",
-    "aborted": "pre out undo back finish_undo",
-    "aborted_revert": "pre out undo back status revert",
+    "aborted": f"pre out {_ROLLBACK}",
+    "aborted_revert": "pre out roll_back back status revert",
     "off": "pre",
     "off_revert": "pre revert",
     "off_revert1": "pre revert_last",
-    "off_undo": "pre undo finish_undo",
+    "off_rolled_back": "pre roll_back finish_rollback",
     "pods": "pre pre out post",
-    "pods_undone": "pre pre out post undo back finish_undo",
+    "pods_rolled_back": f"pre pre out post {_ROLLBACK}",
     "late": "pre out late_pipeline post status",
     "late_unfinished": "pre out late_pipeline",
-    "late_undone": "pre out late_pipeline post undo back finish_undo",
+    "late_rolled_back": f"pre out late_pipeline post {_ROLLBACK}",
     "failed": "flaky_before pre_fails",
     "failed_revert": "flaky_before pre_fails revert",
-    "failed_undo": "flaky_before pre_fails undo finish_undo",
+    "failed_rolled_back": "flaky_before pre_fails roll_back finish_rollback",
     "retried": "flaky_before pre_fails pre out post",
-    "retried_undone": "flaky_before pre_fails pre out post undo back finish_undo",
-    "refused_undo": "flaky_before pre_refuses undo finish_undo revert",
+    "retried_rolled_back": f"flaky_before pre_fails pre out post {_ROLLBACK}",
+    "refused_rolled_back": "flaky_before pre_refuses roll_back finish_rollback revert",
     "stalled": "flaky_after pre out post_fails",
-    "stalled_undone": "flaky_after pre out post_fails undo back finish_undo",
-    "resumed_undone": "flaky_after pre out post_fails post undo back finish_undo",
+    "stalled_rolled_back": f"flaky_after pre out post_fails {_ROLLBACK}",
+    "resumed_rolled_back": f"flaky_after pre out post_fails post {_ROLLBACK}",
 }
-# A history of these has one reading, so no command may ask.
-ORDERLY_FATES = {
-    "aborted",
-    "aborted_revert",
-    "advised",
-    "advised_early",
-    "complete",
-    "failed_undo",
-    "off_undo",
-    "resumed_undone",
-    "retried",
-    "retried_undone",
-    "stalled_undone",
-    "undone",
-    "undone_by_name",
-    "undone_by_time",
-    "undone_revert",
-}
-# Only these can show more at the end of a longer history.
+# Only these can reveal anything new at the end of a longer history.
 LAST_FATES = {
     "aborted",
     "advised",
-    "advised_early",
     "complete",
-    "failed_undo",
-    "late_undone",
-    "refused_undo",
-    "stalled_undone",
-    "undone",
-    "undone_by_time",
+    "failed_rolled_back",
+    "late_rolled_back",
+    "refused_rolled_back",
+    "rolled_back",
+    "rolled_back_by_label",
+    "stale",
+    "stalled_rolled_back",
 }
-# These leave the same behind as "undone" or "aborted", so no history goes on from them.
+# These end in the same state as another fate, so no history continues after them.
 REDUNDANT_FATES = {
     "advised",
-    "advised_early",
-    "off_undo",
-    "resumed_undone",
-    "retried_undone",
-    "undone_by_time",
+    "off_rolled_back",
+    "resumed_rolled_back",
+    "retried_rolled_back",
+    "rolled_back_by_label",
+    "same_label_rolled_back",
 }
+# The changes that include deployments are slow to play, so they only get these fates.
+FATES_OF_LONG_CHANGES = {"aborted", "complete", "rolled_back", "rolled_back_by_label"}
 
 
 class Deployment(NamedTuple):
@@ -156,7 +156,9 @@ class Deployment(NamedTuple):
 
     @property
     def is_possible(self) -> bool:
-        """Whether it has as many pull requests as its fate needs."""
+        """Whether the change and the fate go together."""
+        if Step.END in self.steps[:-1]:
+            return self.fate in FATES_OF_LONG_CHANGES
         if Step.REVERT_LAST in self.steps or Step.LATE_PIPELINE in self.steps:
             return len(CHANGES[self.change].split()) > 1
         return Step.REVERT not in self.steps or self.steps[0] is not Step.PRE
@@ -166,7 +168,7 @@ History = tuple[Deployment, ...]
 
 
 def parse_history(text: str) -> History:
-    """Read a text such as "add:back add:undone". Raises ``ValueError``."""
+    """Read a text such as "add:back add:rolled_back". Raises ``ValueError``."""
     history = []
     for word in text.split():
         change, _, fate = word.partition(":")

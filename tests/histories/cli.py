@@ -35,7 +35,7 @@ def make_parser() -> argparse.ArgumentParser:
         nargs="*",
         type=parse_history,
         metavar="HISTORY",
-        help='play only these, such as "add:back add:undone"',
+        help='play only these, such as "add:back add:rolled_back"',
     )
     parser.add_argument(
         "--length",

@@ -1,6 +1,6 @@
 """The files and the columns of a release, which follow from its pull requests."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tests.enumeration.project import APPS, Files
@@ -8,6 +8,7 @@ from tests.histories.alphabet import Step
 
 FIRST_COLUMNS = {"shop": ["a", "b", "c", "kept"], "shelf": ["kept"]}
 FIELD = "models.IntegerField(default=0)"
+NULLABLE_FIELD = "models.IntegerField(null=True)"
 
 MODEL = """
 class Item(models.Model):
@@ -26,6 +27,7 @@ class Migration(migrations.Migration):
 OPERATIONS = {
     Step.ADD_FIELD: f"migrations.AddField('item', '{{column}}', {FIELD})",
     Step.ADD_FIELD_ELSEWHERE: f"migrations.AddField('item', '{{column}}', {FIELD})",
+    Step.ADD_HOTFIX: f"migrations.AddField('item', '{{column}}', {NULLABLE_FIELD})",
     Step.REMOVE_FIELD: "migrations.RemoveField('item', '{column}')",
     Step.INSERT_ROW: (
         "migrations.RunSQL('INSERT INTO ledger VALUES ({number})', "
@@ -41,6 +43,8 @@ FAILING_OPERATIONS = {
     Step.POST_FAILS: "migrations.RunSQL('SELECT missing', '')",
 }
 POST_DEPLOY_DATA = {Step.INSERT_ROW, Step.FLAKY_AFTER}
+ADDITIONS = {Step.ADD_FIELD, Step.ADD_FIELD_ELSEWHERE, Step.ADD_HOTFIX}
+IN_SECOND_APP = {Step.ADD_FIELD_ELSEWHERE, Step.ADD_HOTFIX, *POST_DEPLOY_DATA}
 
 
 class PullRequest(NamedTuple):
@@ -53,8 +57,7 @@ class PullRequest(NamedTuple):
     @property
     def app(self) -> str:
         """The label of its app."""
-        is_elsewhere = self.kind in {Step.ADD_FIELD_ELSEWHERE, *POST_DEPLOY_DATA}
-        return "shelf" if is_elsewhere else "shop"
+        return "shelf" if self.kind in IN_SECOND_APP else "shop"
 
     @property
     def name(self) -> str:
@@ -67,13 +70,24 @@ class Release:
     """A commit. Each app has one model, ``Item``."""
 
     pull_requests: tuple[PullRequest, ...] = ()
+    # The installed apps.
+    apps: tuple[str, ...] = tuple(APPS)
+    label: str = "v0"
 
     def merge(self, kind: Step, number: int) -> "Release":
         """Return the commit that has one more pull request."""
         column = f"f{number}"
         if kind is Step.REMOVE_FIELD:
             column = self.get_columns("shop")[0]
-        return Release((*self.pull_requests, PullRequest(kind, number, column)))
+        return self.add(PullRequest(kind, number, column))
+
+    def add(self, request: PullRequest) -> "Release":
+        """Return the commit that also has this pull request."""
+        return replace(self, pull_requests=(*self.pull_requests, request))
+
+    def revert_last(self) -> "Release":
+        """Return the commit without the last pull request."""
+        return replace(self, pull_requests=self.pull_requests[:-1])
 
     def has(self, migration: str) -> bool:
         """Return whether it has a later migration, such as "shop.0002_add_field"."""
@@ -90,7 +104,7 @@ class Release:
         for request in self.pull_requests:
             if request.app != app:
                 continue
-            if request.kind in {Step.ADD_FIELD, Step.ADD_FIELD_ELSEWHERE}:
+            if request.kind in ADDITIONS:
                 columns.append(request.column)
             elif request.kind is Step.REMOVE_FIELD:
                 columns.remove(request.column)
@@ -104,16 +118,26 @@ class Release:
     def write_models(self) -> str:
         """Return the source of the models."""
         source = "from django.db import models\n"
-        for app in APPS:
-            fields = [f"{column} = {FIELD}" for column in self.get_columns(app)]
+        hotfixes = {
+            request.column
+            for request in self.pull_requests
+            if request.kind is Step.ADD_HOTFIX
+        }
+        for app in self.apps:
+            fields = [
+                f"{column} = {NULLABLE_FIELD if column in hotfixes else FIELD}"
+                for column in self.get_columns(app)
+            ]
             source += MODEL.format(fields="\n    ".join(fields), app=app)
         return source
 
     def write_migrations(self, step: Step) -> Files:
         """Return the source of each migration during a step."""
-        files = {f"{app}/0001_initial.py": _write_initial(app) for app in APPS}
+        files = {f"{app}/0001_initial.py": _write_initial(app) for app in self.apps}
         last_names = dict.fromkeys(APPS, "0001_initial")
         for request in self.pull_requests:
+            if request.app not in self.apps:
+                continue
             operation = OPERATIONS[request.kind].format(**request._asdict())
             if request == self.pull_requests[-1]:
                 operation = FAILING_OPERATIONS.get(step, operation)

@@ -13,40 +13,37 @@ from tests.support import ROOT
 
 pytestmark = pytest.mark.slow
 
-OUTCOMES = {
-    "add:back add:undone": "asked",
-    "add:back add:advised": "asked",
-    "add:back add:advised_early": "asked",
-    "add:back add:aborted": "right",
-    "add:unfinished none:undone": "asked",
-    "add:unfinished none:advised": "asked",
-    "add:unfinished none:refused_undo": "asked",
-    "add:failed_revert add:complete none:undone": "right",
-    "two:off_revert1 none:complete none:undone": "right",
-    "two:off_revert1 add:undone": "asked",
-    "add:back mixed:failed_revert none:undone": "asked",
-    "add:back add:aborted_revert none:undone": "asked",
-    "add:kept none:undone": "asked",
-    "add:kept add:aborted_revert": "right",
-    "remove:back none:stalled_undone": "asked",
-    "two:late_undone": "asked",
-    "mixed:late_undone": "asked",
-    "add:back two:late_undone": "asked",
-    "two:late_unfinished add:undone_by_time": "asked",
-    "mixed:late_unfinished two:advised": "asked",
-    "mixed:late_unfinished two:aborted": "asked",
-    "two:late add:undone_by_time": "right",
-    "add:unfinished add:undone_by_time": "right",
-    "mixed:undone_by_name add:undone": "right",
-    "mixed:half_undone_by_name two:undone_by_name": "right",
-    "mixed:kept_by_name two:undone_by_name": "right",
-    "mixed:retried_undone": "right",
-    "mixed:resumed_undone": "right",
-}
-KNOWN_FAULTS = [
-    "add:half_undone_by_name add:undone",
-    "mixed:kept_by_name add:undone",
-    "mixed:late_unfinished two:aborted none:undone",
+# Each of these has had a fault, or covers one of the rules for rollbacks.
+HISTORIES = [
+    "add:back add:rolled_back",
+    "add:back add:advised",
+    "add:back add:aborted",
+    "add:unfinished none:rolled_back",
+    "add:unfinished none:refused_rolled_back",
+    "add:failed_revert add:complete none:rolled_back",
+    "two:off_revert1 none:complete none:rolled_back",
+    "two:off_revert1 add:rolled_back",
+    "add:back mixed:failed_revert none:rolled_back",
+    "add:back add:aborted_revert none:rolled_back",
+    "add:kept none:rolled_back",
+    "add:kept add:aborted_revert",
+    "remove:back none:stalled_rolled_back",
+    "mixed:late_rolled_back",
+    "add:back two:late_rolled_back",
+    "two:late_unfinished add:rolled_back_by_label",
+    "mixed:late_unfinished two:advised",
+    "mixed:late_unfinished two:aborted none:rolled_back",
+    "add:half_rolled_back_by_app add:rolled_back",
+    "mixed:kept_by_app add:rolled_back",
+    "mixed:half_rolled_back_by_app two:rolled_back_by_app",
+    "mixed:retried_rolled_back",
+    "mixed:resumed_rolled_back",
+    "mixed:stale",
+    "mixed:stale_retry",
+    "mixed:same_label_rolled_back",
+    "remove:same_label add:rolled_back_by_label",
+    "app:rolled_back",
+    "hotfix:rolled_back_by_label",
 ]
 # A sample is one of so many shards, and takes about ten seconds.
 SHARDS = {"sqlite": 100, "postgresql": 500, "mysql": 1000}
@@ -63,13 +60,8 @@ def play(*arguments: str) -> list[str]:
 
 
 def test_fixed_faults_stay_fixed() -> None:
-    *lines, _ = play(*OUTCOMES)
-    assert lines == [f"{history}: {outcome}." for history, outcome in OUTCOMES.items()]
-
-
-def test_known_faults_are_still_faults() -> None:
-    *_, totals = play(*KNOWN_FAULTS)
-    assert totals.endswith(f": {len(KNOWN_FAULTS)} known")
+    *lines, _ = play(*HISTORIES)
+    assert lines == [f"{history}: right." for history in HISTORIES]
 
 
 # A test with this mark is written for the server, and so no sample thins it out.

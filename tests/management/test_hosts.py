@@ -68,6 +68,7 @@ from tests.support.plugin import leave_out
 from tests.support.processes import wait_until
 from tests.support.project import Project
 from tests.support.query_statistics import need_counts
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.servers import (
     HOST,
@@ -366,7 +367,7 @@ def test_journal_is_not_read_where_caches_intercept_queries(shop: Books) -> None
     migrate(PRE)
     assert read_status()["temporary"]
     migrate()
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
 
 
@@ -776,7 +777,7 @@ def test_undo_runs_with_closed_input(shop: Books) -> None:
     shop.add(ADD_STOCK)
     migrate()
     shop.monkeypatch.setattr("sys.stdin", None)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
 
 

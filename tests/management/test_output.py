@@ -30,7 +30,7 @@ from tests.support.books import (
 )
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
-from tests.support.rollbacks import choose
+from tests.support.rollbacks import choose, old_release
 from tests.support.schema import snapshot
 
 PRE = "--pre-deploy"
@@ -242,7 +242,7 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     books.add(m.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    text = migrate("--undo")
+    text = migrate("--rollback-to", old_release())
     execute("DELETE FROM shop_book")
     run_next_command(text)
     assert snapshot() == before

@@ -19,6 +19,7 @@ from tests.support.clusters import Clusters, Migrate
 from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.processes import MANAGE, wait_until
+from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 PASSES = "Not waiting any longer"
@@ -224,7 +225,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
     job = deploy(job)  # An urgent fix.
     # That fix has no rollout of its own, so a bare --undo would revert the job's.
     with refused_with("unclear-undo"):
-        migrate("--undo", "--plan")
+        migrate("--rollback-to", old_release(), "--plan")
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]

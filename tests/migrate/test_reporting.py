@@ -5,6 +5,7 @@ from django.core.management import CommandError
 from django.db.models import IntegerField
 
 from tests.support.books import Books, column, migrate, roll_out
+from tests.support.rollbacks import old_release
 from tests.support.sources import remove, write
 
 ADD = 'm.AddField("book", "stars", models.IntegerField(default=1))'
@@ -23,7 +24,7 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     remove(books, 3)
     remove(books, 2)
     if is_undone:
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     write(books, 2, ADD_AGAIN)
     again = books.project.path("shop", "0002_again")
     books.project.path("shop", "0002_step").rename(again)

@@ -20,6 +20,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.diagnostics import find_warnings, refused_with
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 ADD = m.AddField("book", "total", IntegerField(null=True))
@@ -100,7 +101,7 @@ def test_release_without_the_files_does_not_finish_the_first_stage(
     for name in ("0002_step", "0003_step"):
         books.project.path("shop", name).unlink()
     with suppress(CommandError):
-        migrate("--pre-deploy", "--undo")
+        migrate("--pre-deploy", "--rollback-to", old_release())
     assert read_status()["next"].endswith("migrate --pre-deploy --undo 1")
 
 
@@ -113,15 +114,17 @@ def test_irreversible_release_is_announced_before_the_old_release_starts(
     books.add(m.RunSQL("UPDATE shop_book SET title = 'b'"))
     migrate("--pre-deploy")
     assert "First give shop.0003_step a reverse" in migrate()
-    [warning] = find_warnings(migrate("--pre-deploy", "--undo"))
+    [warning] = find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
     assert "shop.0003_step" in warning
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     with refused_with("irreversible-release"):
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     if way_out == "reverse":
         books.correct(m.RunSQL("UPDATE shop_book SET title = 'b'", m.RunSQL.noop))
-        assert not find_warnings(migrate("--pre-deploy", "--undo"))
-        migrate("--undo")
+        assert not find_warnings(
+            migrate("--pre-deploy", "--rollback-to", old_release())
+        )
+        migrate("--rollback-to", old_release())
     else:
-        migrate("--undo", "--fake")
+        migrate("--rollback-to", old_release(), "--fake")
     assert (applied(), column("title")) == (["0001"], ["b", "old"])

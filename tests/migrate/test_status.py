@@ -87,7 +87,7 @@ def fail_first_undo(books: Books, target: list[str]) -> None:
     fail("backwards", PRE, *target)
 
 
-def begin_undo(books: Books, target: list[str]) -> None:
+def begin_rollback(books: Books, target: list[str]) -> None:
     roll_out()
     migrate(PRE, *target)
 
@@ -98,12 +98,12 @@ def begin_abort(books: Books, target: list[str]) -> None:
 
 
 def fail_second_undo(books: Books, target: list[str]) -> None:
-    begin_undo(books, target)
+    begin_rollback(books, target)
     fail("backwards", *target)
 
 
 def undo(books: Books, target: list[str]) -> None:
-    begin_undo(books, target)
+    begin_rollback(books, target)
     migrate(*target)
 
 
@@ -136,7 +136,7 @@ class State(NamedTuple):
 DEPLOYMENTS = [fail_pre_deploy, pre_deploy, fail_post_deploy, fail_only_stage, complete]
 ROLLBACKS = [
     fail_first_undo,
-    begin_undo,
+    begin_rollback,
     begin_abort,
     fail_second_undo,
     undo,

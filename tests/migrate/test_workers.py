@@ -25,6 +25,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.processes import Process, wait_until
+from tests.support.rollbacks import old_release
 
 APPS = "syzygy django_tasks_db tests.shop tests.press"
 ROWS = 250  # Three ranges.
@@ -207,7 +208,7 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
 @pytest.mark.slow
 @only_sqlite
 def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     queue.work()
     assert set(query("SELECT status FROM django_tasks_database_dbtaskresult")) == {
         ("SUCCESSFUL",)

@@ -35,6 +35,7 @@ from tests.support.books import (
 from tests.support.changes import develop
 from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned
+from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 ID = "id", BigAutoField(primary_key=True)
@@ -634,7 +635,7 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
     books.assert_same_as_django()
     migrate("--undo", PRE)
     assert applied() == ["0001", "0002", "0004"]
-    migrate("--undo", "--wait", "0")
+    migrate("--rollback-to", old_release(), "--wait", "0")
     assert applied() == ["0001", "0002"]
 
 

@@ -9,10 +9,10 @@ from django.core.management import call_command
 from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ProjectState
-from django.utils import timezone
 
 from tests.support.changes import develop
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 
 
@@ -40,7 +40,7 @@ class BothReleases:
         self.old = self.state.apps.get_model("shop", "Product")._base_manager
         for row in rows:
             self.old.create(**row)
-        self.before, self.time = snapshot(), timezone.now()
+        self.before = snapshot()
 
     def develop(self, *operations: Any) -> None:
         self.state = develop(self.project, self.state, list(operations))
@@ -56,11 +56,11 @@ class BothReleases:
         executor.migrate(executor.loader.graph.leaf_nodes())
         assert snapshot() == snapshot("other")
 
-    def begin_undo(self) -> None:
-        migrate_quietly("--pre-deploy", "--undo", self.time.isoformat())
+    def begin_rollback(self) -> None:
+        migrate_quietly("--pre-deploy", "--rollback-to", old_release(1))
 
-    def end_undo(self) -> None:
-        migrate_quietly("--undo", self.time.isoformat())
+    def end_rollback(self) -> None:
+        migrate_quietly("--rollback-to", old_release(1))
         assert snapshot() == self.before
 
 

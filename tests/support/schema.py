@@ -9,9 +9,9 @@ from typing import Any
 from django.db import connection, connections
 from django.db.migrations.recorder import MigrationRecorder
 
-from syzygy.database.journal.tables import ENTRIES_TABLE, ROLLOUTS_TABLE
+from syzygy.database.journal.tables import ENTRIES_TABLE, RELEASES_TABLE, ROLLOUTS_TABLE
 
-JOURNAL = ENTRIES_TABLE, ROLLOUTS_TABLE
+JOURNAL = ENTRIES_TABLE, RELEASES_TABLE, ROLLOUTS_TABLE
 
 # The tables, and the definitions of their columns, constraints and indexes.
 SCHEMA = {

@@ -102,7 +102,7 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     yield from found.possible_copies
     if found.referenced_tables:
         reason = (
-            "That lasts until the undo is finished." if schedule.is_backward else ""
+            "That lasts until the rollback is finished." if schedule.is_backward else ""
         )
         yield replace(
             diagnose_failing_deletions(found.referenced_tables), reason=reason

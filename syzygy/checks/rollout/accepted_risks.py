@@ -42,7 +42,7 @@ from syzygy.stages.data_migrations.reverse_copies import find_reversed_code
 from syzygy.stages.drops import Drop
 from syzygy.stages.ordering.replaced_constraints import CONSTRAINT_GAP
 from syzygy.stages.recipes import ROWS_ARE_MISSED
-from syzygy.stages.rules.verdicts import FALLBACK, UNDO_CODE, describe_failure
+from syzygy.stages.rules.verdicts import FALLBACK, REVERSE_CODE, describe_failure
 from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import cut_off, format_database_options, format_names
 
@@ -140,7 +140,9 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagn
         elif is_running:
             failure = f"The new release fails on {names} until that release stops."
         else:
-            failure = f"The old release fails on {names} until the undo is finished."
+            failure = (
+                f"The old release fails on {names} until the rollback is finished."
+            )
         yield Diagnostic(
             Level.WARNING,
             "A rename breaks one of the releases.",
@@ -191,7 +193,7 @@ def _find_risks_of_reversal(
     verdict = schedule.verdicts[judged.key]
     if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
         reason = "A migration that it depends on has to be reverted now."
-        if verdict.code == UNDO_CODE:
+        if verdict.code == REVERSE_CODE:
             reason = verdict.reason
         yield Diagnostic(
             Level.WARNING,
@@ -317,5 +319,5 @@ def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
         return f"The new release may fail until {end}."
     if subject.info.is_python and not is_backward:
         return ROWS_ARE_MISSED
-    end = "the undo is finished" if is_backward else "that release stops"
+    end = "the rollback is finished" if is_backward else "that release stops"
     return f"The old release may fail until {end}."

@@ -42,7 +42,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             "By default, use the migrations that are applied to the database.",
         )
         parser.add_argument(
-            "--revert",
+            "--rollback",
             action="store_true",
             help="Also rehearse rolling the deployment back.",
         )
@@ -70,7 +70,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             erasing_progress(),
         ):
             deployed = find_deployed(alias, options["since"])
-            rehearsal = rehearse(alias, deployed, revert=options["revert"])
+            rehearsal = rehearse(alias, deployed, rollback=options["rollback"])
             if options["since"] is None:
                 # The real database may have columns or policies that no migration
                 # creates.

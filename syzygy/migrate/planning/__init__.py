@@ -6,7 +6,7 @@ steps, and runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the sta
 differently.
 
 Which migrations run
-    ``request.py``, ``selection.py`` and ``undo.py``.
+    ``request.py``, ``selection.py`` and ``rollback.py``.
 What is refused, or pointed out
     ``guards/``.
 The steps of the migrations

@@ -39,7 +39,7 @@ def make_stop_error(
     if is_backward:
         reason = (
             f"{stop} is a required stop, so it can't be reverted with {awaited}. "
-            "Nothing was undone."
+            "Nothing was changed."
         )
         fix = (
             "Roll back one release at a time, each with both commands.",

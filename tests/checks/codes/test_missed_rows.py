@@ -33,6 +33,7 @@ from tests.support.diagnostics import (
 )
 from tests.support.fields import char
 from tests.support.logins import as_role, get_user
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, write
 
 PRE = "--pre-deploy"
@@ -324,7 +325,7 @@ def test_no_warning_if_a_postponed_migration_replaces_the_nulls(
 
 def test_nulls_count_from_the_last_run_of_the_data_migration(shop: Books) -> None:
     pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
-    assert CODE not in migrate("--undo")
+    assert CODE not in migrate("--rollback-to", old_release())
     migrate(PRE)
     insert("later")
     output = migrate()

@@ -20,6 +20,7 @@ from tests.autodetector.test_advice import make
 from tests.support.books import Books, column, execute, migrate, query, roll_out
 from tests.support.changes import changed
 from tests.support.diagnostics import find_warnings
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, write
 
 CODE = "probable-rename"
@@ -103,8 +104,10 @@ def test_advice_of_a_deployment_keeps_the_values(books: Books) -> None:
     assert 'first roll the release back with "--undo"' in warning
     assert "That drops all new fields and tables of the rollout" in warning
     execute("INSERT INTO shop_book (n, old) VALUES (2, 'b')")
-    assert not find_warnings(migrate("--pre-deploy", "--undo"), CODE)
-    migrate("--undo")
+    assert not find_warnings(
+        migrate("--pre-deploy", "--rollback-to", old_release()), CODE
+    )
+    migrate("--rollback-to", old_release())
 
     option: dict[str, Any] = replace_files(books, output)
     make(books.project, rename(models, TextField("Text", blank=True, **option)))

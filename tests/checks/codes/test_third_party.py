@@ -17,6 +17,7 @@ from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import find_diagnostics, find_queries, find_warnings
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check, check_migrations, refusal, write
 
@@ -349,7 +350,7 @@ def test_write_between_a_copy_and_its_drop_is_lost_as_warned(shop: Books) -> Non
         assert "shop.0003_step mentions and may copy shop.book.pages" in warning
         assert BETWEEN in warning
     assert column("pages") == [1, None]
-    assert BETWEEN not in migrate("--pre-deploy", "--undo")
+    assert BETWEEN not in migrate("--pre-deploy", "--rollback-to", old_release())
 
 
 def test_downtime_loses_no_write_between_a_copy_and_its_drop(shop: Books) -> None:
@@ -570,7 +571,7 @@ def test_file_is_not_split_if_both_parts_run_before_the_rollout(shop: Books) -> 
     assert applied() == ["0001", "0002", "0003"]
     migrate()
     shop.assert_same_as_django()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0003"]
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert (applied(), schema()) == (["0001"], before)

@@ -23,6 +23,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.diagnostics import find_diagnostics
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, remove, write
 
@@ -131,7 +132,7 @@ def test_advised_reverse_needs_only_the_usual_import(
         head="from django.db import migrations",
     )
     migrate()
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
 
 
 @pytest.mark.parametrize("target", [["--undo"], ["shop", "0002_step"]], ids=str)

@@ -33,6 +33,7 @@ from tests.support.diagnostics import (
 )
 from tests.support.plugin import require_program
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.sources import run_plan
 
 HEADER = """\
@@ -236,7 +237,7 @@ def test_examples_of_a_lossy_conversion_hold(shop: Project, database: None) -> N
     write_bodies(shop, *blocks["bad"])
     with pytest.raises(CommandError, match=r"25 comes back as [23]0"):
         call_command("migrate", "--pre-deploy", verbosity=0)
-    call_command("migrate", "--undo", "--noinput", verbosity=0)
+    call_command("migrate", "--rollback-to", old_release(), "--noinput", verbosity=0)
     write_bodies(shop, *blocks["good"])
     shop.forget("shop", "0002_change")
     call_command("migrate", "--pre-deploy", verbosity=0)

@@ -12,6 +12,7 @@ from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.fields import money
+from tests.support.rollbacks import old_release
 from tests.support.sources import check, check_migrations, refusal, write
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
@@ -119,11 +120,11 @@ def test_new_release_keeps_its_rows_until_the_rollback_is_over(
     write(shop, 4, DROP)
     migrate("--pre-deploy")
     migrate()
-    output = migrate("--pre-deploy", "--undo")
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
     assert ("shop.0003_step" in read_warnings(output)) == is_doubtful
     assert query("SELECT id FROM shop_shelf") == [(1,)]
     assert applied() == ["0001", "0002", "0003"]
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
 
 
@@ -136,7 +137,9 @@ def test_restored_column_is_refilled_before_the_old_release_starts(
     write(shop, 4, DROP, ACCEPTED)
     migrate("--pre-deploy")
     migrate()
-    assert "It refills shop.book.pages" in migrate("--pre-deploy", "--undo")
+    assert "It refills shop.book.pages" in migrate(
+        "--pre-deploy", "--rollback-to", old_release()
+    )
     assert column("pages") == [7]
 
 
@@ -152,7 +155,7 @@ def test_restored_model_is_refilled_although_its_relation_was_removed_first(
     write(shop, 4, "m.RemoveField('shelf', 'book'), m.DeleteModel('Shelf')")
     migrate("--pre-deploy")
     migrate()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert query("SELECT book_id FROM shop_shelf") == [(1,)]
 
 
@@ -161,9 +164,9 @@ def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None
     write(shop, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")
     write(shop, 4, DROP, ACCEPTED)
     migrate()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     execute("UPDATE shop_book SET pages = pages + 1")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("pages") == [8]
 
 
@@ -188,10 +191,12 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET total = 1")
     when = "in this command" if is_copy else "after the rollback"
-    assert f"runs {when}, and may overwrite" in migrate("--pre-deploy", "--undo")
+    assert f"runs {when}, and may overwrite" in migrate(
+        "--pre-deploy", "--rollback-to", old_release()
+    )
     assert query("SELECT pages, total FROM shop_book") == [(1 if is_copy else 7, 1)]
     execute("UPDATE shop_book SET pages = 9")
-    output = migrate("--undo")
+    output = migrate("--rollback-to", old_release())
     assert ("may overwrite" in output.partition("Unapplying")[0]) != is_copy
     assert column("pages") == [9]
 
@@ -242,21 +247,25 @@ def test_help_keeps_the_values_that_a_reverse_copies_back(
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET total = 7")
     migrate()
-    warning = read_warnings(migrate("--pre-deploy", "--undo", "--plan"))
+    warning = read_warnings(
+        migrate("--pre-deploy", "--rollback-to", old_release(), "--plan")
+    )
     action, _, notes = warning.partition("help:")[2].partition("note:")
     assert "let the reverse run" in action
     assert bool(re.search("are lost.*noop", notes)) == offers_skipping
-    migrate("--pre-deploy", "--undo")
-    migrate("--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("pages") == [7]
 
 
 def test_old_release_gets_a_late_copy_if_the_undo_is_finished(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {COPY_BY_SQL}")
     migrate("--pre-deploy")
-    assert "finish the undo before" in migrate("--pre-deploy", "--undo")
+    assert "finish the undo before" in migrate(
+        "--pre-deploy", "--rollback-to", old_release()
+    )
     execute("UPDATE shop_book SET total = 9")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("pages") == [9]
 
 
@@ -274,7 +283,7 @@ def test_indirect_writes_of_a_reverse_are_announced(
     write(shop, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
     write(shop, 3, operation, head=FUNCTIONS)
     migrate()
-    assert f"by then to {table}." in migrate("--undo", "--plan")
+    assert f"by then to {table}." in migrate("--rollback-to", old_release(), "--plan")
 
 
 def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
@@ -282,7 +291,9 @@ def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
     write(shop, 3, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
     write(shop, 4, "m.RunPython(seed, empty)", head=FUNCTIONS)
     migrate()
-    assert "shop.0004_step" in read_warnings(migrate("--pre-deploy", "--undo"))
+    assert "shop.0004_step" in read_warnings(
+        migrate("--pre-deploy", "--rollback-to", old_release())
+    )
     assert applied() == ["0001", "0002"]
 
 
@@ -310,7 +321,7 @@ def test_rollback_warns_of_a_wrong_stage(
 ) -> None:
     write(shop, 2, operation, f"stage = Stage.{stage}_DEPLOY")
     migrate()
-    output = migrate("--pre-deploy", "--undo")
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
     assert failure in output
     assert bool(find_warnings(output)) == bool(failure)
 
@@ -358,7 +369,7 @@ def test_override_that_rounds_values_is_announced(shop: Books, settings: Any) ->
     write(shop, 2, f'm.AlterField("book", "pages", {CENTS})')
     assert "may round" in migrate("--pre-deploy")
     migrate()
-    assert "may round" in migrate("--pre-deploy", "--undo")
+    assert "may round" in migrate("--pre-deploy", "--rollback-to", old_release())
 
 
 @pytest.mark.parametrize("form", ["{}", "m.SeparateDatabaseAndState([{0}], [{0}])"])

@@ -26,6 +26,7 @@ from tests.support.books import (
     roll_out,
 )
 from tests.support.diagnostics import find_diagnostics
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, refusal, remove, write
 
 PRE = "--pre-deploy"
@@ -132,7 +133,7 @@ def test_status_says_who_can_revert_a_withdrawn_migration(shop: Books) -> None:
 def test_rollback_says_why_each_part_is_reverted_then(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {CONVERT.replace('10', '1')}, {DROP}")
     roll_out()
-    plan = migrate(PRE, "--undo", "--plan")
+    plan = migrate(PRE, "--rollback-to", old_release(), "--plan")
     assert "reverted before the rollback: The old release needs" in plan
 
 

@@ -17,6 +17,7 @@ from tests.support.diagnostics import find_warnings
 from tests.support.plugin import leave_out, require_module
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 pytestmark = only_postgresql
@@ -239,8 +240,8 @@ def test_point_is_renamed_by_a_conversion(site: BackendSite, options: str) -> No
     assert column("ST_Y(a::geometry)") == latitudes
     site.migrate()
     assert column("ST_Y(b::geometry)") == latitudes
-    site.migrate("--pre-deploy", "--undo")
-    site.migrate("--undo")
+    site.migrate("--pre-deploy", "--rollback-to", old_release())
+    site.migrate("--rollback-to", old_release())
     assert column("ST_Y(a::geometry)") == latitudes
 
 

@@ -71,6 +71,7 @@ from tests.support.planned import (
     recording_ddl,
 )
 from tests.support.processes import wait_until
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -298,7 +299,7 @@ def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
     )
     books.add(m.RemoveField("Book", "changed"))
     migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert "ON UPDATE" in str(schema())
 
 
@@ -329,13 +330,13 @@ def test_converted_column_keeps_its_check(books: Books, name: str) -> None:
     books.add(*rename_by_conversion("n", "m", CHECKED_FIELDS[name].clone()))
     migrate(PRE)
     assert count_checks() == checks
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == first_schema
 
     roll_out()
-    migrate(PRE, "--undo")
+    migrate(PRE, "--rollback-to", old_release())
     assert count_checks() == checks
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     # MySQL numbers the check of a restored column anew.
     assert [re.sub(r"_chk_\d+", "_chk_1", line) for line in schema()] == first_schema
     assert column("n") == column("n", "other")
@@ -375,7 +376,7 @@ def test_relaxed_column_keeps_a_check_from_sql(
     with pytest.raises(DatabaseError, match=r"(?i)constraint"):
         execute("INSERT INTO shop_book (title, n) VALUES ('old', 7)")
     execute("DELETE FROM shop_book WHERE title = 'new'")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == first_schema
 
 

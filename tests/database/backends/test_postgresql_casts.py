@@ -31,6 +31,7 @@ from tests.support.books import (
     roll_out,
 )
 from tests.support.fields import char, money
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 pytestmark = only_postgresql
@@ -138,9 +139,9 @@ def test_rollback_keeps_a_longer_text(
     books.add(m.AlterField("Book", "a", TextField(null=not is_postponed, default="")))
     migrate(PRE)
     execute("UPDATE shop_book SET a = 'too long'")
-    migrate(PRE, "--undo")
-    assert "Destroys data: no" in migrate("--undo", "--plan")
-    assert "Not restored" in migrate("--undo")
+    migrate(PRE, "--rollback-to", old_release())
+    assert "Destroys data: no" in migrate("--rollback-to", old_release(), "--plan")
+    assert "Not restored" in migrate("--rollback-to", old_release())
     assert column("a") == ["too long"]
 
 

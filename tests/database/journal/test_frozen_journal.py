@@ -27,6 +27,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
+from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL
 
 FROZEN = json.loads(Path(__file__).with_name("journal_2_0.json").read_text())
@@ -137,8 +138,8 @@ def test_rollout_is_finished(upgraded: Books) -> None:
 
 
 def test_rollout_is_undone(upgraded: Books) -> None:
-    migrate("--pre-deploy", "--undo", "2")
-    migrate("--undo", "2")
+    migrate("--pre-deploy", "--rollback-to", old_release(2))
+    migrate("--rollback-to", old_release(2))
     assert applied() == ["0001", "0002"]
     assert column("code") == ["12"]
     assert is_undeployed(read_status()["next"])

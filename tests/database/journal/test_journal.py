@@ -59,6 +59,7 @@ from tests.support.diagnostics import (
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.moments import client
+from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL, schema, snapshot
 
 PRE = "--pre-deploy"
@@ -546,7 +547,7 @@ def test_undo_reverts_a_squashed_migration(shop: Books) -> None:
     replaces = [("press", "0001_step"), ("press", "0002_step")]
     shop.project.add("press", "0001_squashed", [CREATE_SHELF], replaces=replaces)
     roll_out()
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert "press_shelf" not in connection.introspection.table_names()
 
 
@@ -606,7 +607,7 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
         execute("INSERT INTO shop_note_related (note_id, book_id) VALUES (1, 1)")
     shop.add(removal)
     migrate(PRE)
-    assert not find_warnings(migrate(PRE, "--undo", "--plan"))
+    assert not find_warnings(migrate(PRE, "--rollback-to", old_release(), "--plan"))
     execute("DELETE FROM shop_book")
     warning = rf"refers to a deleted row in {table}: 1. This query finds them:\s+(.*)"
     for arguments in (["--plan"], []):

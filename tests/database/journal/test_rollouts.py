@@ -25,6 +25,7 @@ from tests.support.books import (
     roll_out,
 )
 from tests.support.fields import char
+from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 CONVERSION = (
@@ -189,7 +190,7 @@ def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) ->
     migrate(PRE)
     add_nullable(books, "weight")
     migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0003"]
     execute("INSERT INTO shop_book (title, code, pages) VALUES ('oldest', 'x', 1)")
     execute("INSERT INTO shop_book (title, size, length) VALUES ('old', 4, 2)")
@@ -202,7 +203,7 @@ def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(
     books.deploy(code=char())
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title) VALUES ('new')")
 
@@ -244,7 +245,7 @@ def test_undo_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> No
         dependencies=[("shop", "0001_step")],
         replaces=[("shop", "0002_step")],
     )
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert (applied(), column("size")) == (["0001"], [7])
 
 
@@ -257,7 +258,7 @@ def test_undo_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) -> N
     refusal = "0003_step depends on shop.0002_step, but isn't in rollout 1"
     for stage in ([PRE], []):
         with pytest.raises(CommandError, match=refusal):
-            migrate(*stage, "--undo", "1")
+            migrate(*stage, "--rollback-to", old_release(1))
     assert (applied(), column("size")) == (["0001", "0002", "0003"], [7])
 
 
@@ -339,7 +340,7 @@ def test_rollback_is_called_off(books: Books) -> None:
     books.deploy("'a'")
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     roll_out()
-    migrate(PRE, "--undo")
+    migrate(PRE, "--rollback-to", old_release())
     migrate(PRE)
     assert "--undo" not in migrate("--status")
     migrate()

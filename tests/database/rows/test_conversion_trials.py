@@ -66,6 +66,7 @@ from tests.support.interference import (
 )
 from tests.support.kills import before_each_change
 from tests.support.planned import read_plan
+from tests.support.rollbacks import old_release
 from tests.support.sampling import Examples
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
@@ -106,7 +107,7 @@ def assert_is_undone(before: object, first_step: list[str]) -> None:
     execute("UPDATE shop_book SET title = 'changed'")
     values = column("a")
     migrate("--undo", *first_step)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("a") == values
     assert schema() == before
     assert find_sync_triggers() == []
@@ -199,7 +200,7 @@ def test_field_that_is_widened_after_its_column_was_added_is_refused(
     books.correct(*convert(money(9, 4, null=True), F("a"), F("b")))
     with refused_with("edited-converted-field"):
         migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     migrate(PRE)
     migrate()
     assert column("b") == [1.125]
@@ -212,8 +213,8 @@ def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) 
     execute("UPDATE shop_book SET a = '008'")
     drop_sync_triggers()
     migrate(PRE)
-    migrate(PRE, "--undo", "1")
-    migrate("--undo")
+    migrate(PRE, "--rollback-to", old_release(1))
+    migrate("--rollback-to", old_release())
     assert column("a") == ["008"]
 
 
@@ -356,11 +357,11 @@ def test_undo_keeps_what_was_written_before_the_sync_triggers(
         with pytest.raises(CommandError, match=r"Correct each such row.*too\.$"):
             migrate(PRE)
     if first_step:
-        migrate(*first_step, "--undo")
+        migrate(*first_step, "--rollback-to", old_release())
     with pytest.raises(CommandError, match="a doesn't contain the data of b"):
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     execute("UPDATE shop_book SET a = 7 WHERE b = 700")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("a")[0] == 1
     assert column("a")[-1] == 7
     assert schema() == before
@@ -377,7 +378,7 @@ def test_conversion_is_undone_after_each_of_its_changes(
     changes: list[str] = []
     with before_each_change(changes.append):
         migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
 
     def stop(remaining: Iterator[int], change: str) -> None:
         if next(remaining, None) is None:
@@ -394,7 +395,9 @@ def test_conversion_is_undone_after_each_of_its_changes(
         if "apply " in str(read_status()["temporary"]):
             # On MySQL, any migration that has stopped halfway has to be finished first.
             migrate(PRE, "shop", "0002_step")
-        output = migrate("--undo", *first_step) + migrate("--undo")
+        output = migrate("--undo", *first_step) + migrate(
+            "--rollback-to", old_release()
+        )
         assert column("a") == [count]
         assert (schema(), find_sync_triggers()) == (before, []), output
 
@@ -417,7 +420,7 @@ def test_backfill_does_not_run_under_the_triggers_of_other_expressions(
     with refused_with("changed-conversion"):
         migrate(*first_step)
     assert column("a") == ["value"]
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     migrate(PRE)
     assert column("b") == ["xvalue"]
 
@@ -433,8 +436,8 @@ def test_undo_after_a_refusal_spares_the_live_release(
     with refused_with("unclear-undo"):
         migrate("--undo", *first_step)
     assert column("a") == [3]
-    migrate("--undo", "1", *first_step)
-    migrate("--undo", "1")
+    migrate("--rollback-to", old_release(1), *first_step)
+    migrate("--rollback-to", old_release(1))
     assert applied() == ["0001"]
 
 
@@ -597,8 +600,8 @@ def test_generated_columns_follow_the_writes_of_both_releases(books: Books) -> N
     execute("UPDATE shop_book SET b = 3 WHERE id = 3")
     assert column("twice_a") == column("twice_b") == [2, 4, 6]
     migrate()
-    migrate(PRE, "--undo")
-    migrate("--undo")
+    migrate(PRE, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("twice_a") == [2, 4, 6]
 
 
@@ -612,7 +615,7 @@ def test_undo_of_the_live_release_asks_which_rollout_is_meant(
         migrate(PRE)
     books.project.path("shop", "0003_step").unlink()
     with refused_with("unclear-undo") as error:
-        migrate(PRE, "--undo")
+        migrate(PRE, "--rollback-to", old_release())
     arguments = re.findall(r"--undo \d+", str(error.value))[choice].split()
     migrate(PRE, *arguments)
     migrate(*arguments)
@@ -697,12 +700,12 @@ def test_rollback_warns_of_rounding_while_the_exact_value_exists(
     if is_finished:
         migrate()
     execute(f"INSERT INTO shop_book (title, b) VALUES ('', {price})")
-    warnings = read_warnings(migrate(PRE, "--undo"))
+    warnings = read_warnings(migrate(PRE, "--rollback-to", old_release()))
     assert bool(warnings) == is_rounded
     assert ("shop_book.b in 1 row, such as row 3." in warnings) == is_rounded
-    migrate(PRE, "--undo", "--check")
+    migrate(PRE, "--rollback-to", old_release(), "--check")
     execute("CREATE TABLE saved AS SELECT id, b FROM shop_book")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("a") == [5, None, 9]
     assert query("SELECT b FROM saved WHERE id = 3") == [(float(price),)]
 
@@ -712,8 +715,8 @@ def test_accepted_loss_of_old_values_is_no_loss_of_the_rollback(books: Books) ->
     books.add(*TO_NUMBER)
     books.project.ignore(LOSSY)
     migrate(PRE)
-    assert not read_warnings(migrate(PRE, "--undo"))
-    migrate("--undo")
+    assert not read_warnings(migrate(PRE, "--rollback-to", old_release()))
+    migrate("--rollback-to", old_release())
     assert column("a") == ["007"]
 
 
@@ -723,8 +726,10 @@ def test_rollback_goes_on_if_its_losses_are_unknown(books: Books) -> None:
     books.add(*convert(NUMBER, F("a"), F("b")))
     migrate(PRE)
     with before_statement(".* AS converted WHERE", partial(execute, "SELECT 1 / 0")):
-        assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
-    migrate("--undo")
+        assert "can't tell whether the rollback will lose" in migrate(
+            PRE, "--rollback-to", old_release()
+        )
+    migrate("--rollback-to", old_release())
     assert column("a") == [5]
 
 
@@ -737,8 +742,10 @@ def test_rollback_goes_on_if_the_search_for_losses_times_out(books: Books) -> No
     if is_mariadb():
         slow = f"SET STATEMENT max_statement_time = 0.001 FOR {slow}"
     with before_statement(".* AS converted WHERE", partial(execute, slow)):
-        assert "can't tell whether the rollback will lose" in migrate(PRE, "--undo")
-    migrate("--undo")
+        assert "can't tell whether the rollback will lose" in migrate(
+            PRE, "--rollback-to", old_release()
+        )
+    migrate("--rollback-to", old_release())
     assert column("a") == [5]
 
 
@@ -747,7 +754,7 @@ def test_value_that_follows_from_the_old_field_is_no_loss(books: Books) -> None:
     books.add(*convert(NUMBER, F("a") + 1, F("b")))
     books.project.ignore(LOSSY)
     migrate(PRE)
-    assert not read_warnings(migrate(PRE, "--undo"))
+    assert not read_warnings(migrate(PRE, "--rollback-to", old_release()))
 
 
 def fill_disk() -> None:
@@ -774,7 +781,7 @@ def test_cancelled_search_for_losses_stops_the_rollback(books: Books) -> None:
         before_statement(".* AS converted WHERE", cancel),
         pytest.raises(CommandError, match="interrupted"),
     ):
-        migrate(PRE, "--undo")
+        migrate(PRE, "--rollback-to", old_release())
 
 
 @only_servers

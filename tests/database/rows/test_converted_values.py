@@ -26,6 +26,7 @@ from tests.settings import VENDOR
 from tests.support.books import execute, only_mysql, only_postgresql
 from tests.support.fields import char, money
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
 
@@ -378,7 +379,7 @@ def test_each_release_reads_what_the_other_has_written(
     table.write_with_both_releases()
     migrate_quietly()
     table.check(NEW)
-    rollout.begin_undo()
+    rollout.begin_rollback()
     table.write_with_both_releases()
-    migrate_quietly("--undo")
+    migrate_quietly("--rollback-to", old_release())
     table.check(OLD)

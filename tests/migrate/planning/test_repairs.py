@@ -22,6 +22,7 @@ from tests.support.books import (
     migrate_with_django,
     query,
 )
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import SOURCE, write
 
@@ -123,8 +124,8 @@ def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
     insert_before(books, 2)
     migrate("--pre-deploy")
     migrate("--wait=0")
-    migrate("--pre-deploy", "--undo", "1")
-    migrate("--undo", "1", "--wait=0")
+    migrate("--pre-deploy", "--rollback-to", old_release(1))
+    migrate("--rollback-to", old_release(1), "--wait=0")
     assert applied() == ["0001"]
 
 
@@ -140,17 +141,19 @@ def test_release_with_a_clean_up_is_undone_by_itself(
     migrate("--pre-deploy")
     migrate("--wait=0")
 
-    assert "0009_clean stays applied" in migrate("--pre-deploy", "--undo", "2")
+    assert "0009_clean stays applied" in migrate(
+        "--pre-deploy", "--rollback-to", old_release(2)
+    )
     execute("INSERT INTO shop_book (title, n, old, size) VALUES ('d', 4, 0, 8)")
     for _ in range(2):
-        migrate("--undo", "--wait=0")
+        migrate("--rollback-to", old_release(), "--wait=0")
         assert applied() == ["0001", "0002", "0003", "0009"]
     migrate("--pre-deploy")
     migrate("--wait=0")
     assert column("size") == [7, 3, 8]
 
-    migrate("--pre-deploy", "--undo", "1")
-    migrate("--undo", "1", "--wait=0")
+    migrate("--pre-deploy", "--rollback-to", old_release(1))
+    migrate("--rollback-to", old_release(1), "--wait=0")
     assert applied() == ["0001"]
 
 

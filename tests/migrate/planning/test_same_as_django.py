@@ -36,6 +36,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.fields import char, money
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
@@ -445,7 +446,7 @@ def test_sizes_may_be_text(
     migrate(*first_step)
     migrate()
     books.assert_same_as_django()
-    migrate(*first_step, "--undo")
+    migrate(*first_step, "--rollback-to", old_release())
 
 
 @pytest.mark.parametrize("is_deployed", [False, True])

@@ -17,6 +17,7 @@ from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.moments import before
+from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
@@ -51,7 +52,7 @@ def test_rollback_without_a_safe_stage_is_refused(books: Books) -> None:
     books.add(m.RemoveField("Book", "title"))
     migrate()
     with pytest.raises(CommandError, match=r"shop\.0002_step"):
-        migrate(PRE, "--undo")
+        migrate(PRE, "--rollback-to", old_release())
     assert (applied(), column("isbn")) == (["0001", "0002", "0003"], ["abc"])
 
 

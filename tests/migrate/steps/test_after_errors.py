@@ -42,6 +42,7 @@ from tests.support.fields import refer
 from tests.support.interference import cancel
 from tests.support.moments import before, client
 from tests.support.processes import wait_until
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -112,11 +113,11 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
     with pytest.raises(CommandError, match="The drop itself hasn't run") as caught:
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     [name] = re.findall(r"-- ALTER TABLE .* DROP FOREIGN KEY (.*)", str(caught.value))
     key = "FOREIGN KEY (sequel) REFERENCES shop_book (id)"
     execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert column("sequel") == [1]
     assert schema() == schema("other")
 
@@ -198,10 +199,10 @@ def test_interrupted_conversion_is_completed_before_it_is_undone(
         migrate()
     execute("UPDATE shop_book SET cents = 900")
     with pytest.raises(CommandError, match="repeat the interrupted command") as caught:
-        migrate(PRE, "--undo")
+        migrate(PRE, "--rollback-to", old_release())
     assert "keep the data" not in str(caught.value)  # The old column is stale.
     migrate()
-    migrate(PRE, "--undo")
+    migrate(PRE, "--rollback-to", old_release())
     assert column("n") == [9]
 
 
@@ -218,7 +219,7 @@ def test_drop_that_never_got_its_lock_can_be_undone(
         pytest.raises(LockNotGranted),
     ):
         migrate()
-    migrate(PRE, "--undo")
+    migrate(PRE, "--rollback-to", old_release())
     assert column("n") == [7]
 
 

@@ -100,7 +100,7 @@ def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -
         Decimal("1.10"),
         Decimal("2.60"),
     ]
-    both.begin_undo()
+    both.begin_rollback()
     assert values(both.old, "price") == [4, 6, 7, 1, 3]
     both.old.create(price=8)
     both.new.create(amount="8.80")
@@ -114,7 +114,7 @@ def test_integer_becomes_a_decimal_while_both_releases_write(project: Project) -
         Decimal("8.80"),
     ]
     assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9]
-    both.end_undo()
+    both.end_rollback()
     both.old.create(price=1)
     assert values(both.old, "price") == [4, 6, 7, 1, 3, 8, 9, 1]
 
@@ -147,11 +147,11 @@ def test_field_is_split_in_two_and_merged_again(project: Project) -> None:
     assert values(both.new, "first", "last") == names
     assert values(both.old, "name") == list(map(" ".join, names))
     both.end()
-    both.begin_undo()  # The old release merges the names.
+    both.begin_rollback()  # The old release merges the names.
     both.old.create(name="Barbara Liskov")
     assert values(both.new, "first", "last") == [*names, ("Barbara", "Liskov")]
     assert values(both.old, "name") == [*map(" ".join, names), "Barbara Liskov"]
-    both.end_undo()
+    both.end_rollback()
 
 
 STATES = {1: "new", 2: "100% paid", 3: "it's \\ gone"}
@@ -183,9 +183,9 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
     ]
     assert values(both.old, "status") == [1, 2, 3, 3, 2, 1, 2, 3]
     both.end()
-    both.begin_undo()
+    both.begin_rollback()
     assert values(both.old, "status") == [1, 2, 3, 3, 2, 1, 2, 3]
-    both.end_undo()
+    both.end_rollback()
 
 
 def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> None:
@@ -229,8 +229,8 @@ def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> Non
         (4, 40),
     ]
     both.end()
-    both.begin_undo()
-    both.end_undo()
+    both.begin_rollback()
+    both.end_rollback()
     assert sorted(both.old.values_list("number", "stock")) == [
         (1, 11),
         (2, 22),
@@ -283,9 +283,9 @@ def test_no_release_reads_null_from_a_required_field(
     both.end()
     if is_new_null:
         assert values(both.new, "amount") == [None, 5, None]
-    both.begin_undo()
+    both.begin_rollback()
     assert is_old_null or None not in values(both.old, "price")
-    both.end_undo()
+    both.end_rollback()
 
 
 OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
@@ -326,9 +326,9 @@ def test_conversion_shares_a_rollout_with_other_pull_requests(
     both.old.create(price=7)
     assert values(new, "amount") == [3, 5, 7]
     both.end()
-    both.begin_undo()
+    both.begin_rollback()
     both.old.create(price=8)
-    both.end_undo()
+    both.end_rollback()
     assert values(both.old, "price") == [3, 5, 7, 8]
 
 
@@ -389,7 +389,7 @@ def test_plain_migrate_applies_and_reverts_a_whole_conversion(project: Project) 
     both.end()
     both.new.create(amount="1.60")
     assert values(both.new, "amount") == [3, 5, Decimal("1.60")]
-    both.end_undo()
+    both.end_rollback()
     assert values(both.old, "price") == [3, 5, 2]
 
 
@@ -409,7 +409,7 @@ def test_old_field_returns_with_its_data_instead_of_its_default(
     project: Project,
 ) -> None:
     both = convert_and_remove_separately(project)
-    both.end_undo()
+    both.end_rollback()
     assert values(both.old, "price") == [3, 5]
 
 
@@ -444,7 +444,7 @@ def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -
     prices = [*range(1, 101), *range(100, 200), *range(199, 249)]
     assert values(both.old, "price") == prices
     run_killed(project, *undo)
-    both.end_undo()
+    both.end_rollback()
     assert values(both.old, "price") == prices
 
 
@@ -463,9 +463,9 @@ def test_conversion_that_stopped_before_its_backfill_is_undone(
         both.begin()
     assert values(both.new, "amount") == [None]
     both.old.create(price=5)
-    both.begin_undo()
+    both.begin_rollback()
     both.old.create(price=7)
-    both.end_undo()
+    both.end_rollback()
     assert values(both.old, "price") == [3, 5, 7]
 
 
@@ -611,10 +611,10 @@ def test_rows_from_copy_are_converted_in_a_table_of_another_schema(
     assert values(both.new, "amount") == values(both.old, "price") == [3, 5, 7, 5, 7]
     both.end()
     assert values(both.new, "amount") == [3, 5, 7, 5, 7]
-    both.begin_undo()
+    both.begin_rollback()
     both.old.create(price=8)
     assert values(both.old, "price") == values(both.new, "amount") == [3, 5, 7, 5, 7, 8]
-    both.end_undo()
+    both.end_rollback()
 
 
 def test_converted_field_can_keep_its_name(project: Project) -> None:
@@ -642,7 +642,7 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
     ]
     both.end()
     assert values(both.new, "price") == [3, 5, Decimal("7.60")]
-    both.begin_undo()
+    both.begin_rollback()
     both.new.create(price="9.20")
     assert values(both.old, "price") == [
         3,
@@ -650,7 +650,7 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
         7 if connection.vendor == "sqlite" else 8,
         9,
     ]
-    both.end_undo()
+    both.end_rollback()
 
 
 @pytest.mark.parametrize(
@@ -672,7 +672,10 @@ def test_makemigrations_writes_a_conversion_for_a_new_type_and_column(
     change["Product.price"].db_column = "new"
     both.state = develop(project, both.state, change, disable_syzygy=False)
     both.new = both.state.apps.get_model("shop", "Product")._base_manager
-    for begin, end in ((both.begin, both.end), (both.begin_undo, both.end_undo)):
+    for begin, end in (
+        (both.begin, both.end),
+        (both.begin_rollback, both.end_rollback),
+    ):
         begin()
         both.new.create(price=converted[2])
         assert values(both.old, "price") == rows

@@ -24,6 +24,7 @@ from tests.support.books import (
 from tests.support.clock import FROZEN_TIME, frozen_defaults
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.planned import migrate_as_planned
+from tests.support.rollbacks import old_release
 
 SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
 both_sizes = pytest.mark.parametrize("size", SIZES)
@@ -121,7 +122,7 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
 
     migrate_as_planned("--pre-deploy", "--undo", verbosity=0)
     assert_insert_gets_server_time("made", "listed", "changed", "seen")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
     for name in fields:
         assert column(name) == column(name, "other"), name

@@ -294,7 +294,7 @@ def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
     longer = models.SlugField(max_length=99, unique=True, db_comment="Unique")
     rollout.develop(migrations.AlterField("product", "slug", longer))
     rollout.begin()
-    rollout.end_undo()
+    rollout.end_rollback()
 
 
 def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:

@@ -23,6 +23,7 @@ from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.fields import char
 from tests.support.kills import run_killed
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
 
@@ -63,9 +64,11 @@ def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
     books.assert_same_as_django()
     migrate()
 
-    assert "old release fails on shop_book until the undo" in migrate(PRE, "--undo")
+    assert "old release fails on shop_book until the undo" in migrate(
+        PRE, "--rollback-to", old_release()
+    )
     assert read_columns() == {"size"}
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == before
     assert column("n") == [1]
 
@@ -81,7 +84,7 @@ def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
     migrate()
     books.assert_same_as_django()
 
-    output = migrate(PRE, "--undo")
+    output = migrate(PRE, "--rollback-to", old_release())
     assert "The new release fails on shop_book until that release stops." in output
     assert schema() == before
 
@@ -176,7 +179,7 @@ def test_temporary_default_follows_a_rename(
     assert change.describe() == f"{table}.{name}: temporary default"
 
     # The first rollout is still open, and needs its default.
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     assert column("n") == [3, 3, 3]
@@ -210,7 +213,7 @@ def test_undo_ends_the_temporary_changes_of_a_renamed_column(
     books.project.accept_gaps()
     migrate(PRE)
     assert Journal(connection).get_entries()
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert_no_temporary_changes()
     for name in ("0002_step", "0003_step"):
         books.project.path("shop", name).unlink()
@@ -252,8 +255,8 @@ def test_conversion_renames_columns_while_both_releases_write(project: Project) 
     assert values(both.old, "name", "data") == rows
     both.end()
     assert values(both.new, "title", "info") == rows
-    both.begin_undo()
-    both.end_undo()
+    both.begin_rollback()
+    both.end_rollback()
     assert values(both.old, "name", "data") == rows
 
 
@@ -266,6 +269,6 @@ def test_new_field_that_is_renamed_gets_a_default_in_a_rollback(books: Books) ->
     )
     books.add(m.RenameField("book", "b", "c"))
     migrate()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title) VALUES ('t')")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())

@@ -54,6 +54,7 @@ from tests.support.books import (
 from tests.support.casts import change_type
 from tests.support.fields import char, money
 from tests.support.moments import before
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import refusal
 
@@ -226,10 +227,10 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
     books.add(m.AlterField("book", "a", IntegerField(db_index=True)))
     roll_out()
     with pytest.raises(CommandError, match="error in index") as error:
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     [index] = re.findall(r"error in index (\w+)", str(error.value))
     execute(f"DROP INDEX {index}")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == first
 
 
@@ -262,8 +263,8 @@ def test_converted_field_that_was_removed_returns_with_its_default(
     books.project.add("shop", "0003_step", [removal])
     roll_out()
     if first_step:
-        migrate(*first_step, "--undo")
-    migrate("--undo")
+        migrate(*first_step, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("a") == [5]
     assert schema() == before
 
@@ -277,10 +278,10 @@ def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
     roll_out()
     with pytest.raises(CommandError, match="give b a value that the old field can"):
-        migrate("--pre-deploy", "--undo")
+        migrate("--pre-deploy", "--rollback-to", old_release())
     execute("UPDATE shop_book SET b = 1")
-    migrate("--pre-deploy", "--undo")
-    migrate("--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert column("a") == [1]
     assert schema() == before
 
@@ -305,7 +306,7 @@ def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     [path] = books.project.path("shop", "").parent.glob("0002_*.py")
     source = path.read_text()
     path.unlink()
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     execute("UPDATE shop_book SET a = 42 WHERE a = 5")
     execute("UPDATE shop_book SET a = NULL WHERE a = 9")
     books.project.write("shop", path.stem, source)
@@ -335,7 +336,7 @@ def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -
     )
     migrate()
     with interrupted_backfill():
-        migrate("--pre-deploy", "--undo")
+        migrate("--pre-deploy", "--rollback-to", old_release())
     roll_out()
     assert column("state") == [0, 1]
     assert not find_sync_triggers()

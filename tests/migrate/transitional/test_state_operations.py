@@ -12,6 +12,7 @@ from django.db.models import IntegerField, UniqueConstraint
 from tests.settings import VENDOR
 from tests.support.books import Books, column, execute, migrate, roll_out
 from tests.support.fields import char, refer
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 ONCE = UniqueConstraint(fields=["size"], name="once")
@@ -124,9 +125,9 @@ def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
     before = schema()
     books.add(m.SeparateDatabaseAndState([operation]), in_state(operation))
     roll_out()
-    migrate("--pre-deploy", "--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, size) VALUES ('b', 4)")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == before
 
 

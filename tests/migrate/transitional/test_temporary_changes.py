@@ -43,6 +43,7 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -313,10 +314,12 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books.add(m.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    assert "Rows violating positive in shop_book: 1" in migrate("--undo")
+    assert "Rows violating positive in shop_book: 1" in migrate(
+        "--rollback-to", old_release()
+    )
     assert "shop_book.positive: dropped constraint" in migrate("--status")
     execute("DELETE FROM shop_book")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert read_status()["temporary"] == []
     assert schema() == schema("other")
 
@@ -408,7 +411,7 @@ def test_status_never_advises_to_undo_the_next_release(books: Books) -> None:
     books.add(m.AddField("Book", "size", IntegerField(null=True)))
     migrate(PRE)
     withdraw(books, 2)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     books.add(m.AddField("Book", "pages", IntegerField(null=True)))
     migrate(PRE)
     assert "--undo" not in read_status()["next"]

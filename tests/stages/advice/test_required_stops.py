@@ -14,6 +14,7 @@ from django.db.models import Index, IntegerField
 from syzygy.operations import RequiredStop
 from tests.support.books import Books, applied, migrate, query, roll_out
 from tests.support.diagnostics import find_warnings
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, refusal, remove, write
 
 STOP = "RequiredStop()"
@@ -107,8 +108,8 @@ def test_stop_passes_other_pull_requests(shop: Books) -> None:
         assert not find_warnings(migrate("--pre-deploy"))
         assert applied() == ["0001", "0002", "0004"]
     migrate()
-    migrate("--pre-deploy", "--undo", "1")
-    migrate("--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release(1))
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
 
 
@@ -152,7 +153,7 @@ def test_new_database_and_plain_migrate_pass_a_stop(shop: Books) -> None:
     write(shop, 3, STOP)
     migrate()
     with pytest.raises(CommandError, match="omit --pre-deploy"):
-        migrate("--pre-deploy", "--undo")
+        migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("shop", "zero")
     migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0003"]
@@ -164,7 +165,7 @@ def test_releases_are_rolled_back_one_at_a_time(shop: Books) -> None:
     write(shop, 3, STOP)
     roll_out()
     with pytest.raises(CommandError, match="one release at a time"):
-        migrate("--pre-deploy", "--undo", "1")
+        migrate("--pre-deploy", "--rollback-to", old_release(1))
     for rollout in "21":
         migrate("--pre-deploy", "--undo", rollout)
         migrate("--undo", rollout)
@@ -178,7 +179,7 @@ def test_stop_of_a_withdrawn_release_still_holds(shop: Books) -> None:
     write(shop, 3, STOP)
     migrate("--pre-deploy")
     remove(shop, 3)
-    migrate("--undo", "1")
+    migrate("--rollback-to", old_release(1))
     assert applied() == ["0001", "0003"]
     write(shop, 3, STOP)
     assert WAITS in refusal()
@@ -264,9 +265,9 @@ def test_third_party_app_with_a_stop_is_installed(
     migrate()
     shop.assert_same_as_django()
 
-    migrate("--pre-deploy", "--undo", "1")
+    migrate("--pre-deploy", "--rollback-to", old_release(1))
     assert query("SELECT id, n FROM press_post") == [(1, None)]
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001"]
 
 

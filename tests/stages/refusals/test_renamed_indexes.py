@@ -5,6 +5,7 @@ from django.db import migrations as m
 from django.db.models import Index
 
 from tests.support.books import Books, column, migrate, only_postgresql, roll_out
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import refusal, run_plan
 
@@ -34,8 +35,8 @@ def test_rename_is_deployed_and_undone(shop: Books, operation: object) -> None:
     shop.add(operation)
     roll_out()
     shop.assert_same_as_django()
-    migrate("--pre-deploy", "--undo")
-    migrate("--undo")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert schema() == before
 
 

@@ -36,6 +36,7 @@ from tests.support.books import (
 from tests.support.changes import develop
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check, check_migrations, refusal, write
 
@@ -99,8 +100,8 @@ def test_generated_constraint_holds_during_the_rollout(
         execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
     shop.assert_same_as_django()
-    migrate(PRE, "--undo")
-    migrate("--undo")
+    migrate(PRE, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert schema() == before
 
 
@@ -487,8 +488,8 @@ def test_old_release_loses_no_replaced_index_without_a_warning(
     migrate()
     books.assert_same_as_django()
     assert not has_index_on_title()
-    migrate(PRE, "--undo")
-    migrate("--undo")
+    migrate(PRE, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert schema() == before
 
 

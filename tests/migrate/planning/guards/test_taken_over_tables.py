@@ -10,6 +10,7 @@ from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
 
 from tests.support.books import Books, applied, execute, migrate
 from tests.support.fields import char
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -59,7 +60,7 @@ def remove_key(books: Books) -> None:
 def assert_undo_is_refused() -> None:
     before = schema(), applied()
     with pytest.raises(CommandError, match=REFUSAL):
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
     assert (schema(), applied()) == before
 
 
@@ -77,7 +78,7 @@ def test_undo_is_refused_until_the_keys_of_a_join_table_are_restored(
         migrate(*arguments)
     assert_undo_is_refused()
     migrate("shop", "0003_step")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
     assert schema() == original
 
@@ -102,7 +103,7 @@ def test_undo_is_refused_while_rows_violate_a_restored_key(
     assert_undo_is_refused()
     execute("DELETE FROM shop_book_tags")
     migrate("shop", "0003_step")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == original
 
 
@@ -122,7 +123,7 @@ def test_undo_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
     migrate()
     assert_undo_is_refused()
     migrate("shop", "0003_step")
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == original
 
 
@@ -132,7 +133,7 @@ def test_through_model_with_a_new_field_is_undone_at_once(
     add_through_model(books)
     books.add(m.AddField("Link", "note", char(default="")))
     migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == original
 
 
@@ -161,5 +162,5 @@ def test_temporary_change_of_another_table_stops_no_undo(
     add_through_model(books)
     books.add(m.RemoveField("Book", "title"))
     migrate(PRE)
-    migrate("--undo")
+    migrate("--rollback-to", old_release())
     assert schema() == original

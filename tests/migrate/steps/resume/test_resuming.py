@@ -40,6 +40,7 @@ from tests.support.fields import char, refer
 from tests.support.moments import before, client
 from tests.support.planned import read_plan
 from tests.support.resuming import ResumeRefusal
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -866,6 +867,6 @@ def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     with replaying_entry():
         migrate(PRE)
-        migrate("--undo")
+        migrate("--rollback-to", old_release())
         execute(ADD_X)
     assert "untrusted" in refuse_to_resume(PRE).message
