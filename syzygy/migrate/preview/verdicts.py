@@ -1,4 +1,4 @@
-"""The stage and the reason that ``migrate --plan`` shows beside each migration."""
+"""The stage and the reason that ``migrate --plan`` shows under each operation."""
 
 from functools import cached_property
 
@@ -7,8 +7,9 @@ from django.db.migrations.operations.base import Operation
 from syzygy.constants import Stage
 from syzygy.migrate.planning.planner import Planner
 from syzygy.migrate.planning.selection import divide_by_stage
-from syzygy.stages.ordering.split import get_graph_key
-from syzygy.stages.rules.verdicts import Verdict
+from syzygy.stages.classifier import JudgedMigration
+from syzygy.stages.ordering.split import get_first_part_key
+from syzygy.stages.rules.verdicts import FALLBACK, SPLIT, Verdict
 
 
 class StageLabels:
@@ -18,7 +19,7 @@ class StageLabels:
         self.planner = planner
 
     def describe(self, operation: Operation, *, is_backward: bool) -> str:
-        """Return the label for the last operation of a migration, or else ""."""
+        """Return an operation's stage and the reason, or "" if they're unknown."""
         verdict = self._verdicts.get(id(operation))
         if verdict is None:
             return ""
@@ -27,18 +28,42 @@ class StageLabels:
 
     @cached_property
     def _verdicts(self) -> dict[int, Verdict]:
-        """The verdict on each migration, by the ``id()`` of its last operation."""
+        """When each operation runs and why, by the operation's ``id()``."""
         schedule = self.planner.schedule
         if not schedule.verdicts:
             schedule = divide_by_stage(self.planner.history, self.planner.selection)
             if schedule.problems:
                 # A plain "migrate" has a plan even if the stages are ambiguous.
                 return {}
-        return {
-            id(migration.operations[-1]): schedule.verdicts[get_graph_key(migration)]
-            for migration in schedule.selected
-            if migration.operations
-        }
+        verdicts = {}
+        for judged in schedule.judged:
+            first_part = schedule.first_parts.get(judged.key, ())
+            for position, item in enumerate(judged.operations):
+                key = judged.key
+                if position in first_part:
+                    key = get_first_part_key(key)
+                own = item.verdict.reverse() if schedule.is_backward else item.verdict
+                scheduled = schedule.verdicts[key]
+                verdicts[id(item.operation)] = _choose_reason(own, scheduled, judged)
+        return verdicts
+
+
+def _choose_reason(
+    own: Verdict, scheduled: Verdict, judged: JudgedMigration
+) -> Verdict:
+    """Return the verdict that explains why an operation runs in its scheduled stage.
+
+    ``own`` is the verdict on the operation alone, and ``scheduled`` is the one on its
+    migration. A reason that concerns the whole migration, such as a declared stage or a
+    postponed dependency, applies to every operation in it.
+    """
+    agrees = own.stage is scheduled.stage
+    if any(item.verdict.reason == scheduled.reason for item in judged.operations):
+        reason = own.reason if agrees else "It runs with the rest of its migration."
+        return scheduled._replace(reason=reason)
+    if agrees and scheduled.code in {SPLIT.code, FALLBACK}:
+        return own
+    return scheduled
 
 
 def _name_stage(stage: Stage | None, *, is_backward: bool) -> str:

@@ -133,7 +133,7 @@ def test_rollback_says_why_each_part_is_reverted_then(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {CONVERT.replace('10', '1')}, {DROP}")
     roll_out()
     plan = migrate(PRE, "--undo", "--plan")
-    assert "reverted before the rollback: The old release needs" in plan
+    assert "reverted before the rollback: The old release uses" in plan
 
 
 def test_missing_stage_gets_one_menu(shop: Books) -> None:
