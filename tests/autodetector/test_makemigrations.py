@@ -557,3 +557,93 @@ def test_deletion_depends_on_the_relation_that_gets_another_target() -> None:
     }
     (deletion,) = detect(before, after, ask_ambiguous_abort=False)
     assert "press" in dict(deletion.dependencies)
+
+
+# --check
+
+
+def check(project: Project, state: ProjectState, *arguments: str) -> tuple[object, str]:
+    """Return the exit status and the output of ``--check``, as run at a terminal."""
+    out = StringIO()
+    status: object = 0
+    with patch.object(ProjectState, "from_apps", return_value=state):
+        try:
+            call_command("makemigrations", *arguments, "--check", stdout=out)
+        except SystemExit as error:
+            status = error.code
+    return status, out.getvalue()
+
+
+@pytest.fixture
+def committed(project: Project) -> ProjectState:
+    state = changed(ProjectState(), SIZE)
+    make(project, state)
+    return state
+
+
+@pytest.mark.parametrize("options", [[], ["--disable-syzygy"], ["--name", "next"]])
+@pytest.mark.parametrize(
+    "after",
+    [
+        {"Product.size": None, "Product.name": blank_char()},
+        {"Product.size": blank_char(null=True, db_column="size_char")},
+        {"Product.size": IntegerField(null=True, help_text="In inches.")},
+    ],
+    ids=["two-stages", "conversion", "no-effect"],
+)
+def test_check_names_the_files_that_would_be_written(
+    project: Project, committed: ProjectState, after: Models, options: list[str]
+) -> None:
+    state = changed(committed, after)
+    status, said = check(project, state, "shop", *options)
+    assert status == 1
+    assert len(written(project)) == 1
+    assert said == make(project, state, *options)
+    assert check(project, state, "shop")[0] == 0
+
+
+@pytest.mark.parametrize(
+    "after",
+    [
+        {"Product.size": IntegerField(null=True, db_column="other")},
+        {"Product.size": UUIDField(null=True, db_column="size_uuid")},
+    ],
+    ids=["renamed-column", "refused-conversion"],
+)
+def test_check_prints_a_refusal_and_keeps_the_exit_status_of_django(
+    project: Project, committed: ProjectState, after: Models
+) -> None:
+    state = changed(committed, after)
+    with patch("builtins.input", side_effect=AssertionError("Django asks nothing.")):
+        status, said = check(project, state, "shop")
+        assert status == 1
+        assert said.count("error[") == 1
+        assert "0002" not in said
+        assert check(project, state, "shop", "--verbosity=0") == (1, "")
+        # The change doesn't concern this app.
+        assert check(project, state, "press")[0] == 0
+
+
+@pytest.mark.parametrize(("null", "expected"), [(True, 1), (False, 3)])
+def test_check_of_a_rename_exits_as_django_does(
+    project: Project, null: bool, expected: int
+) -> None:
+    old = changed(ProjectState(), {"Product.size": IntegerField(null=null)})
+    make(project, old)
+    rename = {"Product.size": None, "Product.length": IntegerField(null=null)}
+    state = changed(old, rename)
+    assert check(project, state, "shop", "--noinput", "--disable-syzygy")[0] == expected
+    status, said = check(project, state, "shop", "--noinput")
+    assert status == expected
+    assert said.count("error[rename-field]") == 1
+
+
+def test_check_with_update_changes_no_file(
+    project: Project, committed: ProjectState
+) -> None:
+    before = written(project)
+    state = changed(committed, {"Product.name": blank_char()})
+    status, said = check(project, state, "shop", "--update")
+    assert status == 1
+    assert "0001_" in said
+    assert written(project) == before
