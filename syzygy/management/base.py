@@ -5,11 +5,14 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from importlib import import_module
+from itertools import dropwhile
 from typing import Any, TextIO
 
 from django.core.management import BaseCommand, CommandError, CommandParser
 from django.core.management.base import OutputWrapper
 
+from syzygy.checks.system.installation import find_apps_with_command
 from syzygy.checks.system.migrations import without_stages
 from syzygy.diagnostics import DiagnosedError, Layout
 from syzygy.diagnostics.layout import DETAILS_INDENT, MAX_WIDTH
@@ -192,5 +195,30 @@ class DropInCommand(ValidatingCommand):
         The command judges the migrations that it applies or writes, and an old
         migration mustn't block it.
         """
+        with without_stages():
+            super().check(*args, **options)
+
+
+class OptionalCommand(BaseCommand):
+    """One of Django's commands, to which Syzygy only adds information.
+
+    If another app overrides the same command, that app's version runs instead,
+    whatever the order of ``INSTALLED_APPS``.
+    """
+
+    def __new__(cls, *args: Any, **options: Any) -> Any:
+        """Return the other app's command if there is one, and otherwise Syzygy's."""
+        own_app, _, name = cls.__module__.partition(".management.commands.")
+        if own_app == "syzygy":  # A project's subclass never steps aside.
+            installed = find_apps_with_command(name)
+            # An earlier app already takes precedence, and may be what is calling us.
+            for app in dropwhile(lambda app: app != own_app, installed):
+                other = import_module(f"{app}.management.commands.{name}").Command
+                if other is not cls:
+                    return other(*args, **options)
+        return super().__new__(cls)
+
+    def check(self, *args: Any, **options: Any) -> None:
+        """Run the system checks, but don't fail because a migration has no stage."""
         with without_stages():
             super().check(*args, **options)
