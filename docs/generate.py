@@ -52,7 +52,13 @@ EXAMPLE = re.compile(
 )
 INDENT = "   "
 # The commands of Django that Syzygy overrides, in the order of the page.
-DJANGO_COMMANDS = ["migrate", "makemigrations", "optimizemigration", "sqlmigrate"]
+DJANGO_COMMANDS = [
+    "migrate",
+    "makemigrations",
+    "optimizemigration",
+    "showmigrations",
+    "sqlmigrate",
+]
 
 
 # Each describe_*() function yields blocks of reStructuredText, such as paragraphs.
