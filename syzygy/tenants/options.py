@@ -48,7 +48,7 @@ def as_arguments(options: Mapping[str, Any]) -> list[str]:
     targets = options["app_label"], options["migration_name"]
     arguments = [target for target in targets if target]
     for option in find_own_options(is_command_line=True):
-        arguments += _format_option(option, options[option.dest])
+        arguments += _format_option(option, options.get(option.dest, option.default))
     if options["waited_for"]:
         waited_for = json.dumps(options["waited_for"])
         arguments.append(f"--waited-for={waited_for}")

@@ -39,6 +39,9 @@ def _release(books: Books) -> None:
         ({"stage": "pre_deploy"}, PRE_DEPLOYED),
         ({"stage": str(Stage.PRE_DEPLOY)}, PRE_DEPLOYED),
         ({"stage": "post_deploy"}, COMPLETE),
+        ({"post_deploy": True}, COMPLETE),
+        ({"post_deploy": True, "pre_deploy": False}, COMPLETE),
+        ({"post_deploy": False, "pre_deploy": True}, PRE_DEPLOYED),
         ({"pre_deploy": True, "stage": Stage.PRE_DEPLOY}, PRE_DEPLOYED),
         ({"pre_deploy": True, "stage": Stage.POST_DEPLOY}, PRE_DEPLOYED),
         ({"undo": False, "quorum": "1", "wait": "0"}, COMPLETE),
@@ -60,6 +63,8 @@ def test_stage_that_was_asked_for_runs(
         ("migrate", {"pre_deploy": "false"}),
         ("migrate", {"pre_deploy": None}),
         ("migrate", {"pre_deploy": Stage.POST_DEPLOY}),
+        ("migrate", {"post_deploy": False}),
+        ("migrate", {"post_deploy": "false"}),
         ("migrate", {"stage": True}),
         ("migrate", {"stage": None}),
         ("migrate", {"stage": "before"}),
@@ -90,6 +95,34 @@ def test_invalid_value_is_an_error_before_anything_happens(
 ) -> None:
     with pytest.raises(CommandError, match=next(iter(options))) as error:
         call_command(command, stdout=StringIO(), **options)
+    assert error.value.returncode == 2
+    assert applied() == DEPLOYED
+
+
+def test_post_deploy_is_a_plain_migrate() -> None:
+    migrate("--pre-d")  # argparse accepts abbreviations.
+    assert applied() == PRE_DEPLOYED
+    assert migrate("--post-deploy", "--plan") == migrate("--plan")
+    migrate("--post-deploy")
+    assert applied() == COMPLETE
+
+
+@pytest.mark.parametrize(
+    ("arguments", "options"),
+    [
+        (["--pre-deploy", "--post-deploy"], {}),
+        (["--post-deploy", "--pre-deploy"], {}),
+        (["--pre-deploy"], {"post_deploy": True}),
+        (["--post-deploy"], {"pre_deploy": True}),
+        (["--post-deploy"], {"stage": Stage.PRE_DEPLOY}),
+    ],
+    ids=str,
+)
+def test_stages_cannot_be_combined(
+    arguments: list[str], options: dict[str, Any]
+) -> None:
+    with pytest.raises(CommandError, match="can't be combined") as error:
+        call_command("migrate", *arguments, **options)
     assert error.value.returncode == 2
     assert applied() == DEPLOYED
 
