@@ -26,8 +26,13 @@ from syzygy.analysis.naming import name_operation
 from syzygy.analysis.states import State
 from syzygy.checks.base.findings import Finding, group_by_migration
 from syzygy.checks.base.git import find_new
+from syzygy.checks.base.operation import get_subjects
 from syzygy.checks.codes.edited_migration import find_edited_migrations
-from syzygy.checks.codes.long_lock import describe_once_for_all_tables
+from syzygy.checks.codes.long_lock import (
+    describe_once_for_all_tables,
+    diagnose_shadowed_columns,
+    find_shadowed_columns,
+)
 from syzygy.checks.codes.lossy_conversion import refuse_losses
 from syzygy.checks.codes.third_party import report_third_party
 from syzygy.checks.review import planned_locks
@@ -204,11 +209,14 @@ class _Review:
         self.existing_tables: Collection[str] = ()
         self.planned_steps: Mapping[MigrationKey, list[PlannedStep]] = {}
         self.report = Report(findings=[], summaries=[])
+        self._shadowed_columns: list[str] = []
 
     def run(self, checked: Collection[MigrationKey], *, each_alone: bool) -> Report:
         rollouts = judge_rollouts(self.graph, checked, each_alone=each_alone)
         for rollout in rollouts:
             self._add_rollout(rollout)
+        if self._shadowed_columns:
+            self.report.notes.append(diagnose_shadowed_columns(self._shadowed_columns))
         return self.report
 
     def add_deployed_targets(self, checked: Collection[MigrationKey]) -> None:
@@ -245,13 +253,17 @@ class _Review:
                 findings.append(finding)
         self.report.referenced_tables.update(found.referenced_tables)
         findings_by_migration = group_by_migration(findings)
+        shadowed: dict[MigrationKey, list[tuple[str, str]]] = defaultdict(list)
+        backend = get_backend(self.connection)
+        for subject in get_subjects(checked, schedule.verdicts, backend):
+            shadowed[subject.judged.key] += find_shadowed_columns(subject)
         for judged in rollout:
             verdict = judged.verdict
             if verdict.safe:
                 # The schedule may move a migration to another stage.
                 verdict = schedule.verdicts[judged.key]
             own_findings = findings_by_migration.get(str(judged.migration), [])
-            self._add_migration(judged, verdict, own_findings)
+            self._add_migration(judged, verdict, own_findings, shadowed[judged.key])
         if any(finding.is_error for finding in findings):
             acceptances = find_acceptances(self.loader, schedule, self.connection)
             self.report.acceptances.extend(acceptances)
@@ -270,7 +282,11 @@ class _Review:
         return state
 
     def _add_migration(
-        self, judged: JudgedMigration, verdict: Verdict, findings: Sequence[Finding]
+        self,
+        judged: JudgedMigration,
+        verdict: Verdict,
+        findings: Sequence[Finding],
+        shadowed: Sequence[tuple[str, str]],
     ) -> None:
         steps = self.planned_steps.get(judged.key)
         if steps is None:
@@ -281,6 +297,16 @@ class _Review:
         if judged.needs_splitting or any(finding.is_error for finding in findings):
             # The corrected files will show which locks remain.
             findings = [finding for finding in findings if not finding.locked_table]
+        else:
+            # The plan may show that a table can't have one, such as for its triggers.
+            locked_tables = {finding.locked_table for finding in findings}
+            for table, column in shadowed:
+                if table not in locked_tables:
+                    self._shadowed_columns.append(f"{table}.{column}")
+                    lock_lines.append(
+                        f"a large {table} gets a shadow column for {column}, with a "
+                        "sync trigger and a backfill"
+                    )
         self.report.findings.extend(_merge_by_fix(findings))
         summary = MigrationSummary(
             migration=str(judged.migration),

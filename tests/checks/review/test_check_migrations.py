@@ -927,3 +927,58 @@ def test_planned_lock_is_reported_at_the_operation_that_needs_it(
     assert "Create index i" in place
     write_bodies(shop, body.format("  # syzygy: ignore[long-lock]"))
     assert codes() == set()
+
+
+BIGINT = 'migrations.AlterField("product", "stock", models.BigIntegerField(default=0))'
+
+
+@pytest.mark.parametrize("arguments", [["--since", "HEAD"], ["--all"], []], ids=str)
+def test_reviewer_learns_of_a_shadow_column(
+    shop: Project, database: None, arguments: list[str]
+) -> None:
+    """The table is empty here, as it is in CI, but may be large in production."""
+    call_command("migrate", "shop", verbosity=0)
+    other = 'migrations.AlterField("product", "sku", models.BigIntegerField(null=True))'
+    write_bodies(shop, f"operations = [{BIGINT}]", f"operations = [{other}]")
+    report = run_review(*arguments, "--format", "markdown")
+    assert not find_codes(report, "error", "warning")
+    if connection.vendor != "postgresql":
+        assert "shadow" not in report
+        return
+    [note] = find_diagnostics(report, "note")
+    assert "shop_product.stock, shop_product.sku" in note
+    assert "a large shop_product gets a shadow column for stock" in report
+    assert run_review(*arguments, "--format", "github").startswith("::notice::")
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "body",
+    [
+        f"atomic = False\noperations = [{BIGINT}]",
+        f"atomic = False\noperations = [\n# syzygy: ignore[long-lock]\n{BIGINT}]",
+        'operations = [migrations.AlterField("product", "name", models.TextField())]',
+        ADD_INDEX,
+        'operations = [migrations.CreateModel("Tag", [("id", models.AutoField('
+        'primary_key=True))]), migrations.AlterField("tag", "id", '
+        "models.BigAutoField(primary_key=True))]",
+    ],
+    ids=["long-lock", "ignored-long-lock", "no-rewrite", "index", "new-table"],
+)
+def test_other_changes_get_no_note_of_a_shadow_column(shop: Project, body: str) -> None:
+    write_bodies(shop, body)
+    assert "shadow" not in run_review("--since", "HEAD", "--format", "markdown")
+
+
+@only_postgresql
+def test_plan_overrules_the_note_of_a_shadow_column(
+    shop: Project, database: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("syzygy.database.backends.base.LARGE_TABLE_BYTES", 0)
+    call_command("migrate", "shop", verbosity=0)
+    execute("INSERT INTO shop_product (name, stock) VALUES ('a', 1)")
+    execute("ALTER TABLE shop_product ENABLE ROW LEVEL SECURITY")
+    write_bodies(shop, f"operations = [{BIGINT}]")
+    report = run_review()
+    assert find_warnings(report, "long-lock")
+    assert "uses a shadow column" not in report
