@@ -296,7 +296,8 @@ KNOWN_FAULTS = [
         sentence="A condition can keep a needless ``IS NOT NULL``.",
         kinds={Kind.SCHEMA, Kind.UNDO_SCHEMA},
         cases=r"reference/\w+/\w+>(add|remove)_check",
-        details=r"(?i)lacks .*not_19.*\nhas .*not_19.* IS NOT NULL.*",
+        # MariaDB rewrites NOT (f = 19 AND f IS NOT NULL) as f <> 19 OR f IS NULL.
+        details=r"(?i)lacks .*not_19.*\nhas .*not_19.* (IS NOT|OR \S+ IS) NULL.*",
     ),
     Expected(
         reason="Django only renames a column whose index changes too.",
