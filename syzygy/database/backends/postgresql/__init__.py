@@ -1,13 +1,18 @@
-"""PostgreSQL, on which Syzygy prebuilds the objects of large tables.
+"""PostgreSQL support, including changing large tables without blocking them.
 
-Begin with ``backend.py``. ``online.py`` has the SQL that prebuilds an index or a
-constraint, and ``partitions.py`` applies it to partitioned tables. A type change has
-``shadow_columns.py``, ``allowlist.py`` and ``snapshots.py``. ``locks.py`` tells what a
-statement locks, for which ``probe.py`` tries the statement on an empty table.
-``predictions.py`` predicts the lock from the fields alone, and ``probe_fallback.py``
-decides if the statement can't be tried. ``advisory_locks.py`` has the migration lock.
+Start with ``backend.py``, which ties the other modules together.
 
-``timeouts.py`` sets the lock timeout, finds who holds a lock, and cancels an
-autovacuum. ``editor.py`` extends Django's schema editor, ``triggers.py`` has the sync
-triggers, and ``statistics.py`` reads ``pg_stat_statements``.
+On a large table, Syzygy "prebuilds" indexes and constraints: it builds them online
+before their migration runs. ``online.py`` generates the SQL, and ``partitions.py``
+adapts it to partitioned tables. Column type changes are handled by
+``shadow_columns.py``, with help from ``allowlist.py`` and ``snapshots.py``.
+
+``locks.py`` works out what a statement locks, using ``probe.py`` to try it on an empty
+copy of the table, or ``probe_fallback.py`` if that isn't possible. ``predictions.py``
+predicts locks from the model fields alone.
+
+``advisory_locks.py`` implements the migration lock. ``timeouts.py`` sets the lock
+timeout, finds out who holds a lock, and cancels autovacuum. ``editor.py`` extends
+Django's schema editor, ``triggers.py`` manages sync triggers, and ``statistics.py``
+reads ``pg_stat_statements``.
 """

@@ -1,4 +1,8 @@
-"""A statement that drops a foreign key locks the key's target, without naming it."""
+"""Find the tables that get locked when a statement drops a foreign key.
+
+Dropping a foreign key also locks the table it points to, even though the SQL doesn't
+mention that table. For example, dropping shop_order.customer_id locks shop_customer.
+"""
 
 from collections.abc import Iterator
 
@@ -10,7 +14,8 @@ from syzygy.database.backends.forecast import Forecast
 _DROP_ACTION = (
     rf"^DROP (?:(?P<kind>CONSTRAINT|COLUMN) )?(?:IF EXISTS )?(?P<name>{NAME})"
 )
-# The parameters are a table, and the kind and the name of what is dropped from it.
+# The parameters are the table, what's being dropped ("TABLE", "COLUMN", or
+# "CONSTRAINT"), and the name of that column or constraint.
 _FIND_KEYS = """
     SELECT conname,
         CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END
@@ -29,9 +34,10 @@ _FIND_KEYS = """
 def find_targets_of_dropped_keys(
     backend: Backend, sql: SQL, forecast: Forecast | None = None
 ) -> list[str]:
-    """Return the ``db_table`` of the target of each foreign key that SQL drops.
+    """Return the ``db_table`` of each table targeted by a foreign key ``sql`` drops.
 
-    The keys are those of the catalog, unless a statement of ``forecast`` drops them.
+    Foreign keys are looked up in the catalog. Those that an earlier statement in
+    ``forecast`` already drops are ignored.
     """
     forecast = forecast or Forecast()
     targets = set()
@@ -42,7 +48,7 @@ def find_targets_of_dropped_keys(
             if (table, key, target) in dropped:
                 exists = False
             elif key in earlier.sql:
-                exists = True  # Django adds an altered key again.
+                exists = True  # Django re-adds a foreign key after altering it.
         if exists:
             targets.add(target)
     return sorted(targets)
@@ -51,10 +57,10 @@ def find_targets_of_dropped_keys(
 def _find_dropped_keys(
     backend: Backend, sql: SQL, forecast: Forecast
 ) -> Iterator[tuple[str, str, str]]:
-    """Yield the table, the name and the target of each key that SQL drops."""
+    """Yield (table, name, target table) for each foreign key that ``sql`` drops."""
     for written_name, kind, name in _read_drops(sql):
         if "`" in written_name:
-            continue  # SQL for MySQL, on which to_regclass() may fail.
+            continue  # Backticks mean MySQL syntax, which may make to_regclass() fail.
         table = unquote(written_name)
         current_name = written_name
         if table in forecast.renamed_tables:
@@ -64,7 +70,7 @@ def _find_dropped_keys(
 
 
 def _read_drops(sql: SQL) -> Iterator[tuple[str, str, str]]:
-    """Yield the parameters of ``_FIND_KEYS`` for each drop."""
+    """Yield ``_FIND_KEYS`` parameters for each table, column, or constraint dropped."""
     for statement in parse(sql, "postgresql"):
         drop = statement.search(DROP_TABLES)
         if drop:
@@ -75,6 +81,6 @@ def _read_drops(sql: SQL) -> Iterator[tuple[str, str, str]]:
             drop = action.search(_DROP_ACTION)
             if drop:
                 kind = drop["kind"] or "COLUMN"
-                # A quoted name is masked, so it keeps its capital letters.
+                # Quoted names are still masked here, so only bare ones are lowercased.
                 name = action.unmask(drop["name"].lower())
                 yield statement.table, kind.upper(), unquote(name)

@@ -1,4 +1,8 @@
-"""Refines the rules of ``analysis/sql/locks.py`` with what the server knows."""
+"""Work out which locks a statement takes and whether it scans or rewrites a table.
+
+``analysis/sql/locks.py`` does this from the SQL alone. This module refines its answers
+by querying the catalog and trying statements on an empty copy of the table.
+"""
 
 from dataclasses import replace
 
@@ -36,8 +40,8 @@ from syzygy.utils.output import format_names
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
 _RETYPED_COLUMN = rf"\bALTER (?:COLUMN )?({NAME}) (?:SET DATA )?TYPE\b"
-# Finds a table, or the table of an index. The given name may have a schema, and capital
-# letters without quotes.
+# Resolve the name of a table or index, as written in SQL, to the table's name. The
+# input may be schema-qualified or contain unquoted capital letters.
 _RESOLVE_TABLE = """
     SELECT CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END
         || relname
@@ -62,14 +66,14 @@ _FIND_CHECKS_OF_COLUMN = """
     ORDER BY conname
 """
 
-# The first pattern that matches a statement decides.
+# The first matching pattern wins.
 _OBSTACLES = {
     r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
     r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
     r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
-# These are only for the project's SQL, which is never changed to its online form.
+# These only apply to handwritten SQL, which Syzygy never rewrites to run online.
 _OBSTACLES_IN_OWN_SQL = {
     r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
         "its SQL builds an index without CONCURRENTLY",
@@ -88,7 +92,7 @@ _OBSTACLES_IN_OWN_SQL = {
 
 
 def explain_long_lock(statement: Statement) -> Obstacle | None:
-    """Return why a statement blocks its table in any migration, if known."""
+    """Return why a statement locks its table whichever migration it's in, if known."""
     obstacles = _OBSTACLES
     if not (statement.placeholders or statement.needs_no_scan):
         obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
@@ -99,12 +103,12 @@ def explain_long_lock(statement: Statement) -> Obstacle | None:
 
 
 def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
-    """Return what a statement does to its table, and to the tables that it references.
+    """Return a statement's locks and work on its table and any it references.
 
-    ``forecast`` has the statements that are planned before this statement.
+    ``forecast`` holds the statements that are planned to run before this one.
     """
     if statement.needs_no_scan and not statement.table:
-        return []  # Syzygy's own statement about functions.
+        return []  # One of Syzygy's own statements that only affects functions.
     accesses = []
     locking = statement.locking
     is_projects_own_sql = not (statement.placeholders or statement.needs_no_scan)
@@ -113,7 +117,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
         if locking.runs_query:
             accesses.append(UNKNOWN_WORK)
     if locking.lock != NO_LOCK:
-        # If earlier steps have done the work, only the lock remains.
+        # If an earlier step already did the slow work, the statement just takes a lock.
         work = Work.NONE if statement.needs_no_scan else locking.work
         accesses.append(Access(statement.table, locking.lock, work))
     if locking.may_rewrite and not statement.needs_no_scan:
@@ -128,7 +132,11 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
 
 def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
-    """See :meth:`Locks.get_early_lock_sql`. Only the first DDL of a script counts."""
+    """Return LOCK TABLE statements that take the locks some DDL needs in advance.
+
+    For a script, only the first DDL statement is considered. See
+    :meth:`Locks.get_early_lock_sql`.
+    """
     for statement in parse(sql, "postgresql"):
         if not statement.search(r"^((ALTER|DROP) TABLE|CREATE (UNIQUE )?INDEX)\b"):
             continue
@@ -148,7 +156,7 @@ def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
 def find_named_tables(backend: Backend, script: SQL) -> set[str]:
     """Return the tables that :func:`analyze` may report for a ``RunSQL``."""
     referenced: list[str] = []
-    # A long script names few tables, so each name is resolved once.
+    # Long scripts tend to repeat the same few tables, so resolve each name only once.
     statements_by_target = {}
     for parsed in parse(script, "postgresql"):
         target = find_table(parsed.sql, "postgresql")
@@ -162,7 +170,7 @@ def find_named_tables(backend: Backend, script: SQL) -> set[str]:
 
 
 def _resolve_table(backend: Backend, statement: Statement) -> Statement:
-    """Return a statement whose table has the name that ``db_table`` would have."""
+    """Return the statement with its table name normalized to match ``db_table``."""
     target = find_table(statement.sql, "postgresql")
     if not target or "`" in target:
         return statement
@@ -173,13 +181,13 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
-    """Return the access of a statement that may scan or rewrite its table, or ``None``.
+    """Return the ``Access`` for a statement's scan or rewrite, or ``None`` for neither.
 
-    The statement is tried on an empty copy of the table, if that is possible.
+    Where possible, find out by trying the statement on an empty copy of the table.
     """
     table = statement.table
     if forecast.creates(table):
-        # The table has no rows, and no client knows it.
+        # The table is new, so it's empty and no client is using it yet.
         return None
     try:
         with probe.empty_copy(backend, table, forecast):
@@ -202,7 +210,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
 def _find_validated_checks(
     backend: Backend, statement: Statement, forecast: Forecast
 ) -> Obstacle | None:
-    """Return an obstacle if a column with check constraints gets a new type."""
+    """Return an obstacle if a statement retypes a column that has check constraints."""
     table = backend.quote(forecast.get_current_name(statement.table))
     names = []
     for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):
@@ -222,9 +230,10 @@ def _find_validated_checks(
 def _rebuilds_partitioned_index(
     backend: Backend, statement: Statement, forecast: Forecast
 ) -> bool:
-    """Return whether a column with a partitioned index gets a new type.
+    """Return whether a statement retypes an indexed column of a partitioned table.
 
-    PostgreSQL rebuilds such an index even if the new type is only a longer varchar.
+    PostgreSQL rebuilds a partitioned index even if the new type is just a longer
+    varchar.
     """
     current_name = forecast.get_current_name(statement.table)
     table = backend.quote(current_name)

@@ -1,11 +1,11 @@
-"""The SQL that builds indexes and constraints one partition at a time.
+"""Build indexes and constraints on a partitioned table, one partition at a time.
 
-PostgreSQL can't build an index of a partitioned table concurrently, and before version
-18 it can't add a foreign key to one as NOT VALID. But if each partition has a matching
-object already, Django's statement only attaches these, and reads no rows. See
-"Partition Maintenance" in its manual.
+PostgreSQL can't build an index concurrently on a partitioned table, and before version
+18 it can't add a NOT VALID foreign key to one. However, if every partition already has
+a matching index or constraint, Django's statement just attaches them without reading
+any rows. See "Partition Maintenance" in the PostgreSQL manual.
 
-The names of tables in this module are quoted.
+Table names in this module are quoted.
 """
 
 from collections.abc import Iterator, Sequence
@@ -23,8 +23,8 @@ from syzygy.database.backends.statements import Statement
 MAX_NAME_BYTES = 63
 
 _IS_PARTITIONED = "SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass(%s)"
-# A partition that is a foreign table has no indexes, and its constraints aren't
-# validated.
+# Skip partitions that are foreign tables. They have no indexes, and PostgreSQL doesn't
+# validate their constraints.
 _FIND_PARTITIONS = """
     SELECT
         CASE WHEN pg_table_is_visible(relid) THEN '' ELSE '"' || nspname || '".' END
@@ -34,8 +34,8 @@ _FIND_PARTITIONS = """
     JOIN pg_namespace n ON n.oid = relnamespace
     WHERE relkind = 'r' ORDER BY 1
 """
-# The prebuilt indexes of a table's partitions that are attached to an index of the
-# table. The columns are the fields of _AttachedIndex.
+# Find the indexes that were prebuilt on a table's partitions and have since been
+# attached to an index on the table. The columns match the fields of _AttachedIndex.
 _FIND_ATTACHED_INDEXES = """
     SELECT
         indexrelid::regclass::text,
@@ -52,8 +52,8 @@ _FIND_ATTACHED_INDEXES = """
     ORDER BY indexrelid
 """
 _IS_NAME_TAKEN = "SELECT 1 FROM pg_class WHERE relnamespace = %s::oid AND relname = %s"
-# A foreign key has a constraint for each partition that it refers to. Since PostgreSQL
-# 18, their names are that of the foreign key and a number.
+# A foreign key to a partitioned table has a derived constraint per partition. Since
+# PostgreSQL 18, these are named after the foreign key, with a number appended.
 _FIND_DERIVED_CONSTRAINTS = """
     SELECT conname FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND starts_with(conname, %s)
@@ -61,7 +61,7 @@ _FIND_DERIVED_CONSTRAINTS = """
 
 
 class _AttachedIndex(NamedTuple):
-    """A prebuilt index of a partition."""
+    """An index that was prebuilt on a partition and is now attached to its parent."""
 
     name: str
     partition: str  # Unquoted.
@@ -76,14 +76,14 @@ def is_partitioned(backend: Backend, table: str) -> bool:
 
 
 def find_partitions(backend: Backend, table: str) -> list[str]:
-    """Return the partitions that store the rows of a table, at any depth."""
+    """Return a table's leaf partitions (those that store rows), at any depth."""
     return backend.query_values(_FIND_PARTITIONS, table)
 
 
 def validate_one_by_one(build_plan: BuildPlan, partitions: Sequence[str]) -> BuildPlan:
-    """Return a build plan that first validates a constraint on each partition.
+    """Return a copy of a build plan that validates each partition separately first.
 
-    ``build_plan`` is that of a check or of NOT NULL on the partitioned table.
+    ``build_plan`` must add a check constraint or NOT NULL to the partitioned table.
     """
     return BuildPlan(
         replace(build_plan.build, partitions=partitions), build_plan.finish
@@ -93,7 +93,7 @@ def validate_one_by_one(build_plan: BuildPlan, partitions: Sequence[str]) -> Bui
 def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool:
     """Return whether a statement adds a check or NOT NULL, which partitions inherit.
 
-    An index or a foreign key has to be built on each partition instead.
+    Indexes and foreign keys have to be built on each partition instead.
     """
     return statement.template in {editor.sql_create_check, editor.sql_alter_column}
 
@@ -101,9 +101,9 @@ def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool
 def get_build_plan(
     editor: BaseDatabaseSchemaEditor, statement: Statement, partition: str
 ) -> BuildPlan:
-    """Return what to build on a partition, so that Django's statement can attach it.
+    """Return a plan to build an object on a partition for Django's statement to attach.
 
-    Raises ``ValueError`` if the statement has nothing to build.
+    Raise ``ValueError`` if the statement doesn't create anything that can be prebuilt.
     """
     placeholders = {**statement.placeholders, "table": partition}
     on_partition = Statement.from_template(statement.template, placeholders)
@@ -112,11 +112,12 @@ def get_build_plan(
         raise ValueError(f"Nothing can be built for {statement.sql}")
     build = build_plan.build
     if not build.is_index:
-        # The foreign key of a partition has the same name as that of the table.
+        # Give the partition's foreign key the same name as the parent table's.
         return build_plan
     if statement.template != editor.sql_create_unique:
         return BuildPlan(build, finish=[])
-    # A unique constraint takes over only an index that belongs to a constraint.
+    # The parent's unique constraint will only attach an index that already backs a
+    # constraint, so add one to the partition.
     name = build.temporary_name
     deferrable = statement.get_placeholder("deferrable")
     add_constraint = (
@@ -129,7 +130,7 @@ def get_build_plan(
 def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
     """Yield the statements that give the attached indexes PostgreSQL's default names.
 
-    Run each statement before you ask for the next one, because the names must differ.
+    Run each statement before fetching the next, or two indexes may get the same name.
     """
     for row in backend.query_rows(_FIND_ATTACHED_INDEXES, table, PREBUILT_PREFIX):
         index = _AttachedIndex(*row)
@@ -138,7 +139,7 @@ def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
 
 
 def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
-    """Return the default name of an index, with a number if that name is taken."""
+    """Return an index's default name, adding a number if it's already taken."""
     kind = "key" if index.is_constraint else "idx"
     suffix = kind
     number = 0
@@ -152,9 +153,9 @@ def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
 
 
 def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[str]:
-    """Yield the statements that rename the derived constraints of a foreign key.
+    """Yield SQL to rename a foreign key's derived constraints after its final name.
 
-    Only a foreign key to a partitioned table has such constraints.
+    Only foreign keys to partitioned tables have these, one for each partition.
     """
     table = build.table
     foreign_key = unquote(build.name)
@@ -166,9 +167,9 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
 
 
 def make_name(first: str, second: str, suffix: str) -> str:
-    """Join the words of a name as PostgreSQL does.
+    """Build an object name the way PostgreSQL does, such as "shop_product_sku_key".
 
-    The longer of ``first`` and ``second`` is shortened until the name fits.
+    The longer of ``first`` and ``second`` is truncated until the name fits.
     """
     while True:
         words = [word for word in (first, second, suffix) if word]

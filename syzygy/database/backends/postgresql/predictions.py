@@ -1,7 +1,7 @@
-"""Predicts from the fields which changes scan or rewrite a table on PostgreSQL.
+"""Predict which changes will scan or rewrite a table, using only the model fields.
 
-These rules send no query. The facts are from "ALTER TABLE" in PostgreSQL's manual, and
-from the tests, which compare the rules with the server.
+These rules never query the database. They're based on "ALTER TABLE" in the PostgreSQL
+manual and on the tests, which compare them with a real server.
 """
 
 from django.db.models import AutoField, DecimalField, Field, Func, TextField
@@ -27,7 +27,7 @@ from syzygy.analysis.table_changes import (
 from syzygy.database.backends.statements import Obstacle
 from syzygy.stages.recipes import EXPLAIN
 
-# These changes have no online form.
+# Changes that can't be made online.
 EXCLUSION = Obstacle(
     "PostgreSQL can't build an exclusion constraint concurrently",
     "If a UniqueConstraint can express the rule, use that instead.",
@@ -51,14 +51,17 @@ _NEW_COLLATION = Obstacle(
     "Nothing avoids the lock while the column has an index. Set allow_long_locks = "
     "True in the migration, and deploy it while few clients use the table.",
 )
-# Of Django's functions, only these return another value for each row.
+# The only built-in Django functions that return a different value for each row.
 _VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}
 _MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
 
 
 def predict_obstacle(change: TableChange) -> Obstacle | None:
-    """Return why a change may block its table in any migration. Sends no query."""
-    # This import needs psycopg, which a project on another database doesn't have.
+    """Return why a change may lock its table no matter which migration it's in.
+
+    Return ``None`` if there's no such obstacle. This doesn't query the database.
+    """
+    # Import here because this requires psycopg, which other databases don't install.
     from django.contrib.postgres.constraints import ExclusionConstraint
 
     if isinstance(change, NewColumn):
@@ -75,7 +78,8 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 def _collates_index_again(change: AlteredColumn) -> bool:
     old = change.old
     new = change.new
-    # If the values have to be rewritten, a shadow column gets the new indexes online.
+    # A change that rewrites the column uses a shadow column, whose indexes are built
+    # online with the new collation.
     if get_collation(old) == get_collation(new) or rewrites_column(old, new):
         return False
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
@@ -92,7 +96,7 @@ def _judge_new_column(field: Field) -> Obstacle | None:
 
 
 def _judge_default(default: BaseExpression) -> Obstacle | None:
-    """Return an obstacle if the default of a new column may differ from row to row."""
+    """Return an obstacle if a new column's default may differ from row to row."""
     nodes = list(default.flatten())
     if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):
         return VOLATILE_DEFAULT
@@ -120,9 +124,10 @@ def needs_online_ddl(change: TableChange) -> bool:
 
 
 def rules_out_shadow_column(change: TableChange, name: str) -> bool:
-    """Return whether a field gets no shadow column after a change in its table.
+    """Return whether an earlier change stops a field from using a shadow column.
 
-    Both are in the same migration. Dropping an index or a constraint does no harm.
+    ``name`` is the field whose type is changing, and ``change`` affects the same table
+    in the same migration. Dropping an index or a constraint is harmless.
     """
     if isinstance(change, NewIndexOrConstraint):
         included = getattr(change.definition, "include", ())
@@ -130,19 +135,21 @@ def rules_out_shadow_column(change: TableChange, name: str) -> bool:
     if isinstance(change, AlteredColumn):
         return change.name == name and _alters_column(change)
     if isinstance(change, NewColumn | RetypedReference):
-        # The two keys of an automatic join table have no names to tell them apart.
+        # The two foreign keys in an auto-created through table both have "" as their
+        # name, so there's no telling whether this is the same one.
         return bool(name) and change.name == name
     return False
 
 
 def _alters_column(change: AlteredColumn) -> bool:
-    """Return whether Django's SQL for a change does more than drop other objects."""
+    """Return whether a change does more than drop a column's indexes or constraints."""
     old = change.old
     new = change.new
     if needs_online_ddl(change):
         return True
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # Such as a longer varchar. An integer has only lost its check.
+        # For example, a longer varchar. Integers are excluded because the only change
+        # that gets this far is dropping a positive integer's check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, each, None) != getattr(new, each, None) for each in options)
@@ -157,12 +164,12 @@ def _builds_index(old: Field, new: Field) -> bool:
         return False
     if not _is_indexed(old) or old.unique != new.unique:
         return True
-    # Django builds the index for LIKE again if a varchar becomes text.
+    # Django rebuilds the "_like" index when a varchar column becomes text.
     return isinstance(new, TextField) and not isinstance(old, TextField)
 
 
 def rewrites_column(old: Field, new: Field) -> bool:
-    """Return whether a new type does more than raise a limit, which needs no scan."""
+    """Return whether a type change rewrites the column. Raising a limit doesn't."""
     if has_same_type(old, new):
         return False
     if isinstance(old, DecimalField) and isinstance(new, DecimalField):
@@ -170,5 +177,5 @@ def rewrites_column(old: Field, new: Field) -> bool:
         return places != get_size(new, "decimal_places") or not can_store(new, old)
     if get_kind(new) == "text":
         return not can_store(new, old)
-    # Dropping the check of a positive integer keeps the type.
+    # Going from PositiveIntegerField to IntegerField, say, only drops a check.
     return get_internal_type(old) != f"Positive{get_internal_type(new)}"

@@ -1,13 +1,15 @@
-"""The privileges that a role needs to create Syzygy's objects, and their owners.
+"""Check a role's privileges, and set the owner and grants of Syzygy's own objects.
 
-An object gets the owner and the grants of its table. Otherwise it would belong to the
-login that creates it, and if logins rotate, the next one could neither use nor drop it.
+Trigger functions get the same owner as their table, and journal tables get the owner
+and grants of ``django_migrations``. Otherwise, they'd belong to whichever database user
+created them, and if users are rotated, the next one couldn't use or drop them.
 """
 
 from syzygy.database.backends.base import Backend, Remedy
 
-# The owner of a table, if this session may give it an object in the table's schema, and
-# can still use the object afterwards. "ALTER TABLE" in the manual has the conditions.
+# Find a table's owner, but only if this session can transfer an object in the table's
+# schema to that role and still use it afterward. See "ALTER TABLE" in the PostgreSQL
+# manual for the conditions.
 _FIND_NEW_OWNER = """
     SELECT relowner::regrole::text FROM pg_class
     WHERE oid = to_regclass(%s)
@@ -22,8 +24,8 @@ _FIND_NEW_OWNER = """
             OR current_setting('is_superuser')::boolean
         )
 """
-# The privileges on a table and on its sequence. Without any GRANT, relacl is NULL and
-# stands for the owner's privileges. Grantee 0 is PUBLIC.
+# Find the privileges on a table and its sequence. If nothing has been granted, relacl
+# is NULL, which means the owner's default privileges. Grantee 0 is PUBLIC.
 _FIND_GRANTS = """
     SELECT kind, string_agg(privilege_type, ', '), grantee::regrole::text
     FROM (VALUES
@@ -51,9 +53,9 @@ def may_probe(backend: Backend) -> bool:
 
 
 def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:
-    """Return the SQL that gives a new trigger function the owner of a quoted table.
+    """Return the SQL that transfers a new trigger function to a quoted table's owner.
 
-    There is no statement if the session's role is that owner, or isn't allowed to
+    Return an empty list if the current role is already that owner or isn't allowed to
     transfer the function.
     """
     owner = backend.query_value(_FIND_NEW_OWNER, table)
@@ -63,9 +65,10 @@ def get_function_sql(backend: Backend, function: str, table: str) -> list[str]:
 
 
 def get_table_sql(backend: Backend, target: str) -> list[str]:
-    """Return the SQL that gives a new table the owner and grants of the history.
+    """Return SQL that copies the owner and grants of ``django_migrations`` to a table.
 
-    Both tables have a sequence for their column ``id``. Grants to PUBLIC aren't copied.
+    Both tables must have a sequence for their ``id`` column. Grants to PUBLIC aren't
+    copied.
     """
     source = "django_migrations"
     statements = []

@@ -1,6 +1,6 @@
-"""Tries statements on an empty, temporary copy of a table.
+"""Find out what a statement would do by trying it on an empty copy of its table.
 
-The copy exists only in a transaction that is rolled back.
+The copy is a temporary table that only exists in a transaction that gets rolled back.
 """
 
 from collections.abc import Iterator
@@ -38,10 +38,10 @@ _CHANGES_COLUMNS = (
 
 
 class IndexOrCheck(NamedTuple):
-    """An index or a check constraint, as the catalog has it. ``name`` is unquoted.
+    """An index or check constraint read from the catalog. ``name`` is unquoted.
 
-    ``create_index`` is "CREATE INDEX" or "CREATE UNIQUE INDEX", or "" for a check.
-    ``definition`` is the SQL after USING, or the condition of the check.
+    ``create_index`` is "CREATE INDEX", "CREATE UNIQUE INDEX", or "" for a check.
+    ``definition`` is the SQL that follows USING, or the check's condition.
     """
 
     create_index: str
@@ -50,18 +50,18 @@ class IndexOrCheck(NamedTuple):
 
 
 def find_indexes_and_checks(backend: Backend, table: str) -> list[IndexOrCheck]:
-    """Return the indexes and checks of a quoted table, except for Syzygy's own."""
+    """Return a quoted table's indexes and checks, excluding prebuilt ones."""
     rows = backend.query_rows(_FIND_INDEXES_AND_CHECKS, table, table)
     return [IndexOrCheck(*row) for row in rows]
 
 
 @contextmanager
 def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[None]:
-    """Provide ``COPY``, an empty copy of an unquoted table with its indexes.
+    """Create an empty copy of a table and its indexes, named ``COPY``, for the block.
 
-    The copy has the columns that the table has after the statements in ``forecast``.
-    Raises ``CannotProbe`` if the server refuses to create the copy, or to run a
-    statement in the block.
+    ``table`` is unquoted. The copy has the columns that the table will have once the
+    statements in ``forecast`` have run. Raise ``CannotProbe`` if PostgreSQL refuses to
+    create the copy or to run a statement in the block.
     """
     if not privileges.may_probe(backend):
         reason = "the role needs the privilege TEMPORARY on the database"
@@ -77,7 +77,8 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
             yield
             transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
-        # Otherwise a passing failure would make a change run under a long lock.
+        # Re-raise transient errors, such as a lost connection. Treating them as
+        # CannotProbe would make the change run under a long lock.
         if errors.is_interruption(error):
             raise
         raise errors.CannotProbe(errors.get_reason(error)) from error
@@ -88,7 +89,7 @@ def _create_copy(backend: Backend, original: str) -> None:
         f"CREATE TEMP TABLE {COPY} (LIKE {original} "
         "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
     )
-    # LIKE has copied the checks. It would give the indexes other names.
+    # LIKE copied the checks. Create the indexes by hand because it would rename them.
     indexes_and_checks = find_indexes_and_checks(backend, original)
     for create_index, name, definition in indexes_and_checks:
         if create_index:
@@ -96,13 +97,13 @@ def _create_copy(backend: Backend, original: str) -> None:
 
 
 def replay(backend: Backend, statement: Statement) -> None:
-    """Run a statement on the copy if it changes columns, and can run there."""
+    """Run a statement on the copy, provided it changes columns and can run there."""
     if _is_replayed(statement):
         backend.execute(_redirect(statement))
 
 
 def _is_replayed(statement: Statement) -> bool:
-    """Return whether a planned statement changes columns, and can run on the copy."""
+    """Return whether a planned statement changes columns and can run on the copy."""
     return (
         statement.matches(_CHANGES_COLUMNS)
         and not statement.matches(r"\bIDENTITY\b")
@@ -111,7 +112,7 @@ def _is_replayed(statement: Statement) -> bool:
 
 
 def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
-    """Run an ALTER TABLE on the copy, and return whether the copy was rewritten."""
+    """Run an ALTER TABLE on the copy and return whether it caused a rewrite."""
     find_file = f"SELECT pg_relation_filenode('{COPY}')"
     file_before = backend.query_value(find_file)
     backend.execute(_redirect(statement))
@@ -120,10 +121,10 @@ def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
 
 
 def measure_work(backend: Backend, statement: Statement) -> Work:
-    """Run an ALTER TABLE on the copy, and return whether it scans or rewrites the copy.
+    """Run an ALTER TABLE on the copy and return whether it scans, rewrites, or neither.
 
-    Even without a rewrite, a new type may make PostgreSQL validate checks and rebuild
-    indexes.
+    Even without a rewrite, a type change can make PostgreSQL scan the table to
+    revalidate check constraints and rebuild indexes.
     """
     count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
     scans_before = backend.query_value(count_scans)
@@ -136,8 +137,8 @@ def measure_work(backend: Backend, statement: Statement) -> Work:
 
 
 def _redirect(statement: Statement) -> str:
-    """Return the SQL of an ALTER TABLE, with the copy in place of its table."""
-    # A second statement would run on the real table.
+    """Return an ALTER TABLE's SQL, changed to run against the copy."""
+    # Only one statement can be redirected. Any others would run on the real table.
     if _may_have_several_statements(statement):
         raise errors.CannotProbe("the SQL may have several statements")
     [parsed] = parse(statement.sql, "postgresql")
@@ -147,8 +148,8 @@ def _redirect(statement: Statement) -> str:
 
 
 def _may_have_several_statements(statement: Statement) -> bool:
-    # The setting standard_conforming_strings decides whether a backslash escapes a
-    # quote, and so whether a semicolon is in a string.
+    # Whether a backslash escapes a quote depends on standard_conforming_strings, so if
+    # there's a backslash, it's impossible to tell whether a semicolon is in a string.
     if ";" in statement.sql and "\\" in statement.sql:
         return True
     return len(parse(statement.sql, "postgresql")) > 1

@@ -1,6 +1,8 @@
-"""Recognizes changes that need no rewrite, for a role that can't try them on a copy.
+"""Recognize ALTER TABLE statements that won't rewrite a table, without running them.
 
-The facts are from "ALTER TABLE" in PostgreSQL's manual. In doubt, the answer is no.
+This is the fallback for when ``probe.py`` can't try a statement on a copy of the table,
+for example because the role can't create temporary tables. The rules come from "ALTER
+TABLE" in the PostgreSQL manual. When in doubt, they assume a rewrite.
 """
 
 import re
@@ -12,7 +14,7 @@ from syzygy.database.backends.base import Backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.statements import Statement
 
-# The types that can be widened in place. Without a limit, they store any value.
+# Types that can be widened in place. With no size given, their size is unlimited.
 _TYPE = r"(?:text|varchar|character varying|numeric)(?: ?\([\d, ]+\))?"
 _NEW_TYPE = (
     rf"^ALTER (?:COLUMN )?(?P<column>{NAME}) (?:SET DATA )?TYPE (?P<type>{_TYPE})"
@@ -23,13 +25,14 @@ _NEW_COLUMN = (
     r"(?: DEFAULT \S+)?(?: NOT)? NULL$"
 )
 _SETS_DEFAULT_OR_NULL = rf"^ALTER (?:COLUMN )?{NAME} (?:SET|DROP) (?:DEFAULT|NOT NULL)"
-# These functions have one value for the whole statement.
+# These functions aren't volatile: they return the same value throughout a statement.
 _CURRENT_TIME = re.compile(
     r"\b(?:now|statement_timestamp|transaction_timestamp)\(\)", re.IGNORECASE
 )
-# The type of a column, unless a new type makes the server read the rows: to validate a
-# check, or to rebuild an index on an expression, or with another collation. Partitions
-# may have checks and indexes of their own.
+# Get a column's type, but return nothing if changing it would make PostgreSQL read the
+# rows anyway: to revalidate a check constraint, to rebuild an expression index, or to
+# rebuild an index for a different collation. Partitioned tables are excluded too, since
+# their partitions may have checks and indexes of their own.
 _FIND_PLAIN_TYPE = """
     SELECT format_type(atttypid, atttypmod)
     FROM pg_attribute
@@ -51,9 +54,10 @@ _FIND_PLAIN_TYPE = """
 
 
 def keeps_rows(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
-    """Return whether the types and defaults of an ALTER TABLE change only the catalog.
+    """Return whether an ALTER TABLE's type and default changes only touch the catalog.
 
-    ``forecast`` has the statements that are planned before this statement.
+    If so, they don't read or rewrite any rows. ``forecast`` holds the statements that
+    are planned to run before this one.
     """
     parsed, *others = parse(statement.sql, "postgresql")
     if others or not parsed.get_actions():
@@ -82,7 +86,10 @@ def _may_rewrite(action: ParsedStatement) -> bool:
 def _find_type(
     backend: Backend, table: str, column: str, forecast: Forecast
 ) -> str | None:
-    """Return the type of a quoted column after the planned statements, if known."""
+    """Return the type a column will have after the planned statements, if known.
+
+    ``column`` is quoted.
+    """
     current_name = forecast.get_current_name(table)
     if current_name != table:
         return None
@@ -103,7 +110,7 @@ def _find_type(
 def _find_actions(
     statements: Sequence[Statement], column: str
 ) -> list[ParsedStatement]:
-    """Return the statements, or the actions of ALTER TABLE, that mention a column."""
+    """Return the ALTER TABLE actions and other statements that mention a column."""
     actions = []
     for statement in statements:
         for parsed in parse(statement.sql, "postgresql"):
@@ -113,7 +120,7 @@ def _find_actions(
 
 
 def _is_widening(old_type: str, new_type: str) -> bool:
-    """Return whether a new type only raises or removes the limit of the old type."""
+    """Return whether a type change only raises or removes the size limit."""
     if not re.fullmatch(_TYPE, old_type, re.IGNORECASE):
         return False
     if ("numeric" in old_type.lower()) != ("numeric" in new_type.lower()):

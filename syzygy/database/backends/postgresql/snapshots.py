@@ -1,9 +1,10 @@
-"""Waits for the transactions that would read a shadow column as it was when empty.
+"""Wait for transactions that started before a shadow column was backfilled.
 
-A transaction with REPEATABLE READ sees the rows as they were when it began, but always
-the current names of the columns. Until it first uses a table, it has no lock that would
-delay the swap of two columns. See "Caveats" in the chapter on concurrency control of
-PostgreSQL's manual.
+A REPEATABLE READ transaction sees rows as they were when it began, but always sees the
+current column names. If the shadow column were swapped in, the transaction would read
+the NULLs from before the backfill. Locks don't prevent this, since a transaction holds
+no lock on a table until it first uses it. See "Caveats" in the "Concurrency Control"
+chapter of the PostgreSQL manual.
 """
 
 import time
@@ -13,11 +14,11 @@ from syzygy.database.backends.base import Backend
 from syzygy.utils.output import say, say_once
 
 _POLL_SECONDS = 0.1
-# Short transactions end all the time, so only a longer wait is reported.
+# There are nearly always short transactions to wait for, so only report longer waits.
 _REPORT_AFTER_SECONDS = 1
-# The other transactions that have a snapshot, the oldest first. The server doesn't tell
-# their isolation levels, and shows their age and query only to some roles. Vacuums and
-# concurrent index builds return no rows to a client.
+# Find all other transactions that hold a snapshot, oldest first. PostgreSQL doesn't
+# expose their isolation levels, and not every role can see their age and query. Vacuums
+# and concurrent index builds are skipped because they don't return rows to a client.
 _FIND_SNAPSHOTS = """
     SELECT virtualtransaction, concat(
         'Process ', pid, ' of the role ', usename,
@@ -41,17 +42,18 @@ _FIND_SNAPSHOTS = """
 
 
 def wait_for_older_transactions(backend: Backend, table: str) -> None:
-    """Wait until each snapshot that another session has now is released.
+    """Wait until all snapshots currently held by other sessions are released.
 
-    Takes no lock, and ends no session. ``table`` is the unquoted name of the table that
-    was backfilled. Raises ``LockNotGranted`` after ``GIVE_UP_AFTER`` seconds.
+    This doesn't take any locks or terminate any sessions. ``table`` is the unquoted
+    name of the backfilled table. Raise ``LockNotGranted`` after ``GIVE_UP_AFTER``
+    seconds.
     """
     started = time.monotonic()
     is_reported = False
     try:
         with backend.optional():
             older = _find_snapshots(backend)
-    except errors.Declined as reason:  # Some hosts hide pg_stat_activity.
+    except errors.Declined as reason:  # Some hosting providers hide pg_stat_activity.
         message = f"Not waiting for older transactions, as they can't be read: {reason}"
         say_once("snapshots", message)
         return
@@ -74,6 +76,6 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
 
 
 def _find_snapshots(backend: Backend) -> dict[str, str]:
-    """Return a description of each transaction with a snapshot, by its virtual ID."""
+    """Return a description of each transaction with a snapshot, keyed by virtual ID."""
     rows = backend.query_rows(_FIND_SNAPSHOTS)
     return {key: " ".join(description.split()) for key, description in rows}

@@ -1,4 +1,4 @@
-"""The query statistics, and what keeps a role from seeing all queries in them."""
+"""Read ``pg_stat_statements``, and explain what a role needs to see all of it."""
 
 from collections.abc import Iterator, Sequence
 
@@ -17,19 +17,20 @@ _FIND_QUERIES = """
     WHERE datname = current_database() AND query ~* %s
     GROUP BY query, userid, queryid
 """
-# The error codes if pg_stat_statements isn't installed, or isn't loaded.
+# The error codes raised when pg_stat_statements isn't installed or isn't loaded.
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
-# The library defines its settings when it is preloaded. Only some roles may read
-# shared_preload_libraries.
+# Not every role can read shared_preload_libraries, so look for one of the settings that
+# the library defines when it's preloaded.
 _IS_LOADED = "SELECT current_setting('pg_stat_statements.max', true) IS NOT NULL"
 _FIND_SCHEMA = """
     SELECT extnamespace::regnamespace::text FROM pg_extension
     WHERE extname = 'pg_stat_statements'
 """
-# NULL if the search path doesn't lead to the view.
+# Returns NULL if the view isn't on the search path.
 _MAY_READ = "SELECT has_table_privilege(to_regclass('pg_stat_statements'), 'SELECT')"
 _SEES_OTHER_ROLES = "SELECT pg_has_role('pg_read_all_stats', 'USAGE')"
-# The view shows the ID and the text of a query only to some roles.
+# Find the roles whose queries are hidden from this one. Without the right privileges,
+# the view doesn't show their query IDs or text.
 _FIND_HIDDEN_ROLES = """
     SELECT DISTINCT pg_get_userbyid(userid) FROM pg_stat_statements
     JOIN pg_database d ON d.oid = dbid
@@ -39,7 +40,7 @@ _FIND_HIDDEN_ROLES = """
 
 
 class PostgreSQLStatistics(Statistics):
-    """The view of the extension pg_stat_statements."""
+    """Query statistics from the ``pg_stat_statements`` extension."""
 
     def read_calls(self, pattern: str, seconds: int) -> dict[CountedQuery, int] | None:
         try:

@@ -1,4 +1,4 @@
-"""The timeouts of a session, and the sessions that block it."""
+"""Set lock and statement timeouts, and find the sessions that block a migration."""
 
 import string
 from collections.abc import Collection, Iterator, Mapping
@@ -13,8 +13,8 @@ from syzygy.database.backends.postgresql.foreign_keys import (
     find_targets_of_dropped_keys,
 )
 
-# The oldest transaction that has a lock on a table of a statement, and that table. The
-# server shows the age and the query only to some roles.
+# Find the oldest transaction holding a lock on any table named in a statement, along
+# with that table. Not every role can see the transaction's age and query.
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', pid, ' has been using ', relation::regclass,
@@ -28,8 +28,9 @@ _FIND_BLOCKER = """
         AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
 """
-# This session's locks that block writes, except on the listed tables. A dropped table
-# has no row in pg_class. Indexes, sequences and TOAST tables go with their tables.
+# Find this session's locks that block writes, ignoring the listed tables. The LEFT JOIN
+# keeps dropped tables, which no longer appear in pg_class. Indexes, sequences, and
+# TOAST tables are skipped because they're covered by their tables.
 _FIND_OWN_LOCKS = """
     SELECT relation
     FROM pg_locks
@@ -53,10 +54,14 @@ _IN_TRANSACTION = {2, 3}  # libpq's PQTRANS_INTRANS and PQTRANS_INERROR.
 
 
 class PostgreSQLLocks(Locks):
-    """Only a session without a pooler gets a timeout that outlasts a transaction."""
+    """Manage lock timeouts and find blocking sessions.
 
-    # The server looks for deadlocks after a second. By then the migration has released
-    # its locks.
+    Behind a pooler, timeouts are only ever set for the current transaction, since a
+    session-level setting could leak to another client.
+    """
+
+    # PostgreSQL checks for deadlocks after one second. With a shorter timeout, the
+    # migration has already released its locks by then.
     default_lock_timeout = 0.2
     timeout_needs_transaction = True
     reports_own_transactions = True
@@ -70,15 +75,15 @@ class PostgreSQLLocks(Locks):
         original = _read_lock_timeout(self.backend)
         self.set_local_lock_timeout(seconds)
         yield
-        # After an error, the rollback resets the timeout. One that a user's script has
-        # set stays.
+        # Restore the timeout unless the user's SQL has set its own. There's no need to
+        # do this after an error, because the rollback resets it.
         if _read_lock_timeout(self.backend) == _to_milliseconds(seconds):
             self.backend.execute(f"SET LOCAL lock_timeout = {original}")
 
     @contextmanager
     def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
         if advisory_locks.has_pooler(self.backend):
-            # A setting of the session could reach another client.
+            # Behind a pooler, a session-level setting could leak to another client.
             yield
             return
         limits = {"lock_timeout": _read_lock_timeout(self.backend)}
@@ -86,7 +91,7 @@ class PostgreSQLLocks(Locks):
             yield
 
     def set_local_lock_timeout(self, seconds: float) -> None:
-        # The setting is local, because a pooler may give the session to another client.
+        # Use SET LOCAL because a pooler may hand this session to another client.
         self.backend.execute(f"SET LOCAL lock_timeout = {_to_milliseconds(seconds)}")
 
     def set_lock_timeout(self, seconds: float, *, spans_commits: bool) -> str:
@@ -104,7 +109,7 @@ class PostgreSQLLocks(Locks):
         return ""
 
     def is_in_transaction(self) -> bool:
-        # Code may have called set_autocommit(False) in place of atomic().
+        # User code may have called set_autocommit(False) instead of using atomic().
         return self.connection.in_atomic_block or not self.connection.autocommit
 
     def has_own_transaction(self) -> bool:
@@ -114,21 +119,23 @@ class PostgreSQLLocks(Locks):
         return connection.connection.info.transaction_status in _IN_TRANSACTION
 
     def has_left_transaction(self) -> bool:
-        # psycopg 3 begins another transaction. psycopg2 doesn't notice the COMMIT.
+        # After a raw COMMIT inside atomic(), psycopg 3 begins a new transaction, but
+        # psycopg2 doesn't notice and carries on without one.
         driver_connection = self.connection.connection
         if not type(driver_connection).__module__.startswith("psycopg2"):
             return False
         return driver_connection.info.transaction_status not in _IN_TRANSACTION
 
     def roll_back_own_transaction(self) -> None:
-        # Django's cursor may send other statements first, such as a tenant's search
-        # path, which a failed transaction refuses.
+        # Use the driver's cursor. Django's may send other statements first, such as
+        # setting a tenant's search path, and those fail in an aborted transaction.
         with self.connection.connection.cursor() as cursor:
             cursor.execute("ROLLBACK")
 
     def limit_idle_time(self, seconds: int) -> None:
-        # Unlike SELECT, these statements take no snapshot. With REPEATABLE READ, a
-        # snapshot from before LOCK TABLE would hide what the lock has waited for.
+        # Use SHOW and SET because, unlike SELECT, they don't take a snapshot. Under
+        # REPEATABLE READ, a snapshot taken before LOCK TABLE would hide the changes
+        # committed while waiting for the lock.
         setting = self.backend.query_value(f"SHOW {_IDLE_TIMEOUT}")
         if not 0 < _parse_seconds(setting) <= seconds:
             self.backend.execute(f"SET LOCAL {_IDLE_TIMEOUT} = '{seconds}s'")
@@ -139,7 +146,7 @@ class PostgreSQLLocks(Locks):
             with self.backend.optional():
                 return bool(self.backend.query_rows(_FIND_OWN_LOCKS, ignored))
         except errors.Declined:
-            return True  # The host hides pg_locks.
+            return True  # The hosting provider hides pg_locks, so assume the worst.
 
     def get_early_lock_sql(self, sql: str) -> list[str]:
         return locks.get_early_lock_sql(self.backend, sql)
@@ -155,16 +162,17 @@ class PostgreSQLLocks(Locks):
         return Blocker(description, table)
 
     def cancel_autovacuum(self, table: str) -> None:
-        # Autovacuum releases its lock once another session has waited for a second. The
-        # lock that this method waits for blocks no query.
+        # Autovacuum gives up its lock once another session has waited a second for it.
+        # Waiting in this lock mode doesn't block any queries.
         lock_sql = f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE"
         try:
             with transaction.atomic(self.connection.alias):
                 self.backend.execute("SET LOCAL lock_timeout = '5s'")
                 self.backend.execute(lock_sql)
         except DatabaseError as error:
-            # The caller waits for the same lock, and reports which session has it. A
-            # table that a foreign key refers to may belong to another role.
+            # Ignore a timeout, since the caller waits for the same lock and reports who
+            # holds it. Also ignore a permission error, since a table referenced by a
+            # foreign key may belong to another role.
             expected_codes = errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
             if errors.get_code(error) not in expected_codes:
                 raise
@@ -175,12 +183,13 @@ class PostgreSQLLocks(Locks):
 
 @contextmanager
 def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
-    """Keep the role's time limits from cancelling work on a whole table.
+    """Turn off the role's timeouts so that they don't cancel work on a whole table.
 
-    With ``is_atomic``, the block may run in a transaction.
+    Pass ``is_atomic=True`` if the block is allowed to run in a transaction.
     """
     names = ["statement_timeout", "transaction_timeout"]
-    # CREATE INDEX CONCURRENTLY waits for old transactions as for a lock.
+    # lock_timeout also applies when CREATE INDEX CONCURRENTLY waits for older
+    # transactions to finish.
     if not is_atomic:
         names.append("lock_timeout")
     limits = dict(backend.query_rows(_FIND_TIME_LIMITS, names))
@@ -192,7 +201,7 @@ def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
                 backend.execute(f"SET LOCAL {name} = 0")
             yield
     elif advisory_locks.has_pooler(backend):
-        # A setting of the session could reach another client, so the limits stay.
+        # A session-level setting could leak to another client, so keep the timeouts.
         yield
     else:
         with _changing_session_limits(backend, limits, milliseconds=0):
@@ -203,7 +212,7 @@ def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
 def _changing_session_limits(
     backend: Backend, limits: Mapping[str, object], milliseconds: int
 ) -> Iterator[None]:
-    """Change time limits in the block. ``limits`` has their current settings."""
+    """Set session timeouts for the block, then restore the values in ``limits``."""
     for name in limits:
         backend.execute(f"SET SESSION {name} = {milliseconds}")
     try:
@@ -225,7 +234,7 @@ def _to_milliseconds(seconds: float) -> int:
 
 
 def _parse_seconds(setting: str) -> float:
-    """Return the seconds of a duration as SHOW reports it, such as "5min" or "0"."""
+    """Convert a duration reported by SHOW, such as "5min" or "0", to seconds."""
     unit = setting.lstrip(string.digits)
     number = setting.removesuffix(unit)
     return int(number) * _SECONDS_PER_UNIT[unit]

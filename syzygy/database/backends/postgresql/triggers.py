@@ -1,8 +1,8 @@
-"""PostgreSQL's sync triggers.
+"""Sync triggers, which keep old and new columns in step while both are in use.
 
-The trigger "~name" calls the function "name". The function is in the schema of
-``django_migrations``. Statements name that schema, because a tenant's search path also
-has the public schema, with functions of the same names.
+A trigger named "~name" calls a function named "name", which lives in the same schema as
+``django_migrations``. Statements always qualify the function with its schema, because a
+tenant's search path also includes the public schema, where the same names are in use.
 """
 
 from collections.abc import Iterator
@@ -25,16 +25,17 @@ _FIND_ANYWHERE = f"""
     JOIN pg_trigger tg ON (classid, objid) = ('pg_trigger'::regclass, tg.oid)
     WHERE proname = %s AND pronamespace = {_SCHEMA}
 """
-# Alters each trigger function without changing it. Until a function is altered, an open
-# connection expects the old types of the columns that the function uses.
+# Make a no-op change to every trigger function. Until a function is altered, open
+# connections keep expecting its columns to have their old types.
 _REFRESH = (
     "DO $$ DECLARE name regproc; BEGIN FOR name IN "
     "SELECT oid FROM pg_proc "
     f"WHERE proname ~ '^syzygy_' AND pronamespace = {_SCHEMA} "
     "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
 )
-# The body of a sync trigger. ``old`` and ``new`` are each a SyncedSide. No release
-# writes both sides. If both change, a trigger of the project has changed the old one.
+# The body of a sync trigger, where ``old`` and ``new`` are SyncedSide instances.
+# Neither release writes both sets of columns. If both changed, one of the project's own
+# triggers must have changed the old columns, so the new ones win.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
@@ -45,8 +46,9 @@ _SYNC_TRIGGER_CODE = (
     "THEN {old.assignments}; "
     "END IF"
 )
-# Casts and names depend on these settings. A trigger runs in the client's session, but
-# has to compute what the backfill and the verification compute.
+# Settings that affect casts and name resolution. They're pinned because a trigger runs
+# in the client's session but must get the same results as the backfill and the
+# verification query.
 _PINNED_SETTINGS = (
     "search_path",
     "TimeZone",
@@ -55,12 +57,12 @@ _PINNED_SETTINGS = (
     "extra_float_digits",
     "bytea_output",
 )
-# The bits of 19 mean FOR EACH ROW, BEFORE and UPDATE.
+# In tgtype, 19 is the bitmask for FOR EACH ROW (1), BEFORE (2), and UPDATE (16).
 _FIND_CODE = """
     SELECT tgname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
     WHERE tgrelid = to_regclass(%s) AND tgtype & 19 = 19 AND tgenabled <> 'D'
 """
-# The answer is NULL for a table or a schema that doesn't exist.
+# These functions return NULL if the table or schema doesn't exist.
 _FIND_TRIGGER_PRIVILEGES = """
     SELECT
         has_table_privilege(to_regclass(%s), 'TRIGGER'),
@@ -70,7 +72,7 @@ _FIND_TRIGGER_PRIVILEGES = """
 
 
 class PostgreSQLTriggers(Triggers):
-    """One trigger for each conversion, with a function in PL/pgSQL."""
+    """Manage sync triggers. Each conversion gets one, with a PL/pgSQL function."""
 
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "
@@ -114,7 +116,7 @@ class PostgreSQLTriggers(Triggers):
         return bool(self.backend.query_rows(_FIND_ANYWHERE, name))
 
     def get_names(self, name: str) -> list[str]:
-        return [name]  # One trigger serves for both INSERT and UPDATE.
+        return [name]  # A single trigger handles both INSERT and UPDATE.
 
     def get_create_sql(
         self, table: str, name: str, old: SyncedSide, new: SyncedSide
@@ -123,7 +125,7 @@ class PostgreSQLTriggers(Triggers):
         code = _SYNC_TRIGGER_CODE.format(old=old, new=new)
         function = get_function(self.backend, name)
         create = get_trigger_sql(table, name, function, code)
-        # The function may have outlived its trigger.
+        # Drop the function first in case it was left behind without its trigger.
         return [
             *self.get_drop_sql(name),
             *create,
@@ -139,24 +141,24 @@ class PostgreSQLTriggers(Triggers):
 
 
 def get_function(backend: Backend, name: str) -> str:
-    """Return the name of a trigger's function, with its schema."""
+    """Return the schema-qualified name of a trigger's function."""
     schema = backend.query_value(f"SELECT {_SCHEMA}::regnamespace::text")
     return f"{schema}.{name}"
 
 
 def get_trigger_sql(table: str, name: str, function: str, code: str) -> list[str]:
-    """Return the statements that create a trigger on a quoted table, and its function.
+    """Return the statements that create a trigger and its function on a quoted table.
 
-    The trigger runs the PL/pgSQL ``code`` before each row is inserted or updated, even
-    by logical replication. Triggers fire in the order of their names, so the tilde puts
-    this trigger after those of the project.
+    The trigger runs the PL/pgSQL ``code`` before each row is inserted or updated,
+    including by logical replication. Triggers fire in name order, so the name starts
+    with a tilde to make this one fire after the project's own.
     """
-    # A string in the code may contain the delimiter.
+    # Choose a dollar-quoting tag that doesn't appear in any of the code's strings.
     tag = "syzygy"
     while f"${tag}$" in code:
         tag += "_"
     settings = " ".join(f"SET {setting} FROM CURRENT" for setting in _PINNED_SETTINGS)
-    # The function may exist, because it outlives a table that is restored.
+    # Use OR REPLACE because restoring a table leaves its old trigger function behind.
     return [
         f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
         f"{settings} AS ${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
