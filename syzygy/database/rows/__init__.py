@@ -1,9 +1,12 @@
-"""Reads and writes the rows of tables: backfills, conversions and verifications.
+"""Code that reads and writes table rows: backfills, conversions, and data checks.
 
-Begin with ``backfills.py``, and ``batches.py``, on which every backfill is built.
-``ranges.py`` divides a backfill among workers. ``conversions.py`` keeps two sets of
-columns in sync, ``conversion_runner.py`` ends or reverts such a conversion, and
-``verification.py`` confirms a copy before its original is dropped.
-``conversion_trials.py`` tries a conversion before it begins.
-``violations.py``, ``nulls.py`` and ``orphans.py`` find rows that violate a constraint.
+Start with ``backfills.py``, which sets a field on existing rows, and ``batches.py``,
+which every backfill is built on. ``ranges.py`` splits a backfill among workers.
+
+A conversion (``ConvertFields``) replaces old fields with new ones while both releases
+are running. ``conversion_trials.py`` tests it beforehand, ``conversions.py`` keeps the
+two sets of columns in sync, and ``conversion_runner.py`` finishes or unapplies it.
+``verification.py`` confirms that data was copied before the original is dropped.
+
+``violations.py``, ``nulls.py``, and ``orphans.py`` find rows that violate a constraint.
 """

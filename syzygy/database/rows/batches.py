@@ -1,10 +1,11 @@
-"""Updates rows in batches, so that no client has to wait long for a row lock.
+"""Update rows in batches so that clients never wait long for a row lock.
 
-Each batch has its own transaction, so an interruption keeps the finished batches.
+Each batch runs in its own transaction, so finished batches survive an interruption.
 
-A batch never waits for a row while it holds others. That could be a deadlock, of which
-the server may make the client the victim. So a batch that meets a locked row is rolled
-back and halved, and only a batch of one row waits.
+A batch never waits for one row while holding locks on others. That could cause a
+deadlock, which the database might resolve by aborting the client's transaction.
+Instead, a batch that runs into a locked row is rolled back and retried at half the
+size. Only single-row batches wait.
 """
 
 import time
@@ -27,23 +28,22 @@ from syzygy.database.rows.verification import format_key
 from syzygy.diagnostics import make_error
 from syzygy.utils.output import format_duration, show_progress
 
-# The seconds that a batch should take. A client may have to wait that long for one of
-# the rows in the batch.
+# The target duration of a batch, and so how long a client may wait for one of its rows.
 BATCH_SECONDS = 0.1
-# The time of a round trip doesn't shrink with a batch, so a batch has a minimum size.
+# The minimum batch size. Round trips take just as long however small the batch is.
 SMALLEST_BATCH = 100
-# The largest factor by which a batch exceeds the previous batch, which may have been
-# quick only by chance.
+# The most that a batch can grow over the previous one, which may have been fast by
+# chance.
 GROWTH = 1.2
-# The table is searched for the next batch one stretch of this many rows at a time, so
-# that no query is slow even if few rows need a change.
+# Search for the next batch in stretches of this many rows, so that no single query is
+# slow even if only a few rows in the table need updating.
 STRETCH = 50_000
 
 
 class KeyRange(NamedTuple):
-    """A range of primary keys, which excludes ``after`` and includes ``last``.
+    """A range of primary keys, where ``after < pk <= last``.
 
-    ``None`` means that the range has no limit on that side.
+    Either bound can be ``None`` to leave that end open.
     """
 
     after: object = None
@@ -54,7 +54,7 @@ ALL_KEYS = KeyRange()
 
 
 class PartialBatch(NamedTuple):
-    """The result of a batch that stops early: the keys that are done, in order."""
+    """The result of a batch that stopped early: the keys it finished, in order."""
 
     keys: list[object]
 
@@ -67,25 +67,25 @@ class _BatchSize:
     minimum: int
 
     def adapt(self, last_rows: int, seconds: float) -> None:
-        """Move toward ``BATCH_SECONDS``, given the size and time of the last batch."""
+        """Adjust the size so that the next batch takes closer to ``BATCH_SECONDS``."""
         factor = min(GROWTH, BATCH_SECONDS / seconds)
         rows = round(self.rows * factor)
         rows = max(rows, self.minimum)
         self.rows = min(rows, STRETCH)
 
     def halve(self, failed_rows: int) -> None:
-        """Halve a batch that has failed."""
+        """Make the next batch half the size of one that failed."""
         self.rows = failed_rows // 2
 
     def bisect(self, rejected_rows: int) -> None:
-        """Halve a batch that the database has rejected, to find the row at fault."""
+        """Halve a batch that the database rejected, to narrow down the bad row."""
         self.halve(rejected_rows)
         self.minimum = 1
 
 
 @dataclass
 class _RowCount:
-    """How many rows of a table are done. ``started`` is from ``time.monotonic()``."""
+    """Progress through a table's rows. ``started`` is a ``time.monotonic()`` value."""
 
     table: str
     total: int
@@ -98,7 +98,7 @@ class _RowCount:
         text = f"{self.table}: {rows}"
         if self.done:
             elapsed = time.monotonic() - self.started
-            # More rows than were counted may be done, if clients have written since.
+            # ``done`` can exceed ``total`` if clients have written since the count.
             remaining_rows = max(0, self.total - self.done)
             seconds = elapsed * remaining_rows / self.done
             text += f", {format_duration(seconds)} left"
@@ -108,11 +108,11 @@ class _RowCount:
 
 
 class _RowIsLocked(Exception):
-    """A batch was rolled back, because it would have had to wait for a client."""
+    """A batch was rolled back to avoid waiting for a row that a client has locked."""
 
 
 class _UnindexedConditions(WhereNode):
-    """Conditions for which the server uses neither an index nor statistics."""
+    """Conditions wrapped in CASE so the planner can't use indexes or statistics."""
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         sql, params = super().as_sql(compiler, connection)
@@ -120,10 +120,11 @@ class _UnindexedConditions(WhereNode):
 
 
 def without_indexes(rows: Rows) -> Rows:
-    """Return the same rows, which the server then finds by the keys of a batch alone.
+    """Return an equivalent queryset whose filters can't use an index.
 
-    The statistics of a column that is being backfilled are missing or wrong. If the
-    server expects few NULLs, it reads all of them from the column's index, each time.
+    This forces the database to find each batch by its primary key range. Statistics for
+    a column being backfilled are missing or wrong, and if the planner expects few
+    NULLs, it reads all of them from the column's index for every batch.
     """
     rows = rows.all()
     unindexed = _UnindexedConditions()
@@ -131,7 +132,8 @@ def without_indexes(rows: Rows) -> Rows:
     for condition in rows.query.where.children:
         leaves = WhereNode([condition]).leaves()
         if any(getattr(leaf, "contains_subquery", False) for leaf in leaves):
-            # Inside CASE, a subquery can't become a join, and may read its whole table.
+            # Leave subqueries outside the CASE. Inside it, they can't be turned into
+            # joins and may scan their whole table.
             where.children.append(condition)
         else:
             unindexed.children.append(condition)
@@ -140,13 +142,13 @@ def without_indexes(rows: Rows) -> Rows:
 
 
 def count_rows(rows: Rows) -> int:
-    """Return the number of rows, however long that takes."""
+    """Return ``rows.count()``, with the role's timeouts turned off."""
     with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.count()
 
 
 def has_rows(rows: Rows) -> bool:
-    """Return whether there is any row, however long that takes."""
+    """Return ``rows.exists()``, with the role's timeouts turned off."""
     with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.exists()
 
@@ -161,17 +163,19 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
     within: KeyRange = ALL_KEYS,
     locks_rows: bool = True,
 ) -> None:
-    """Call ``process`` with each batch of ``rows``, in the order of their primary keys.
+    """Call ``process`` with each batch of ``rows``, in primary key order.
 
-    A batch has as many rows as are processed in ``BATCH_SECONDS``, but at least
-    ``minimum_size``, which defaults to ``SMALLEST_BATCH``. If ``process`` returns a
-    :class:`PartialBatch`, the next batch begins after its keys. ``on_commit`` is called
-    with the number of rows that each batch has done. Only the rows with keys ``within``
-    the range are used. Clear ``locks_rows`` if ``process`` only reads. ``before_batch``
-    may raise an error to stop the work.
+    Batches are sized to take about ``BATCH_SECONDS``, but have at least
+    ``minimum_size`` rows (``SMALLEST_BATCH`` by default). If ``process`` returns a
+    :class:`PartialBatch`, the next batch starts after its last key.
 
-    Raises ``CommandError`` with the first row that the database rejects, or if a client
-    keeps a row locked for too long.
+    ``before_batch`` is called before each batch and may raise an exception to stop.
+    ``on_commit`` is called after each batch with the number of rows processed.
+    ``within`` limits the work to a range of keys. Pass ``locks_rows=False`` if
+    ``process`` only reads.
+
+    Raise ``CommandError`` if the database rejects a row (naming the first such row) or
+    a client keeps one locked for too long.
     """
     total = count_rows(_between(rows, within.after, within.last))
     if not total:
@@ -182,8 +186,8 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
 
     table = get_db_table(rows).strip('"`')
     all_rows = _between(_get_all_rows(rows), within.after, within.last)
-    # The end is fixed now. Otherwise the loop might never catch up with a release that
-    # inserts rows.
+    # Decide where to stop up front. Otherwise, the loop might never catch up with a
+    # release that keeps inserting rows.
     last_key = _get_keys(all_rows).last()
     position = None  # All rows up to this key are done.
     stretch_end = None  # The search for the next batch stops at this key.
@@ -206,7 +210,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         if not keys:
             position = stretch_end
             continue
-        # A batch that isn't full has all remaining rows of the stretch.
+        # A batch that isn't full covers the rest of the stretch.
         batch_end = stretch_end if len(keys) < size.rows else keys[-1]
 
         batch_started = time.perf_counter()
@@ -234,7 +238,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
 def _raise_for_single_row(
     error: DatabaseError, table: str, keys: Sequence[object]
 ) -> None:
-    """Name the row that the database has rejected, if its batch has no other."""
+    """Raise an error naming the rejected row once the batch is down to that row."""
     if len(keys) == 1:
         key = format_key(keys[0])
         headline = f"Row {key} of {table} can't be changed: {error}"
@@ -242,26 +246,23 @@ def _raise_for_single_row(
 
 
 def is_about_rejected_row(error: CommandError | DatabaseError) -> bool:
-    """Return whether the database has rejected a row, in a batch or a statement."""
+    """Return whether an error, raw or from a batch, is due to a rejected row."""
     cause = error.__cause__ if isinstance(error, CommandError) else error
     return isinstance(cause, DatabaseError) and errors.is_caused_by_rows(cause)
 
 
 def get_db_table(rows: Rows) -> str:
-    """Return the ``db_table`` of the model of some rows."""
+    """Return the ``db_table`` of a queryset's model."""
     return str(rows.model._meta.db_table)
 
 
 def _get_all_rows(rows: Rows) -> Rows:
-    """Return the rows of the same model and database, without any conditions."""
+    """Return an unfiltered queryset for the same model and database."""
     return rows.model._base_manager.using(rows.db)  # type: ignore[no-any-return]
 
 
 def _between(rows: Rows, after: object, last: object) -> Rows:
-    """Return the rows with keys above ``after``, up to and including ``last``.
-
-    ``None`` means no limit.
-    """
+    """Filter rows to ``after < pk <= last``. A bound of ``None`` means no limit."""
     limits = {}
     if after is not None:
         limits["pk__gt"] = after
@@ -275,9 +276,9 @@ def _get_keys(rows: Rows) -> QuerySet[Model, object]:
 
 
 def find_nth_key(rows: Rows, number: int) -> object:
-    """Return the primary key of a row, or ``None`` if there are fewer rows.
+    """Return the primary key of the nth row, or ``None`` if there aren't that many.
 
-    ``number`` counts the rows from 1, in the order of their primary keys.
+    ``number`` starts at 1, and rows are counted in primary key order.
     """
     keys = _get_keys(rows)
     nth_keys = list(keys[number - 1 : number])
@@ -289,8 +290,7 @@ def find_nth_key(rows: Rows, number: int) -> object:
 def _find_stretch_end(all_rows: Rows, position: object, last_key: object) -> object:
     """Return the key ``STRETCH`` rows after ``position``, but at most ``last_key``.
 
-    ``all_rows`` has no other conditions, so the query reads only the index of the
-    primary key.
+    ``all_rows`` has no other filters, so the query only reads the primary key index.
     """
     remaining_rows = _between(all_rows, position, last_key)
     key = find_nth_key(remaining_rows, STRETCH)
@@ -307,7 +307,7 @@ def _process_batch(
     locks_rows: bool,
 ) -> object:
     """Return the result of ``process`` for a batch, or raise :class:`_RowIsLocked`."""
-    # An enclosing transaction keeps its locks, so a smaller batch wouldn't help.
+    # An outer transaction holds its locks until it ends, so smaller batches don't help.
     if not locks_rows or connections[batch.db].in_atomic_block:
         return _run_with_lock_timeout(batch, partial(process, batch))
     if len(keys) == 1:
@@ -322,8 +322,8 @@ def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> 
     try:
         with backend.rows.refusing_row_waits():
             if backend.features.always_waits_for_rows:
-                # Lock the rows with NOWAIT, and let no later statement come across
-                # other rows, as it might in a range or in another index.
+                # Lock the rows with NOWAIT, then select them by exact primary key. A
+                # range scan or another index could run into other, locked rows.
                 keys = _lock_keys(select_for_update(batch))
                 if not keys:
                     return None
@@ -336,26 +336,27 @@ def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> 
 
 
 def _process_row(process: Callable[[Rows], object], rows: Rows, key: object) -> object:
-    """Wait for the lock of a row, and process it if it is still one of ``rows``."""
+    """Wait for a row's lock, then process the row if it still matches ``rows``."""
     row = _get_all_rows(rows).filter(pk=key)
     _lock_keys(select_for_update(row, waits=True))
     return process(rows.filter(pk=key))
 
 
 def _lock_keys(locking_rows: Rows) -> list[object]:
-    """Run a query from :func:`select_for_update`, and return the primary keys."""
-    # Django can't lock rows whose first column is a composite key.
+    """Evaluate a :func:`select_for_update` queryset and return the locked keys."""
+    # select_for_update() fails if the first column is a composite primary key.
     first_field = locking_rows.model._meta.pk_fields[0]
     results = locking_rows.values_list(first_field.attname, "pk")
     return [key for _, key in results]
 
 
 def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
-    """Call ``run`` in a transaction, and again after each lock timeout."""
+    """Call ``run`` in a transaction, retrying after each lock timeout."""
     connection = connections[batch.db]
     backend = get_backend(connection)
     timeouts = get_lock_timeouts(connection) or LockTimeouts(backend)
-    # After a lock timeout, the blocking session is found by the name of the table.
+    # After a timeout, the blocking session is looked up by the tables named in
+    # ``statement``, so the table name alone is enough.
     table = get_db_table(batch)
     timeouts.statement = f'"{table}"'
 
@@ -364,22 +365,22 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
             return timeouts.limit(run)
 
     if connection.in_atomic_block:
-        # A retry would keep the locks of the enclosing transaction.
+        # Don't retry, since the outer transaction would keep its locks the whole time.
         return attempt()
     return timeouts.retry(attempt)
 
 
 def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Rows:
-    """Return a query that locks the rows of a batch as an UPDATE does.
+    """Return a queryset that takes the same row locks on a batch as an UPDATE would.
 
-    On PostgreSQL, rows that refer to the locked rows can still be inserted. If the
-    field ``name`` is in the table of a parent model, the parent's rows are locked too.
-    Unless it ``waits``, the query has NOWAIT on a server that would otherwise wait.
+    On PostgreSQL, clients can still insert rows that reference the locked ones. If the
+    field ``name`` is in a parent model's table, the parent rows are locked too. Unless
+    ``waits`` is true, use NOWAIT on databases that would otherwise always wait.
     """
     connection = connections[batch.db]
     features = connection.features
     tables = []
-    # The OF clause doesn't accept a table name with a schema.
+    # The OF clause doesn't accept schema-qualified table names.
     schema, _ = split_identifier(get_db_table(batch))
     if features.has_select_for_update_of and not schema:
         tables.append("self")

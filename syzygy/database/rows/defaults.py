@@ -1,8 +1,9 @@
-"""The expressions that mark the ``db_default`` of a field as temporary.
+"""Expressions that mark a field's ``db_default`` as temporary.
 
-In the database they are plain defaults. In a ``ProjectState``, their class
-distinguishes them from a declared ``db_default``. From one command to the next, the
-journal distinguishes them.
+Syzygy adds temporary defaults so that a release can insert rows without knowing about a
+column. To the database, they're ordinary defaults. In a ``ProjectState``, these classes
+tell them apart from a ``db_default`` that the user declared. Between commands, the
+journal keeps track of them.
 """
 
 from functools import cached_property
@@ -13,38 +14,38 @@ from django.db.models import Field, Func, Value
 from syzygy.database.backends.editor import TemporaryDefaultMixin
 from syzygy.database.journal.records import DefaultPurpose
 
-# Stands for NULL as a temporary default, where None would mean "no default". NULL tells
-# a sync trigger or a backfill which rows have no value yet.
+# A sentinel for a temporary default of NULL, since None would mean "no default". Sync
+# triggers and backfills rely on the NULL to spot rows that don't have a value yet.
 NULL = object()
 
 
 class TemporaryValue(TemporaryDefaultMixin, Value):
-    """A constant as a temporary default."""
+    """A temporary default that's a constant."""
 
     def __init__(self, value: object, purpose: DefaultPurpose) -> None:
         if value is NULL:
             value = None
         output_field: Field | None = None
         if isinstance(value, bytes):
-            # MariaDB can't read back the "_binary" that Django writes before bytes.
+            # Avoid Django's "_binary" prefix for bytes, which MariaDB can't read back.
             output_field = Field()
         super().__init__(value, output_field)
         self.purpose = purpose
 
     @cached_property
     def identity(self) -> tuple[object, ...]:
-        """What Django compares. For a column, ``True`` isn't the same default as 1."""
+        """Include the type in comparisons, as True and 1 are different defaults."""
         return (*super().identity, type(self.value))
 
 
 class TemporaryExpression(TemporaryDefaultMixin, Func):
-    """An expression as a temporary default."""
+    """A temporary default that's a database expression."""
 
     template = "%(expressions)s"
 
     def __init__(self, expression: Func, purpose: DefaultPurpose) -> None:
-        # With a decimal field as the output, SQLite would add another cast each time
-        # that it copies the table.
+        # Use a plain Field. With a DecimalField as the output, the default would gain
+        # another cast every time the table is rebuilt on SQLite.
         super().__init__(expression, output_field=Field())
         self.purpose = purpose
 

@@ -1,6 +1,7 @@
-"""Typed access to fields that have a column, and filters for their NULLs.
+"""Typed helpers for looking up concrete fields and filtering on NULL.
 
-Django's stubs also allow for reverse relations and for fields without a column.
+The casts are needed because Django's type stubs also allow for reverse relations and
+fields that have no column.
 """
 
 from collections.abc import Iterable
@@ -12,7 +13,7 @@ Rows: TypeAlias = QuerySet[Any]
 
 
 def get_field(model: type[Model], name: str) -> Field:
-    """Return a model's field. Raises ``FieldDoesNotExist`` for an unknown name."""
+    """Return a model's field, or raise ``FieldDoesNotExist``."""
     return cast("Field", model._meta.get_field(name))
 
 
@@ -22,7 +23,7 @@ def get_column_name(field: Field) -> str:
 
 
 def get_key_columns(model: type[Model]) -> list[str]:
-    """Return the unquoted names of the columns of a model's primary key."""
+    """Return the unquoted column names of a model's primary key."""
     return [get_column_name(field) for field in model._meta.pk_fields]
 
 

@@ -1,4 +1,4 @@
-"""Finds the rows that refer to a deleted row, while their foreign key is dropped."""
+"""Find rows that point to a deleted row while their foreign key constraint is off."""
 
 from collections.abc import Iterator
 from typing import Any
@@ -13,11 +13,11 @@ from syzygy.diagnostics import Paragraph
 def describe_orphans(
     model: type[Model], field_name: str, connection: BaseDatabaseWrapper
 ) -> Iterator[Paragraph]:
-    """Yield how many rows of a relation are orphaned, with a query that finds them.
+    """Yield a count of a relation's orphaned rows, along with a query to find them.
 
-    For a many-to-many field, these are the rows of its join table.
+    For a many-to-many field, look for orphans in its through table.
     """
-    # The stubs don't know the kind of relation.
+    # The type stubs can't tell which kind of relation this is.
     field: Any = model._meta.get_field(field_name)
     fields = [field]
     if field.many_to_many:

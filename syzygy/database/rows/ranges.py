@@ -1,4 +1,4 @@
-"""Divides a ``Backfill`` into ranges of keys for workers."""
+"""Split a ``Backfill`` into primary key ranges for background workers to process."""
 
 import json
 import math
@@ -13,14 +13,15 @@ from syzygy.database.rows import batches
 from syzygy.database.rows.batches import KeyRange
 from syzygy.database.rows.fields import Rows
 
-# Each range is a task, which loads all migrations. More ranges wouldn't be faster.
+# Each range becomes a task that has to load every migration, so using more ranges than
+# this wouldn't be any faster.
 MAX_RANGES = 200
 
 
 def divide(rows: Rows) -> list[KeyRange]:
-    """Return ranges that cover every key, each with about as many of these rows.
+    """Split all primary keys into ranges, each with about the same number of ``rows``.
 
-    The keys are JSON values. Raises ``CommandError`` if they can't be serialized.
+    The bounds are JSON values. Raise ``CommandError`` if the keys can't be serialized.
     """
     total = batches.count_rows(rows)
     rows = batches.without_indexes(rows)
@@ -38,7 +39,7 @@ def divide(rows: Rows) -> list[KeyRange]:
         # Clients may have deleted rows since the count.
         if bound is not None:
             bounds.append(bound)
-    # A task receives the keys as JSON, such as a UUID as a string.
+    # Tasks receive their arguments as JSON, so a UUID, for example, becomes a string.
     try:
         serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
     except TypeError as error:

@@ -1,4 +1,4 @@
-"""Keeps an UPDATE from setting MySQL's ``ON UPDATE CURRENT_TIMESTAMP`` columns."""
+"""Update rows without touching MySQL's ``ON UPDATE CURRENT_TIMESTAMP`` columns."""
 
 from collections.abc import Collection, Mapping
 from typing import Any
@@ -17,7 +17,7 @@ from syzygy.database.rows.fields import Rows, get_field
 def update(batch: Rows, values: Mapping[str, object]) -> int:
     """Run ``batch.update(**values)``, but leave MySQL's automatic timestamps unchanged.
 
-    Returns the server's count of changed rows.
+    Return the number of updated rows that the database reported.
     """
     connection = connections[batch.db]
     timestamps = find_timestamps(connection, batch.model, assigned=values)
@@ -25,7 +25,7 @@ def update(batch: Rows, values: Mapping[str, object]) -> int:
         return batch.update(**values)
     query: Any = batch.query.chain(UpdateQuery)
     query.add_update_values(values)
-    # The server keeps a timestamp that the UPDATE assigns to itself.
+    # Assigning a column to itself stops MySQL from setting it to the current time.
     for column in timestamps:
         assignment = _get_self_assignment(connection, column)
         query.add_update_fields([assignment])
@@ -49,7 +49,7 @@ def find_timestamps(
 ) -> list[str]:
     """Return the columns with ``ON UPDATE CURRENT_TIMESTAMP``.
 
-    The columns of the ``assigned`` fields are left out, because the UPDATE sets them.
+    Leave out the columns for the ``assigned`` fields, since the UPDATE sets those.
     """
     backend = get_backend(connection)
     columns = backend.catalog.find_automatic_timestamps(model._meta.db_table)

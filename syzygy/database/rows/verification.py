@@ -1,8 +1,8 @@
-"""Lets the server confirm that a copy is complete, before the original is dropped.
+"""Confirm that data has been copied completely before the original is dropped.
 
-A verification is a SELECT. It changes no row and rejects no write, and neither a rule
-nor a trigger can hide a row from it. Row-level security can hide rows, so it is ruled
-out first. So are the other known reasons why a backfill would go wrong in silence.
+The verification is a SELECT, so it doesn't change rows or reject writes, and rules and
+triggers can't hide rows from it. Row-level security can, so that's ruled out first,
+along with the other known ways for a backfill to go wrong silently.
 """
 
 from collections.abc import Sequence
@@ -35,7 +35,7 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
 
 
 def require_exact_key(rows: Rows) -> None:
-    """Raise ``CommandError`` if batches may skip some of these rows."""
+    """Raise ``CommandError`` if the primary key's type could make batches skip rows."""
     table = rows.model._meta.db_table
     inexact = get_backend(connections[rows.db]).catalog.find_inexact_columns(table)
     for column in get_key_columns(rows.model):
@@ -50,7 +50,7 @@ def require_exact_key(rows: Rows) -> None:
 
 
 def require_time_zones_for(rows: Rows, name: str, value: Any) -> None:
-    """Call :func:`require_time_zones` for a backfill's value and its conditions."""
+    """Run :func:`require_time_zones` on a backfill's value and filter conditions."""
     connection = connections[rows.db]
     if connection.vendor != "mysql":
         return
@@ -64,9 +64,10 @@ def require_time_zones_for(rows: Rows, name: str, value: Any) -> None:
 
 
 def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -> None:
-    """Raise ``CommandError`` if the SQL that computes ``target`` lacks a time zone.
+    """Raise ``CommandError`` if ``sql`` needs a time zone that the server doesn't have.
 
-    No verification could tell the resulting NULL from one that is intended.
+    MySQL would silently compute NULL for the ``target`` column, and verification can't
+    tell that from an intentional NULL.
     """
     zones = get_backend(connection).rows.find_missing_time_zones(sql)
     if zones:
@@ -86,8 +87,8 @@ def find_unverified_row(
 ) -> str | None:
     """Return the primary key of a row for which an SQL condition is false or NULL.
 
-    The key is returned as text, such as "17". ``None`` means that the condition is true
-    for all rows. Raises ``CommandError`` if the session may not see all rows.
+    The key is returned as a string, such as "17". Return ``None`` if the condition is
+    true for every row. Raise ``CommandError`` if rows may be hidden from this session.
     """
     require_visible_rows(connection, table)
     backend = get_backend(connection)
@@ -105,7 +106,7 @@ def find_unverified_row(
 
 
 def format_key(key: object) -> str:
-    """Return a primary key as messages show it. A tuple has a value for each column."""
+    """Format a primary key for display. Pass a composite key as a tuple."""
     if not isinstance(key, tuple):
         return str(key)
     values = ", ".join(str(value) for value in key)
