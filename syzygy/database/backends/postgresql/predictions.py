@@ -152,7 +152,7 @@ def _alters_column(change: AlteredColumn) -> bool:
         # that gets this far is dropping a positive integer's check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
-    return any(getattr(old, each, None) != getattr(new, each, None) for each in options)
+    return any(getattr(old, name, None) != getattr(new, name, None) for name in options)
 
 
 def _is_indexed(field: Field) -> bool:
