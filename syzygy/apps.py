@@ -1,14 +1,14 @@
-"""The Django app."""
+"""Syzygy's app configuration."""
 
 from django.apps import AppConfig
 
 
 class SyzygyConfig(AppConfig):
-    """Registers the system checks."""
+    """App configuration that registers Syzygy's system checks."""
 
     name = "syzygy"
     verbose_name = "Syzygy"
 
     def ready(self) -> None:
-        """Import the checks, which registers them."""
+        """Register the system checks by importing their module."""
         from syzygy.checks import system  # noqa: F401

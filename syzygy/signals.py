@@ -1,8 +1,14 @@
-"""Signals that ``migrate`` sends around each step, for a project's metrics.
+"""Signals sent before and after each step of ``migrate``, for collecting metrics.
 
-Both have the arguments ``using`` (the alias of the database), ``migration`` (such as
-"shop.0002_order", or ``None``), ``description`` and ``table`` (or ``None``). The sender
-isn't public. An error in a receiver is logged, and doesn't stop the migration.
+Both signals are sent with these arguments:
+
+- ``using``: the database alias.
+- ``migration``: the migration's name, such as ``"shop.0002_order"``, or ``None``.
+- ``description``: a description of the step.
+- ``table``: the name of the table that the step works on, or ``None``.
+
+The sender isn't part of the public API. If a receiver raises an exception, it's logged
+and the migration carries on.
 """
 
 from django.dispatch import Signal
@@ -12,6 +18,7 @@ __all__ = ["post_step", "pre_step"]
 #: Sent before a step.
 pre_step = Signal()
 
-#: Sent after a step. It also has ``statements`` (the SQL that ran), ``duration`` (in
-#: seconds), and ``error`` (the exception if the step has failed, otherwise ``None``).
+#: Sent after a step, with three extra arguments: ``statements`` (the SQL that ran),
+#: ``duration`` (in seconds), and ``error`` (the exception if the step failed, or
+#: ``None``).
 post_step = Signal()
