@@ -15,7 +15,11 @@ from syzygy.analysis.constraints import get_field_names
 
 
 def get_constraints(model: type[Model]) -> list[BaseConstraint]:
-    """Return a model's constraints, including its keys and ``unique_together``."""
+    """Return all of a model's constraints, including implicit unique constraints.
+
+    Those come from unique fields, the primary key (unless it's an ``AutoField``), and
+    ``unique_together``.
+    """
     options = model._meta
     unique_sets = [
         [field.name]

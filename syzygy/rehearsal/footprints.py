@@ -1,4 +1,8 @@
-"""The tables, columns and constraints that an operation changes in the models."""
+"""Work out which tables, columns, and constraints an operation changes.
+
+This "footprint" comes from comparing the model state before and after the operation.
+``causes.py`` matches it against the names in a database error.
+"""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -28,9 +32,10 @@ class Reference(NamedTuple):
 
 @dataclass(frozen=True)
 class Footprint:
-    """What an operation changes. A constraint's name takes the place of a column's.
+    """The tables, columns, and constraints that an operation adds, removes, or alters.
 
-    ``references`` has the foreign keys among the changed columns.
+    A constraint is stored like a column, as a ``(table, name)`` pair. ``references``
+    lists the foreign keys among the changed columns.
     """
 
     added: Names
@@ -51,14 +56,14 @@ class Footprint:
 
 
 class _TableObject(NamedTuple):
-    """An object of a table. ``definition`` changes when an operation replaces it."""
+    """A table, column, or constraint. Its ``definition`` changes when it's altered."""
 
     definition: object
     references: frozenset[Reference] = frozenset()
 
 
 def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
-    """Return the difference between the states around an operation."""
+    """Return an operation's footprint, given the states before and after it."""
     old = dict(_list_objects(before))
     new = dict(_list_objects(after))
     added = new.keys() - old.keys()
@@ -83,7 +88,8 @@ def _list_objects(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableOb
         unique_sets = get_unique_sets(options.get("unique_together"))
         for name, field in model_state.fields.items():
             own_sets = {names for names in unique_sets if name in names}
-            # States share the objects of the fields that no operation has replaced.
+            # The two states share a field instance unless the operation replaced it, so
+            # comparing identities is enough.
             definition = id(field), own_sets
             place = _locate(state, model, name, field)
             if place.table:
@@ -94,7 +100,7 @@ def _list_objects(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableOb
 def _locate(
     state: ProjectState, model: ModelKey, name: str, field: Field
 ) -> ColumnOrTable:
-    """Return the column of a field, or its join table, which may be ""."""
+    """Return a field's column, or a many-to-many field's join table (possibly "")."""
     if field.many_to_many:
         return ColumnOrTable(get_join_table(name, field, model, state.models))
     return ColumnOrTable(get_table(model, state.models), get_column(name, field))
@@ -103,7 +109,7 @@ def _locate(
 def _find_references(
     state: ProjectState, model: ModelKey, field: Field, table: str
 ) -> Iterator[Reference]:
-    """Yield the foreign keys of a field, whose column or columns are in ``table``."""
+    """Yield the foreign keys that a field creates in ``table``."""
     if field.is_relation:
         target = get_target(field, model, state)
         yield Reference(table, get_table(target.model, state.models))

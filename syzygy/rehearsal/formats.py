@@ -1,4 +1,4 @@
-"""The formats in which ``rehearse`` reports its result."""
+"""Output formats for the ``rehearse`` command."""
 
 from syzygy.checks.base.findings import diagnose_findings
 from syzygy.checks.review.formats import annotate_for_github
@@ -9,7 +9,7 @@ from syzygy.rehearsal.run import Rehearsal, count_problems
 
 
 def as_text(rehearsal: Rehearsal, layout: Layout = PLAIN) -> str:
-    """Return the log, the findings, the notes and the number of problems."""
+    """Return a text report with the log, errors, notes, and a count of problems."""
     if not rehearsal.log and not rehearsal.findings:
         return "There is nothing to rehearse: no migration is pending."
     lines = []

@@ -1,7 +1,8 @@
-"""Keep the data migrations of a rehearsal away from real files, mail and tasks.
+"""Stop rehearsed data migrations from touching real files, email, and task queues.
 
-They run on generated rows, whose keys are also those of real rows. The static files
-stay real, because they are part of the code.
+The migrations run on generated rows whose primary keys may also belong to real rows, so
+their side effects could hit real data. Static files aren't redirected, since they're
+part of the code.
 """
 
 import gc
@@ -25,7 +26,7 @@ from syzygy.utils.internals import replacing, updating
 
 @contextmanager
 def scratch_services() -> Iterator[None]:
-    """Inside the block, files go to a temporary folder, and mail and tasks nowhere."""
+    """Redirect file storage to a temporary directory, and discard email and tasks."""
     with (
         TemporaryDirectory(prefix="syzygy_rehearsal_") as folder,
         _redirect_existing_storages(folder),
@@ -38,7 +39,10 @@ def scratch_services() -> Iterator[None]:
 
 @contextmanager
 def _redirect_existing_storages(folder: str) -> Iterator[None]:
-    """Redirect the storages that fields and modules hold, which no setting reaches."""
+    """Redirect storage instances that fields and modules have already created.
+
+    Overriding the settings has no effect on these.
+    """
     storages = [
         storage
         for storage in _find_instances(Storage)
@@ -51,21 +55,24 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
         for storage in storages:
             stack.enter_context(updating(vars(storage), methods))
             if isinstance(storage, FileSystemStorage):
-                # The change of MEDIA_ROOT makes it compute its location again.
+                # Overriding MEDIA_ROOT makes the storage recompute its location.
                 stack.enter_context(updating(vars(storage), {"_location": folder}))
-        # Each historical model calls a field's callable again, and gets a new storage.
+        # If a field's storage is a callable, each historical model calls it again and
+        # gets a new instance, so replace the callable too.
         for field in _find_instances(FileField):
             if "_storage_callable" in vars(field):
                 stack.enter_context(
                     replacing(field, "_storage_callable", lambda: scratch)
                 )
-        # The finders of static files have ordinary storages. New finders get real ones.
+        # Static file finders use ordinary storages, which were just redirected. Clear
+        # the cache so that new finders are created with real ones.
         get_finder.cache_clear()  # type: ignore[attr-defined]
         yield
 
 
 def _find_instances(cls: type) -> list[object]:
-    # Django has no registry of them. isinstance() would evaluate lazy objects.
+    # Django doesn't keep track of these instances, so ask the garbage collector. Avoid
+    # isinstance(), which would evaluate lazy objects.
     return [each for each in gc.get_objects() if cls in type(each).__mro__]
 
 
@@ -92,8 +99,8 @@ def _override_mail() -> Iterator[None]:
         with override_settings(MAILERS=dummies):
             yield
         return
-    # Django 6.1 deprecates this setting, but MAILERS would hide the project's other
-    # settings for mail.
+    # Django 6.1 deprecates EMAIL_BACKEND, but defining MAILERS here would hide the
+    # project's other email settings.
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The EMAIL_BACKEND setting is deprecated")
         with override_settings(EMAIL_BACKEND=backend):
@@ -101,7 +108,7 @@ def _override_mail() -> Iterator[None]:
 
 
 def _override_tasks() -> override_settings:
-    """Give each alias a dummy backend that accepts the same queues."""
+    """Replace each task backend with a dummy that accepts the same queues."""
     if django.VERSION >= (6, 0):
         backend = "django.tasks.backends.dummy.DummyBackend"
     elif find_spec("django_tasks"):

@@ -1,4 +1,4 @@
-"""Generate the field values of the rows that a rehearsal writes."""
+"""Generate field values for the rows that a rehearsal inserts."""
 
 import datetime as dt
 import json
@@ -22,14 +22,15 @@ if TYPE_CHECKING:
 
 __all__ = ["register_values"]
 
-# Takes a field and a number. Each function expects its own subclass of Field.
+# A function that takes a field and a number and returns a value. The field is typed as
+# Any because each function expects a different Field subclass.
 ValueMaker: TypeAlias = Callable[[Any, int], object]
 
-# The length of text and the digits of decimals if the field has no limit.
+# The text length or number of decimal digits to use if the field doesn't set a limit.
 DEFAULT_SIZE = 9
 _SMALL_INTEGER_LIMIT = 2**15
 
-# A geometry of each type as well-known text. ``a``, ``b`` and ``c`` are points.
+# A well-known text (WKT) template for each geometry type. a, b, and c are points.
 _GEOMETRIES = {
     "GEOMETRY": "POINT({a})",
     "GEOMETRYCOLLECTION": "GEOMETRYCOLLECTION(POINT({a}))",
@@ -47,12 +48,15 @@ class CannotMakeRow(ValueError):
 
 
 def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker]:
-    """Return a decorator for a function that makes a field's values in ``rehearse``.
+    """Return a decorator that registers a function to generate values for ``rehearse``.
 
-    ``key`` is the label of a field, such as ``"shop.Book.isbn"``, or a field class. A
-    label takes precedence over the field's ``choices``, these over a class, and a
-    subclass over its base class. The function receives the field and a positive
-    integer, and must return a different value for each integer.
+    ``key`` is either a field label, such as ``"shop.Book.isbn"``, or a field class. The
+    function is called with the field and a positive integer, and must return a
+    different value for each integer.
+
+    A function registered for a label takes precedence over the field's ``choices``,
+    which in turn take precedence over one registered for a class. Among classes, the
+    most specific one wins.
     """
     if isinstance(key, str):
         key = key.lower()
@@ -68,17 +72,17 @@ def register_values(key: str | type[Field]) -> Callable[[ValueMaker], ValueMaker
 
 
 def value_for(field: Field, number: int) -> object:
-    """Return a valid value of a field.
+    """Return a valid value for a field, derived from ``number``.
 
-    Different numbers give different values where possible. A negative number gives a
-    negative value if the field accepts one. Raises ``CannotMakeRow`` if the type of the
-    field is unknown.
+    Different numbers give different values where possible, and a negative number gives
+    a negative value if the field accepts one. Raise ``CannotMakeRow`` if the field's
+    type isn't supported.
     """
     label = _get_label(field)
     make_value = _MAKERS.get(label.lower())
     if make_value is not None:
         return make_value(field, number)
-    # The choices of an array or of JSON may be unhashable.
+    # Compare against a tuple, not a set: array and JSON choices may be unhashable.
     choices = [value for value, _ in field.flatchoices if value not in (None, "")]
     if choices:
         return choices[number % len(choices)]
@@ -95,7 +99,7 @@ def value_for(field: Field, number: int) -> object:
 def fits(field: Field, value: object) -> bool:
     """Return whether a field's column can store a value.
 
-    The field's validators don't tell, because they may reject all generated values.
+    This doesn't use the field's validators, which might reject every generated value.
     """
     kind = field.get_internal_type()
     if isinstance(value, int) and kind in connection.ops.integer_field_ranges:
@@ -116,7 +120,7 @@ def fits(field: Field, value: object) -> bool:
 
 
 def _find_maker(field_class: type[Field]) -> ValueMaker | None:
-    """Return the function for a class of fields, or for its nearest base class."""
+    """Return the function registered for a field class or its nearest base class."""
     for base in field_class.__mro__:
         for key in (base, base.__name__):
             if key in _MAKERS:
@@ -126,7 +130,7 @@ def _find_maker(field_class: type[Field]) -> ValueMaker | None:
 
 def _get_label(field: Field) -> str:
     if not hasattr(field, "model"):
-        return ""  # The base field of a range.
+        return ""  # A range field's base field isn't attached to a model.
     return f"{field.model._meta.label}.{field.name}"
 
 
@@ -158,8 +162,8 @@ def _make_decimal(field: DecimalField, number: int) -> Decimal:
 def _make_datetime(field: DateField, number: int) -> dt.datetime:
     timezone = dt.UTC if settings.USE_TZ else None
     if field.auto_now or field.auto_now_add:
-        # Django saves the current time instead, and a constraint may compare other
-        # fields with it.
+        # Django will save the current time in this field anyway. Start from now, since
+        # a constraint may compare other fields with it.
         start = dt.datetime.now(timezone)
     else:
         start = dt.datetime(2001, 1, 1, tzinfo=timezone)
@@ -183,7 +187,8 @@ def _make_ip_address(field: Field, number: int) -> str:
 def _make_json(field: JSONField, number: int) -> object:
     if field.has_default():
         return field.get_default()
-    # A subclass of JSONField may accept only the kind of object that it returns itself.
+    # Go through from_db_value(), since a JSONField subclass may only accept the kind of
+    # object that it returns.
     text = json.dumps({"n": number})
     return field.from_db_value(text, Value(text), connection)
 
@@ -194,7 +199,7 @@ def _make_array(field: "ArrayField", number: int) -> list[object]:
 
 
 def _make_range(field: "RangeField[Any]", number: int) -> object:
-    # RangeField.__init__() instantiates the class.
+    # base_field is declared as a class, but RangeField.__init__() instantiates it.
     base_field = cast("Field", field.base_field)
     start = 10 * number
     lower = value_for(base_field, start)
@@ -203,7 +208,7 @@ def _make_range(field: "RangeField[Any]", number: int) -> object:
 
 
 def _make_geometry(field: "GeometryField[Any, Any]", number: int) -> str:
-    # Any system of coordinates has room for these points.
+    # Keep the coordinates small enough to be valid in any coordinate system.
     x = number % 1_000_000 / 100_000
     height = " 0" if field.dim > 2 else ""
     template = _GEOMETRIES[field.geom_type]
@@ -217,9 +222,9 @@ def _make_raster(field: "RasterField[Any, Any]", number: int) -> dict[str, objec
     return {"srid": field.srid, "width": 1, "height": 1, "bands": bands}
 
 
-# A key is a lowercase field label, a field class, or the name of a class. Django's
-# fields are listed by name, because those for PostgreSQL and GeoDjango can't be
-# imported without their libraries.
+# Each key is a lowercase field label, a field class, or a class name. Django's own
+# fields are listed by name because the PostgreSQL and GeoDjango ones can't be imported
+# unless their libraries are installed.
 _MAKERS: dict[str | type, ValueMaker] = {
     "ArrayField": _make_array,
     "BinaryField": lambda field, number: str(number).encode(),
