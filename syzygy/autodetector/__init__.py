@@ -1,9 +1,10 @@
-"""What ``makemigrations`` writes: Django's operations, in one file for each stage.
+"""Extend ``makemigrations`` to write a separate migration for each stage.
 
-Begin with ``detector.py``. Before it judges the operations, ``renames.py`` and
-``conversions.py`` rewrite those for which a safe alternative exists.
-``rewriting.py`` is about the commands that rewrite an existing file.
-``announcing.py`` says when the new files run, and ``refusals.py`` why none is written.
+Start with ``detector.py``. Before it works out each operation's stage, ``renames.py``
+and ``conversions.py`` replace unsafe operations with safe equivalents where possible.
+``announcing.py`` tells the user when the new migrations will run, and ``refusals.py``
+builds the error for changes that can't be made safely. ``rewriting.py`` supports the
+commands that rewrite an existing migration file.
 """
 
 from typing import TYPE_CHECKING

@@ -1,4 +1,4 @@
-"""How ``makemigrations`` words the changes for which it writes no migration."""
+"""Build the error that ``makemigrations`` raises when it refuses to write a change."""
 
 from collections.abc import Iterable
 
@@ -13,7 +13,7 @@ from syzygy.stages.rules.verdicts import Verdict
 def diagnose_unsafe(
     operation: Operation, verdict: Verdict, app_label: str
 ) -> Diagnostic:
-    """Return the error for a detected operation that is safe in no stage."""
+    """Return the error for a detected operation that isn't safe in either stage."""
     return Diagnostic(
         Level.ERROR,
         code=verdict.code,
@@ -24,6 +24,6 @@ def diagnose_unsafe(
 
 
 def refuse_changes(errors: Iterable[Diagnostic]) -> Refused:
-    """Return the exception that ends the command."""
+    """Return the exception that aborts ``makemigrations`` with the given errors."""
     summary = "No migration was written. After a fix, run makemigrations again."
     return Refused(summary, errors)

@@ -1,7 +1,9 @@
-"""Keep what a file declares when ``--update`` or ``optimizemigration`` rewrites it.
+"""Protect a migration's declarations when a command rewrites its file.
 
-Django rewrites the file from the migration's operations and dependencies. Comments and
-the attributes that Django doesn't know are lost.
+``makemigrations --update`` and ``optimizemigration`` regenerate the file from its
+operations and dependencies, which drops comments and any attributes that Django doesn't
+know about. This module preserves ``stage`` and ``atomic``, and refuses the rewrite if
+another declaration, such as an ignore comment, would be lost.
 """
 
 import re
@@ -30,7 +32,7 @@ _IMPORTS = re.compile(r"(?:^(?:from|import) .*\n)+", re.MULTILINE)
 
 
 class StageWriter(MigrationWriter):
-    """Django's writer, which also writes the migration's ``stage`` and ``atomic``."""
+    """A migration writer that also writes the ``stage`` and ``atomic`` attributes."""
 
     def as_string(self) -> str:
         """Return the content of the file."""
@@ -61,10 +63,11 @@ def refuse_optimization(original: Migration, optimized: Migration) -> None:
 def refuse_updates(
     loader: Loader, updates: Mapping[MigrationKey, Migration], *, allows_unsafe: bool
 ) -> None:
-    """Raise :class:`Refused` unless ``makemigrations --update`` may write its files.
+    """Raise :class:`Refused` if ``makemigrations --update`` can't safely go ahead.
 
-    ``updates`` maps the last migration of each app to the migration that replaces it.
-    With ``allows_unsafe``, a file that declares no stage needn't have a safe one.
+    ``updates`` maps each app's latest migration to its replacement. If
+    ``allows_unsafe`` is true, skip the stage check for migrations that don't declare a
+    stage.
     """
     graph = loader.graph
     keys = get_ancestry(graph, graph.leaf_nodes())
@@ -90,7 +93,7 @@ def refuse_updates(
 
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
-    """Judge a migration as a rollout of its own, as the system check does."""
+    """Judge a migration as if it were deployed alone, as the system check does."""
     [judged] = judge_migrations([migration], state)
     return judged
 
@@ -111,7 +114,11 @@ def _find_setting(original: Migration) -> str | None:
 def _find_missing_dependency(
     loader: Loader, updates: Mapping[MigrationKey, Migration], updated: Migration
 ) -> str | None:
-    """Find a dependency on the changes of another app, which Django doesn't rename."""
+    """Return an error message if ``updated`` would depend on a nonexistent migration.
+
+    This can happen when another app is updated at the same time, because Django renames
+    that app's migration without updating the dependencies on it.
+    """
     existing = loader.disk_migrations.keys() - updates.keys()
     existing.update(get_graph_key(migration) for migration in updates.values())
     updated_apps = {app_label for app_label, _ in updates} - {updated.app_label}
@@ -124,16 +131,20 @@ def _find_missing_dependency(
 
 
 def _find_loss(original: Migration, rewritten: Migration) -> str | None:
-    """Return what the new file would lose, or would extend to other operations."""
+    """Return an error message if rewriting the file would lose a declaration.
+
+    ``allow_long_locks`` counts too, since it could end up covering other operations.
+    """
     if getattr(original, "allow_long_locks", False):
         return "It has allow_long_locks, which was meant for its present operations."
     if find_ignored_codes(read_lines(original.__module__)):
         return 'Its "syzygy: ignore" comments would be lost.'
     try:
         text = StageWriter(rewritten).as_string()
-    except ValueError as error:  # The stage is invalid, or a function has no path.
+    except ValueError as error:  # An invalid stage or a function that isn't importable.
         return str(error)
-    # Django looks only for functions that the file imports, not for dotted paths.
+    # Django notices when the new file would import a function from the old one, but not
+    # when it refers to the function by a dotted path, as a Backfill does.
     if f"'{original.__module__}." in text:
         return "A function that the file defines would be lost."
     return _find_lost_stage(original, rewritten)
@@ -141,7 +152,7 @@ def _find_loss(original: Migration, rewritten: Migration) -> str | None:
 
 def _find_lost_stage(original: Migration, rewritten: Migration) -> str | None:
     if _get_declared_stage(original):
-        return None  # It takes precedence over the stages of the operations.
+        return None  # The migration's stage overrides those of its operations.
     for info in analyze(original.operations, original.app_label):
         if info.declared_stage and _loses_stage(info, rewritten):
             return f'The stage of "{info.operation.describe()}" would be lost.'
@@ -149,21 +160,21 @@ def _find_lost_stage(original: Migration, rewritten: Migration) -> str | None:
 
 
 def _loses_stage(info: OperationInfo, rewritten: Migration) -> bool:
-    """Return whether the new file lacks the stage that an operation declares."""
+    """Return whether the rewritten file would lose an operation's declared stage."""
     operation = info.operation
     stage = info.declared_stage
-    # Django's own AddField has the same stage as that of Syzygy 1.x.
+    # Syzygy 1.x's AddField declares pre-deploy, which Django's AddField gets anyway.
     if info.added and stage is Stage.PRE_DEPLOY:
         return False
     if not any(other is operation for other in rewritten.operations):
-        return True  # The optimizer has merged it with another one.
+        return True  # The optimizer merged it with another operation.
     _, args, kwargs = operation.deconstruct()
     written = type(operation)(*args, **kwargs)
     return OperationInfo(written, info.app_label).declared_stage is not stage
 
 
 def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str | None:
-    """Return why the new operations can't be in one file with the present ones."""
+    """Return why the new operations can't share a file with the old ones, if so."""
     if not updated.verdict.safe or updated.verdict.code == FALLBACK:
         return updated.verdict.reason
     declared = _get_declared_stage(original.migration)
@@ -172,7 +183,8 @@ def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str |
         name = judged.operation.describe()
         earlier = _find_verdict(original, judged.operation)
         if earlier:
-            # A data migration is postponed with a new constraint that follows it.
+            # New operations can change an existing one's stage. For example, a data
+            # migration is postponed along with a new constraint that follows it.
             is_moved = earlier.required_stage and verdict.required_stage not in {
                 None,
                 earlier.required_stage,
@@ -195,7 +207,7 @@ def _find_verdict(migration: JudgedMigration, operation: Operation) -> Verdict |
 
 
 def _get_declared_stage(migration: Migration) -> Stage | None:
-    """Return the attribute ``stage``. Raises ``ValueError`` if it is no stage."""
+    """Return the ``stage`` attribute, if any. Raise ``ValueError`` if it's invalid."""
     declaration = getattr(migration, "stage", None)
     if declaration is None:
         return None
