@@ -1,4 +1,4 @@
-"""The import path of a name that projects written for Syzygy 1.x import."""
+"""Keep the deprecated ``QuorumDisolved`` importable for 1.x projects."""
 
 from syzygy.legacy import make_getattr
 

@@ -1,5 +1,5 @@
-"""Where a quorum keeps its state. ``MIGRATION_QUORUM_BACKEND`` names the class.
+"""Backends that store a quorum's state, selected by ``MIGRATION_QUORUM_BACKEND``.
 
-``cache.py`` has the only backend, and ``tickets.py`` its base class. ``base.py`` is an
-import path of Syzygy 1.x.
+The only built-in backend is in ``cache.py``, and its base class is in ``tickets.py``.
+``base.py`` keeps imports written for Syzygy 1.x working.
 """

@@ -1,4 +1,4 @@
-"""The import path of the interface that projects written for Syzygy 1.x implement."""
+"""Keep ``QuorumBase`` importable from its deprecated 1.x location."""
 
 from syzygy.legacy import make_getattr
 

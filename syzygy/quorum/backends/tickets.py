@@ -1,4 +1,4 @@
-"""The methods by which parties join a quorum, built on a backend's counters."""
+"""The base class for quorum backends, which tracks parties with shared counters."""
 
 import math
 from threading import get_ident
@@ -7,22 +7,21 @@ from syzygy.exceptions import QuorumDissolved
 
 
 class QuorumBase:
-    """The interface of a quorum backend.
+    """Base class for quorum backends.
 
-    A project's own backend overrides :meth:`join`, :meth:`poll` and :meth:`sever`.
-    ``CacheQuorum`` inherits them, and implements :meth:`read` and :meth:`increment`
+    A custom backend overrides :meth:`join`, :meth:`poll`, and :meth:`sever`.
+    ``CacheQuorum`` inherits those and implements :meth:`read` and :meth:`increment`
     instead.
 
-    The parties that wait for each other share a namespace. A counter gives each party a
-    ticket. For a quorum of 3, the tickets 1 to 3 form the first group, and 4 to 6 the
-    second. A group is identified by its last ticket.
+    Parties that wait for each other share a namespace, and each one takes a numbered
+    ticket from a counter. With a quorum of 3, tickets 1 to 3 form the first group and
+    tickets 4 to 6 form the second. A group is identified by its last ticket.
     """
 
     def __init__(self) -> None:
-        # The group that each thread has joined last, by the namespace and the id of the
-        # thread.
+        # The group that each thread joined most recently, by (namespace, thread ID).
         self._thread_groups: dict[tuple[str, int], int] = {}
-        # The group that any thread has joined last, by the namespace.
+        # The group that any thread joined most recently, by namespace.
         self._latest_groups: dict[str, int] = {}
 
     def read(self, namespace: str, name: str) -> int | None:
@@ -49,7 +48,7 @@ class QuorumBase:
     def poll(self, namespace: str, quorum: int) -> bool:
         """Return whether the group that this party has joined is complete.
 
-        Raises ``QuorumDissolved`` if it was severed, or if its counter is lost.
+        Raise ``QuorumDissolved`` if the group was dissolved or its counter was lost.
         """
         last_ticket = self._get_last_ticket(namespace, quorum)
         if self._is_severed(namespace, last_ticket):
@@ -62,9 +61,9 @@ class QuorumBase:
         return (issued_tickets or 0) >= last_ticket
 
     def sever(self, namespace: str, quorum: int) -> None:
-        """Dissolve the group.
+        """Dissolve the group that this party joined.
 
-        Each other party also calls this method, at its next :meth:`poll`.
+        The other parties call this method too, the next time they :meth:`poll`.
         """
         last_ticket = self._get_last_ticket(namespace, quorum)
         confirmations = self.increment(namespace, f"severed-{last_ticket}")
