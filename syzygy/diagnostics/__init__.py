@@ -1,6 +1,6 @@
-"""Errors, warnings and notes. They are data until they are printed, in one shape.
+"""Represent errors, warnings, and notes as data, and print them in a common format.
 
-::
+Every diagnostic is printed like this::
 
     level[code]: What is wrong, in one sentence.
       --> path:line: The operation
@@ -9,8 +9,9 @@
                 Code or SQL, on lines of its own.
         note: Anything else.
 
-``parts.py`` has the data, and ``layout.py`` turns it into text. ``errors.py`` has the
-exception that carries it, and ``codes.py`` the headlines.
+``parts.py`` defines the data classes and ``layout.py`` turns them into text.
+``errors.py`` defines the exception that carries diagnostics, and ``codes.py`` lists the
+headline (the first line) for each code.
 """
 
 from syzygy.diagnostics.errors import DiagnosedError, make_error, make_refusal

@@ -1,4 +1,4 @@
-"""The exception that carries diagnostics to the place where they are printed."""
+"""A ``CommandError`` that carries diagnostics, and helpers for creating one."""
 
 from collections.abc import Iterable
 from typing import Self
@@ -12,14 +12,15 @@ from syzygy.diagnostics.parts import Diagnostic, Level, Prose
 
 
 class DiagnosedError(CommandError):
-    """An error whose message consists of diagnostics.
+    """A ``CommandError`` whose message is built from diagnostics.
 
-    They stand between a ``summary`` and an ``outcome``, which says in which state the
-    database is. Without a summary, their "error:" is omitted, because Django prints
-    "CommandError:" there.
+    The message consists of the ``summary``, the diagnostics, and the ``outcome``, which
+    tells the user what state the database is in. If there's no summary, the diagnostics
+    are printed without their "error:" label, since Django already starts the message
+    with "CommandError:".
     """
 
-    # What is refused, if the traceback doesn't show it.
+    # The rejected migration and operation, for when the traceback doesn't reveal them.
     migration: Migration | None = None
     operation: Operation | None = None
 
@@ -38,12 +39,12 @@ class DiagnosedError(CommandError):
         super().__init__(self.format(), returncode=returncode)
 
     def append_notes(self, notes: Iterable[str]) -> None:
-        """Add lines to the message, because Django prints no notes of an error."""
+        """Append notes to the message, since Django doesn't print exception notes."""
         self.notes += notes
         self.args = (self.format(),)
 
     def format(self, layout: Layout = PLAIN) -> str:
-        """Return the message. Only its diagnostics are wrapped here."""
+        """Return the full message, wrapping only the diagnostics to fit ``layout``."""
         texts = render(self.diagnostics, layout, has_labels=bool(self.summary))
         lines = ["\n\n".join(filter(None, [self.summary, *texts, self.outcome]))]
         for note in self.notes:
@@ -55,14 +56,14 @@ class DiagnosedError(CommandError):
 
 
 class DiagnosedNote(str):
-    """A diagnostic for ``add_note()`` of any error, which accepts only strings."""
+    """A string that carries a diagnostic, since ``add_note()`` only accepts strings."""
 
     __slots__ = ("diagnostic",)
     diagnostic: Diagnostic
 
     @classmethod
     def of(cls, diagnostic: Diagnostic) -> Self:
-        """Return the note for a diagnostic."""
+        """Create a note from a diagnostic."""
         note = cls(*render([diagnostic]))
         note.diagnostic = diagnostic
         return note
@@ -71,11 +72,15 @@ class DiagnosedNote(str):
 def make_error(
     name: str, headline: str, advice: Prose = (), *, reason: Prose = ()
 ) -> DiagnosedError:
-    """Return an error that no comment can ignore, so it has a ``name`` and no code."""
+    """Return a ``DiagnosedError`` containing a single error.
+
+    The error is identified by ``name`` rather than by a code, because it can't be
+    silenced with an ignore comment.
+    """
     error = Diagnostic(Level.ERROR, headline, name=name, reason=reason, advice=advice)
     return DiagnosedError("", [error])
 
 
 def make_refusal(diagnostic: Diagnostic, outcome: str = "") -> DiagnosedError:
-    """Return the error for a diagnostic whose location is the refused migration."""
+    """Return an error that rejects the migration named in ``diagnostic.location``."""
     return DiagnosedError(f"{diagnostic.location} is refused.", [diagnostic], outcome)

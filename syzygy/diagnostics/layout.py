@@ -1,4 +1,4 @@
-"""Turns diagnostics into whole lines for a log, text for a terminal, or JSON."""
+"""Format diagnostics as wrapped text for terminals, plain lines for logs, or JSON."""
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,30 +17,32 @@ from syzygy.diagnostics.parts import (
 
 # Longer lines are hard to read, even on a wide terminal.
 MAX_WIDTH = 100
-# That of the reason and of the advice, relative to the headline.
+# How far the reason and the advice are indented relative to the headline.
 DETAILS_INDENT = 4
-# Django's name for the color of each label.
+# Maps each label to the role in Django's color palette that it's printed in.
 _ROLES = {
     "error": "ERROR",
     "warning": "WARNING",
     "help": "SUCCESS",
     "note": "MIGRATE_HEADING",
 }
-# No line ends within a short quotation, such as a command, an assignment or "-v 2".
+# Matches text that shouldn't be broken across lines: a word, a short quoted string such
+# as a command, an assignment like "atomic = False", or "-v 2".
 _WORD = re.compile(r'(?:"[^"]{0,65}"| = |-v \d|\S)+')
 
 
 @dataclass(frozen=True)
 class Layout:
-    """The ``width`` of a stream in columns, if it is limited, and its colors."""
+    """An output stream's colors and ``width`` in columns (``None`` if unlimited)."""
 
     width: int | None = None
     style: Style = field(default_factory=no_style)
 
     def wrap(self, text: str, prefix: str = "", hanging: int = 0) -> str:
-        """Return a text after a ``prefix``, with ``hanging`` spaces before other lines.
+        """Wrap ``text`` to the layout's width.
 
-        An indented line may be code, so it stays whole.
+        The first line starts with ``prefix``, and the rest are indented by ``hanging``
+        spaces. Lines that are already indented may be code, so they aren't wrapped.
         """
         lines: list[str] = []
         for line in text.split("\n"):
@@ -52,16 +54,16 @@ class Layout:
         return "\n".join(lines)
 
     def colorize(self, kind: str, text: str) -> str:
-        """Return a text in the color of a level, or of "help"."""
+        """Return ``text`` in the color for ``kind``, which is a level or "help"."""
         return str(getattr(self.style, _ROLES[kind])(text))
 
 
-# That of a log.
+# The layout for logs, with no wrapping or colors.
 PLAIN = Layout()
 
 
 def _wrap_line(line: str, width: int, hanging: int) -> Iterator[str]:
-    """Yield the pieces of a line. All but the first get ``hanging`` spaces."""
+    """Wrap one line, indenting the continuation lines by ``hanging`` spaces."""
     prefix = ""
     start = end = 0
     for word in _WORD.finditer(line):
@@ -74,7 +76,7 @@ def _wrap_line(line: str, width: int, hanging: int) -> Iterator[str]:
 
 
 def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
-    """Return the diagnostics that have the same first line and the same action."""
+    """Group diagnostics that share the same first line and the same "help:" text."""
     causes: dict[object, list[Diagnostic]] = {}
     for each in diagnostics:
         causes.setdefault((each.label, each.title, each.help), []).append(each)
@@ -82,12 +84,12 @@ def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
 
 
 def count_diagnostics(diagnostics: Iterable[Diagnostic], level: Level) -> int:
-    """Return how many texts of a level :func:`render` returns."""
+    """Count the diagnostics at ``level``, treating those printed together as one."""
     return len(group_by_cause(each for each in diagnostics if each.level is level))
 
 
 def diagnostics_as_json(diagnostics: Iterable[Diagnostic]) -> list[dict[str, object]]:
-    """Return an object for each distinct diagnostic, for ``json.dumps()``."""
+    """Return a JSON-serializable dictionary for each distinct diagnostic."""
     return [
         {
             "level": each.level.value,
@@ -110,10 +112,14 @@ def render(
     margin: int = 0,
     has_labels: bool = True,
 ) -> list[str]:
-    """Return a text for each cause, with all its places, after ``margin`` spaces.
+    """Format diagnostics as a list of messages, indented by ``margin`` spaces.
 
-    Causes with the same first line don't repeat each other's notes. Without
-    ``has_labels``, the first line is the bare headline, which the caller wraps.
+    Diagnostics with the same cause (see :func:`group_by_cause`) are merged into one
+    message that lists all their locations. A note isn't repeated if an earlier message
+    with the same first line already included it.
+
+    If ``has_labels`` is false, the first line is just the headline, without a label
+    such as "error:", and it's up to the caller to wrap it.
     """
     printer = _Printer(layout, margin)
     texts = []
@@ -135,7 +141,7 @@ def render(
 
 @dataclass(frozen=True)
 class _Printer:
-    """Formats the parts of diagnostics that begin after ``margin`` spaces."""
+    """Format the individual parts of a diagnostic, indented by ``margin`` spaces."""
 
     layout: Layout
     margin: int
@@ -147,7 +153,10 @@ class _Printer:
         return self._color_label(text, diagnostic.level, label)
 
     def format_places(self, related: Sequence[Diagnostic]) -> Iterator[str]:
-        """Yield the places with their reasons. What all say comes once, and last."""
+        """Yield a "-->" line for each location, followed by its reason.
+
+        Paragraphs that apply to every location are only printed once, at the end.
+        """
         reasons = [get_paragraphs(diagnostic.reason) for diagnostic in related]
         common = tuple(
             each for each in reasons[0] if all(each in other for other in reasons)
@@ -160,7 +169,8 @@ class _Printer:
         for place, distinct in own_reasons.items():
             reason = get_paragraphs(tuple(distinct))
             places_by_reason.setdefault(reason, []).append(place)
-        # These come last, or the reason of the next place would seem to be theirs.
+        # Put locations that have no reason of their own last. Otherwise, the next
+        # location's reason would appear to apply to them too.
         places_by_reason[common] = places_by_reason.pop((), [])
         for reason, places in places_by_reason.items():
             for place in filter(None, places):
@@ -169,7 +179,7 @@ class _Printer:
                 yield from self.format_details(paragraph)
 
     def format_details(self, paragraph: Paragraph, kind: str = "") -> list[str]:
-        """Return a paragraph of the reason, or one of a ``kind`` of advice."""
+        """Format a paragraph, labeled with ``kind`` ("help" or "note") if given."""
         prefix = " " * (self.margin + DETAILS_INDENT)
         if not kind:
             return list(self._format_paragraph(paragraph, prefix))
@@ -186,5 +196,5 @@ class _Printer:
             yield indent(paragraph.code, f"{spaces}  ")
 
     def _color_label(self, text: str, kind: str, label: str) -> str:
-        # The label is colored last, because its escape codes take no columns.
+        # Add color after wrapping so that escape codes don't count toward the width.
         return text.replace(label, self.layout.colorize(kind, label), 1)

@@ -1,4 +1,4 @@
-"""What a diagnostic consists of."""
+"""The ``Diagnostic`` class and the building blocks for its text."""
 
 from collections.abc import Iterator
 from dataclasses import KW_ONLY, dataclass, replace
@@ -19,30 +19,30 @@ class Level(StrEnum):
 
 @dataclass(frozen=True)
 class Paragraph:
-    """Some sentences, and the list or the code that they introduce."""
+    """A paragraph of text, optionally followed by a list or a code sample."""
 
     text: str = ""
     _: KW_ONLY
-    # These are printed with dashes, and the steps with numbers.
+    # Items are printed as a bulleted list, and steps as a numbered list.
     items: "Prose" = ()
     steps: "Prose" = ()
-    # It is never wrapped.
+    # Code is never wrapped.
     code: str = ""
 
     def get_entries(self) -> Iterator[tuple[str, "Paragraph"]]:
-        """Yield the items and the steps, each with its dash or its number."""
+        """Yield a (bullet or number, paragraph) pair for each item and step."""
         for item in get_paragraphs(self.items):
             yield "- ", item
         for number, step in enumerate(get_paragraphs(self.steps), start=1):
             yield f"{number}. ", step
 
 
-# Any number of paragraphs. A string is a plain paragraph, or none if it is empty.
+# Any number of paragraphs. A string counts as one plain paragraph unless it's empty.
 Prose: TypeAlias = str | Paragraph | tuple["Prose", ...]
 
 
 def get_paragraphs(prose: Prose) -> tuple[Paragraph, ...]:
-    """Return the paragraphs of some prose, in their order."""
+    """Flatten ``prose`` into a tuple of paragraphs."""
     if isinstance(prose, Paragraph):
         return (prose,)
     if isinstance(prose, str):
@@ -51,13 +51,13 @@ def get_paragraphs(prose: Prose) -> tuple[Paragraph, ...]:
 
 
 def introduce(sentence: str, prose: Prose) -> Prose:
-    """Return some prose whose first paragraph begins with one more sentence."""
+    """Return ``prose`` with ``sentence`` added to the start of its first paragraph."""
     first, *others = get_paragraphs(prose)
     return replace(first, text=f"{sentence} {first.text}"), *others
 
 
 def join_prose(prose: Prose) -> str:
-    """Return a line for each paragraph, for a format that has only plain text."""
+    """Convert ``prose`` to plain text, starting each paragraph on a new line."""
     lines = []
     for paragraph in get_paragraphs(prose):
         lines.append(paragraph.text)
@@ -70,21 +70,22 @@ def join_prose(prose: Prose) -> str:
 
 @dataclass(frozen=True)
 class Diagnostic:
-    """What a command says about one place."""
+    """A single error, warning, or note reported by a command."""
 
     level: Level
-    # By default, that of the code.
+    # Defaults to the standard headline for the code.
     headline: str = ""
     _: KW_ONLY
     # The identifier for "--explain" and for ignore comments, if there is one.
     code: str = ""
-    # The identifier of a diagnostic that has no code. It isn't printed.
+    # An internal identifier for diagnostics that have no code. It's never printed.
     name: str = ""
     # "path:line", or the name of a migration.
     location: str = ""
     operation: str = ""
     reason: Prose = ()
-    # The first paragraph is the safest action, and each other one is a note.
+    # The first paragraph, printed as "help:", should be the safest thing to do. Each of
+    # the others is printed as a "note:".
     advice: Prose = ()
 
     @property
@@ -99,12 +100,12 @@ class Diagnostic:
 
     @property
     def place(self) -> str:
-        """The location and the operation, as far as they are known."""
+        """The location and the operation, leaving out whichever isn't known."""
         return ": ".join(filter(None, [self.location, self.operation]))
 
     @property
     def help(self) -> Prose:
-        """The safest action, if there is any advice."""
+        """The first paragraph of the advice, if any, which gives the safest fix."""
         return get_paragraphs(self.advice)[:1]
 
     @property
