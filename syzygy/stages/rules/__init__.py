@@ -1,16 +1,17 @@
-"""The rules that say in which stage each of Django's operations may run.
+"""Rules that decide which stage each of Django's migration operations can run in.
 
-Begin with ``registry.py``, whose :func:`judge` calls the rule for the class of an
-operation. ``verdicts.py`` has what a rule returns. The rules are in ``models.py``,
-``fields.py``, ``constraints.py`` and ``data.py``, by the kind of operation.
+Start with ``registry.py``, where :func:`judge` calls the rule registered for an
+operation's class. Rules return the verdicts defined in ``verdicts.py``, and are grouped
+by type of operation in ``models.py``, ``fields.py``, ``constraints.py`` and
+``data.py``.
 
-To add a rule for an operation of your own, register a function::
+To add a rule for a custom operation, register a function::
 
     @rule(MyOperation)
     def judge_my_operation(operation, context):
         return post("my-operation", "The old release reads the rows that it deletes.")
 
-``checks/review/rules.rst`` explains the code of each unsafe verdict.
+The codes of the unsafe verdicts are documented in ``checks/review/rules.rst``.
 """
 
 import pkgutil
@@ -21,7 +22,7 @@ from syzygy.stages.rules.verdicts import Verdict, either, post, pre, unsafe
 
 __all__ = ["Context", "Verdict", "either", "judge", "post", "pre", "rule", "unsafe"]
 
-# Importing a module registers its rules. This file runs before any module of the folder
-# can be used, so judge() never misses a rule.
+# Import every submodule to register its rules. Python runs this file before any of them
+# can be used, so judge() always sees the full set.
 for _module in pkgutil.iter_modules(__path__):
     import_module(f"{__name__}.{_module.name}")
