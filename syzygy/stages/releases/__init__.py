@@ -1,1 +1,1 @@
-"""What the rules know of the two releases that share the database."""
+"""What the rules know about the two releases that share a database in a rollout."""
