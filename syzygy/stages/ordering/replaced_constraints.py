@@ -1,8 +1,9 @@
-"""Find the constraints that a rollout replaces.
+"""Find constraints that a deployment removes and replaces with new ones.
 
-A removal and an addition are a replacement if their constraints share a column or the
-name. There are then rows that both releases forbid, and these get in while the table
-has neither constraint. That time is a *gap*.
+A removal and an addition count as a replacement if the two constraints share a column
+or a name, such as a unique constraint on ``email`` and one on ``Lower("email")``. While
+the table has neither, it accepts rows that both releases consider invalid. That period
+is called a *gap*.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -28,13 +29,13 @@ from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering.overtaking import may_overtake
 from syzygy.stages.ordering.split import get_graph_key
 
-# The code of the finding, and of the warnings of "migrate".
+# The code used both by the check and by migrate's warnings.
 CONSTRAINT_GAP = "constraint-gap"
 
 
 @dataclass(frozen=True, eq=False)
 class ConstraintChange:
-    """A constraint, and the position of the operation that removes or adds it."""
+    """A constraint and the location of the operation that adds or removes it."""
 
     constraint: Constraint
     migration: Migration
@@ -43,7 +44,7 @@ class ConstraintChange:
 
 @dataclass(frozen=True, eq=False)
 class Replacement:
-    """The removal of a constraint, and the addition of one that takes its place."""
+    """The removal of a constraint, paired with the addition of its replacement."""
 
     removal: ConstraintChange
     addition: ConstraintChange
@@ -62,7 +63,7 @@ class Replacement:
 
     @property
     def migrations(self) -> tuple[Migration, Migration]:
-        """The migration of the removal, and that of the addition."""
+        """The migrations containing the removal and the addition, in that order."""
         return self.removal.migration, self.addition.migration
 
     @property
@@ -72,34 +73,37 @@ class Replacement:
 
     @property
     def is_in_one_file(self) -> bool:
-        """Whether one migration has both the removal and the addition."""
+        """Whether the removal and the addition are in the same migration."""
         return self.removal.migration is self.addition.migration
 
     @property
     def is_continuous(self) -> bool:
-        """Whether Django leaves no gap, on a server that can roll back DDL."""
+        """Whether Django's own order leaves no gap, given transactional DDL."""
         if self.adds_first:
             return True
         return self.is_in_one_file and self.removal.migration.atomic
 
     @property
     def is_reordered(self) -> bool:
-        """Whether :func:`put_additions_first` closes a gap between two files."""
+        """Whether :func:`put_additions_first` swaps the two files to avoid a gap."""
         removing, adding = self.migrations
         if list(adding.dependencies) != [get_graph_key(removing)]:
             return False
-        # Another removal would in turn run too early.
+        # The file must only add constraints. Any removal in it would run too early.
         if not all(type(each) is ops.AddConstraint for each in adding.operations):
             return False
         return may_overtake(adding, removing)
 
     @property
     def keeps_old(self) -> bool:
-        """Whether the old constraint stays for as long as its removal is postponed."""
+        """Whether the old constraint stays in place while its removal is postponed."""
         return self.is_equal or find_declared(self.removal.migration) is not None
 
     def has_gap(self, removal_stage: Stage, addition_stage: Stage) -> bool:
-        """Return whether these stages leave a gap, in a rollout and in its rollback."""
+        """Return whether running the operations in these stages leaves a gap.
+
+        The answer is the same for a rollout and for its rollback.
+        """
         if removal_stage is not addition_stage:
             return removal_stage is Stage.PRE_DEPLOY
         if removal_stage is Stage.PRE_DEPLOY:
@@ -107,7 +111,7 @@ class Replacement:
         return not (self.is_continuous and self.keeps_old)
 
     def describe_gap(self) -> str:
-        """Return a sentence about what a gap lets happen."""
+        """Describe the gap and its consequences, for use in messages."""
         constraints = f"neither the old constraint {self.old} nor the new {self.new}"
         if str(self.old) == str(self.new):
             constraints = f"neither the old nor the new constraint {self.old}"
@@ -117,7 +121,7 @@ class Replacement:
         )
 
     def diagnose_gap(self, cause: Prose = ()) -> Diagnostic:
-        """Return the warning of ``migrate`` about a gap, with its cause if known."""
+        """Return ``migrate``'s warning about the gap, including its cause if known."""
         return Diagnostic(
             Level.WARNING,
             code=CONSTRAINT_GAP,
@@ -129,18 +133,18 @@ class Replacement:
 def find_replacements(
     migrations: Sequence[Migration], get_state: Callable[[], ProjectState]
 ) -> list[Replacement]:
-    """Return the replacements in migrations, which are in Django's order.
+    """Return the constraint replacements in ``migrations``, given in forwards order.
 
-    ``get_state`` returns the state before them, which isn't modified. It is only called
-    if a constraint may be added. Removals and additions by SQL count only if their
-    state operations show them.
+    ``get_state`` returns the project state before the migrations. It's only called if
+    they may add a constraint, and the state isn't modified. Changes made in raw SQL are
+    only seen if they have matching state operations.
     """
     infos = [info for migration in migrations for info in analyze_migration(migration)]
     if not any(get_declarations(info) for info in infos):
         return []
     additions = ops.AddConstraint, ops.AddField, ops.AddIndex, ops.CreateModel
     if all(isinstance(info.operation, additions) for info in infos):
-        return []  # That spares a copy of all models.
+        return []  # Nothing is removed, so avoid copying all the models.
     old_state = get_state()
     pairs = list(_pair_changes(migrations, copy_models(old_state)))
     replacements = [pair for pair in pairs if not _is_indirect(pair, pairs)]
@@ -155,7 +159,7 @@ def find_replacements(
 def _pair_changes(
     migrations: Iterable[Migration], state: ProjectState
 ) -> Iterator[Replacement]:
-    """Yield each removal with each addition that overlaps it. Modifies ``state``."""
+    """Yield every overlapping pair of a removal and an addition, mutating ``state``."""
     removals: list[ConstraintChange] = []
     additions: list[ConstraintChange] = []
     for migration in migrations:
@@ -186,13 +190,13 @@ def _pair_changes(
 def _matters(
     replacement: Replacement, others: list[Replacement], existing: list[Constraint]
 ) -> bool:
-    """Return whether a gap would accept rows that the ``existing`` ones reject."""
+    """Return whether a gap would let in rows the ``existing`` constraints reject."""
     if not any(constraint.overlaps(replacement.old) for constraint in existing):
         return False
     for other in others:
         has_same_removal = other.removal is replacement.removal
         has_same_addition = other.addition is replacement.addition
-        # One of the two constraints only gets another name, so it is never missing.
+        # If one of the two constraints is only being renamed, it's never missing.
         is_renamed = other.is_equal and (has_same_removal or has_same_addition)
         if is_renamed and not replacement.is_equal:
             return False
@@ -200,7 +204,11 @@ def _matters(
 
 
 def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
-    """Return whether each of two files has a replacement of its own, which decides."""
+    """Return whether a pair that spans two files is redundant.
+
+    It is if the removal and the addition each have a counterpart in their own file.
+    Those pairs take precedence.
+    """
     if replacement.is_in_one_file:
         return False
     in_one_file = [other for other in others if other.is_in_one_file]
@@ -210,7 +218,7 @@ def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
 
 
 def get_declarations(info: OperationInfo) -> list[Declaration]:
-    """Return the constraints that an operation declares. They may exist already."""
+    """Return the constraints an operation declares, whether or not they're new."""
     operation = info.operation
     if isinstance(operation, ops.AddConstraint):
         return [operation.constraint]
@@ -222,7 +230,7 @@ def get_declarations(info: OperationInfo) -> list[Declaration]:
 
 
 def _is_superseded(constraint: Constraint, info: OperationInfo) -> bool:
-    """Return whether an operation removes a constraint, or declares it anew."""
+    """Return whether an operation removes or redefines a constraint."""
     operation = info.operation
     if isinstance(operation, ops.RemoveConstraint):
         return constraint.name == operation.name
@@ -235,7 +243,7 @@ def _is_superseded(constraint: Constraint, info: OperationInfo) -> bool:
 def _read_changes(
     info: OperationInfo, state: ProjectState
 ) -> tuple[list[Constraint], list[Constraint]]:
-    """Return the constraints that an operation removes, and those that it adds."""
+    """Return the constraints an operation removes and those it adds."""
     removed: list[Constraint] = []
     added: list[Constraint] = []
     for nested in info.flattened:
@@ -250,7 +258,7 @@ def _read_changes(
             read_constraint(declaration, model, state)
             for declaration in get_declarations(nested)
         ]
-        # The database operations and the state operations may say the same.
+        # Skip duplicates, since database and state operations can repeat each other.
         removed += [each for each in before if each not in after + removed]
         added += [each for each in after if each not in before + added]
     return removed, added
@@ -259,7 +267,7 @@ def _read_changes(
 def put_additions_first(
     migrations: Iterable[Migration], replacements: Iterable[Replacement]
 ) -> list[Migration]:
-    """Return migrations in an order in which an addition overtakes its removal."""
+    """Reorder migrations to add new constraints before removing the old ones."""
     ordered = list(migrations)
     for replacement in replacements:
         removing, adding = replacement.migrations

@@ -1,9 +1,9 @@
-"""Skip a constraint that one rollout both adds and removes.
+"""Skip a constraint that's added and then removed in the same deployment.
 
-These are the only operations that Syzygy skips. ``migrate --pre-deploy`` applies the
-migration that removes the constraint, and postpones the one that adds it. That order
-is also the record: a later ``migrate`` finds the removal applied, and skips the
-addition. Without ``--pre-deploy`` that order never occurs, and nothing is skipped.
+These are the only operations Syzygy ever skips. ``migrate --pre-deploy`` applies the
+migration that removes the constraint and postpones the one that adds it. Nothing else
+needs recording: a later ``migrate`` sees that the removal is already applied and skips
+the addition. Without ``--pre-deploy``, both run in order and nothing is skipped.
 """
 
 from collections.abc import Container, Iterator
@@ -20,14 +20,14 @@ from syzygy.analysis.restrictions import get_unique_sets
 
 
 class OperationKey(NamedTuple):
-    """Identifies an operation by its position in a migration of the graph."""
+    """Identifies an operation by its migration and its position in that migration."""
 
     migration: MigrationKey
     position: int
 
 
 class Skipped(ops.SeparateDatabaseAndState):
-    """Takes the place of an operation that is skipped, and does nothing."""
+    """A no-op placeholder for a skipped operation."""
 
     def __init__(self, operation: Operation, reason: str) -> None:
         super().__init__()
@@ -35,7 +35,7 @@ class Skipped(ops.SeparateDatabaseAndState):
         self.reason = reason
 
     def describe(self) -> str:
-        """Name the skipped operation, and the reason."""
+        """Describe the original operation and say why it's skipped."""
         return f"{self.operation.describe()} (skipped, because {self.reason})"
 
 
@@ -88,13 +88,13 @@ def _removes_field_constraint(later: Operation, earlier: ops.AlterField) -> bool
 def skip(
     graph: MigrationGraph, addition: OperationKey, removal: OperationKey
 ) -> MigrationGraph:
-    """Return a copy of a graph, in which two migrations omit the constraint."""
+    """Return a copy of the graph in which a constraint is never created."""
     graph = copy_graph(graph)
     removing_migration = get_migration(graph, removal.migration)
     reason = f"{removing_migration} removes the constraint"
     _replace_with_skipped(graph, addition, reason)
-    # The other kinds of removal set a definition, and work whether the constraint
-    # exists or not.
+    # Only RemoveConstraint needs skipping. AlterField and AlterUniqueTogether set a new
+    # definition, which works whether or not the constraint exists.
     removing_operation = removing_migration.operations[removal.position]
     if isinstance(removing_operation, ops.RemoveConstraint):
         _replace_with_skipped(graph, removal, "the constraint is never created")
@@ -104,7 +104,7 @@ def skip(
 def restore_skipped(
     graph: MigrationGraph, applied: Container[MigrationKey]
 ) -> MigrationGraph:
-    """Return a graph that skips the pending constraints which are removed already."""
+    """Return a graph that skips adding any constraint whose removal has already run."""
     for key in graph.nodes:
         if key in applied:
             continue
@@ -118,7 +118,7 @@ def restore_skipped(
 
 
 def has_overtaken(graph: MigrationGraph, applied: Container[MigrationKey]) -> bool:
-    """Return whether an applied migration depends on a pending one."""
+    """Return whether any applied migration depends on an unapplied one."""
     for key, node in graph.node_map.items():
         if key not in applied:
             continue
@@ -131,9 +131,9 @@ def has_overtaken(graph: MigrationGraph, applied: Container[MigrationKey]) -> bo
 def _find_applied_successors(
     graph: MigrationGraph, key: MigrationKey, applied: Container[MigrationKey]
 ) -> Iterator[tuple[OperationKey, Operation]]:
-    """Yield the operations of the applied migrations that follow ``key`` in its app.
+    """Yield the operations from applied migrations that follow ``key`` in its app.
 
-    They come in Django's order, each with its key.
+    Each is yielded with its ``OperationKey``, in forwards order.
     """
     app_label, _ = key
     dependents = graph.backwards_plan(key)

@@ -1,8 +1,8 @@
-"""Migrations that run in two parts: one before the rollout, and one after it.
+"""Run a migration in two parts, one before the rollout and one after.
 
-Such a migration belongs to a third-party app, or converts fields. In the graph, the
-first part is a migration of its own. It has no row in ``django_migrations``: the
-journal records its operations.
+This is only done for third-party migrations and those that convert fields. The first
+part appears in the graph as a separate migration, but doesn't get a row in
+``django_migrations``. Its operations are recorded in the journal instead.
 """
 
 from collections.abc import Collection, Container
@@ -21,14 +21,14 @@ _PREFIX = "first part of "
 class FirstPart(Migration):
     """The pre-deploy part of the migration ``whole``."""
 
-    # Declared, so that the part isn't split again when it is reverted.
+    # Declare a stage so that the part isn't split again when it's unapplied.
     stage = "pre_deploy"
 
     def __init__(self, whole: Migration, positions: Collection[int]) -> None:
         super().__init__(f"{_PREFIX}{whole.name}", whole.app_label)
         # The stubs declare "atomic" as a ClassVar.
         self.atomic = whole.atomic  # type: ignore[misc]
-        # The positions of the part's operations in the whole migration.
+        # The positions of this part's operations in the whole migration.
         self.positions = sorted(positions)
         self.operations = [whole.operations[position] for position in self.positions]
 
@@ -41,11 +41,10 @@ class FirstPart(Migration):
 def split(
     graph: MigrationGraph, key: MigrationKey, positions: Collection[int]
 ) -> MigrationGraph:
-    """Return a copy of a graph, in which a migration is split in two.
+    """Return a copy of the graph with one migration split in two.
 
-    The first part gets the operations at ``positions``. A copy of the migration with
-    the remaining operations takes its place in the graph, and depends on the first
-    part.
+    The first part gets the operations at ``positions``. The original is replaced by a
+    copy that has the remaining operations and depends on the first part.
     """
     graph = copy_graph(graph)
     migration = get_migration(graph, key)
@@ -67,7 +66,7 @@ def split(
 
 
 def get_first_part_key(key: MigrationKey) -> MigrationKey:
-    """Return the key that the first part of a migration has in the graph."""
+    """Return the graph key for a migration's first part."""
     app_label, name = key
     return app_label, f"{_PREFIX}{name}"
 
@@ -82,7 +81,7 @@ def get_whole_key(key: MigrationKey) -> MigrationKey:
 
 
 def get_key(migration: Migration) -> MigrationKey:
-    """Return the key of a migration in the journal, which both its parts share."""
+    """Return a migration's journal key, which is the same for both of its parts."""
     return get_whole_key((migration.app_label, migration.name))
 
 
@@ -95,8 +94,8 @@ def is_applied(key: MigrationKey, applied: Container[MigrationKey]) -> bool:
 
 
 def get_graph_key(migration: Migration) -> MigrationKey:
-    """Return a migration's key in the graph, where a first part has its own key.
+    """Return a migration's graph key, which is different for each of its parts.
 
-    In the journal, both parts of a split migration have the key of ``get_key()``.
+    Compare ``get_key()``, which returns the key that both parts share in the journal.
     """
     return migration.app_label, migration.name
