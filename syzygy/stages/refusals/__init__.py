@@ -1,1 +1,1 @@
-"""Reasons to refuse a schedule, beyond the stages and their order."""
+"""Extra safety checks that can make ``migrate --pre-deploy`` refuse to run."""

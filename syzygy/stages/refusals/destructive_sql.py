@@ -1,4 +1,8 @@
-"""Find what may destroy data before the rollout, and declares no stage."""
+"""Catch operations that might destroy data before the rollout and have no stage.
+
+For example, a ``RunSQL`` that truncates a table would run pre-deploy by default, while
+the old release is still using the data.
+"""
 
 from collections.abc import Iterator
 
@@ -16,22 +20,23 @@ from syzygy.stages.schedule import Problem, Schedule
 
 
 def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
-    """Yield a problem for each migration whose SQL may destroy data that is in use.
+    """Yield a problem for each migration that might destroy data that's still in use.
 
-    That is a ``RunSQL`` of the project's own apps that has DROP, RENAME or TRUNCATE in
-    its text, or a custom operation whose ``category`` is a removal, if it runs before
-    the rollout although nothing declares that stage.
+    Look in the project's own apps for a ``RunSQL`` that contains DROP, RENAME, or
+    TRUNCATE, or a custom operation whose ``category`` is ``REMOVAL``. Report it if it
+    would run before the rollout without an explicitly declared stage.
     """
-    # The rename of one index may be why the old release would lose another one.
+    # Renaming an index is normally harmless, but it may be what forces another index to
+    # be removed while the old release still uses it.
     loses_index = _removes_index_early(schedule)
     for judged in schedule.judged:
         migration = judged.migration
         if judged.has_chosen_stage or conf.is_third_party(migration.app_label):
             continue
         for position, item in enumerate(judged.operations):
-            if not item.verdict.safe:  # The operation is refused anyway.
+            if not item.verdict.safe:  # It's already rejected.
                 continue
-            if item.verdict.code == KEEP_COLUMN.code:  # It drops no data.
+            if item.verdict.code == KEEP_COLUMN.code:  # It doesn't drop any data.
                 continue
             evidence = _find_evidence(item.info, counts_index_renames=loses_index)
             if evidence and schedule.is_running(judged, position):
@@ -41,7 +46,7 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
 
 
 def _removes_index_early(schedule: Schedule) -> bool:
-    """Return whether an index is removed now, although nothing declares that stage."""
+    """Return whether a migration with no declared stage removes an index pre-deploy."""
     return any(
         REMOVE_INDEX in item.verdict.changes and schedule.is_running(judged, position)
         for judged in schedule.judged
@@ -80,7 +85,7 @@ def _find_evidence(info: OperationInfo, *, counts_index_renames: bool) -> str | 
 
 def _is_unknown_removal(info: OperationInfo) -> bool:
     operation = info.operation
-    # The built-in rules know what these remove, and when that is safe.
+    # The built-in rules already know when these, and their subclasses, are safe.
     if isinstance(operation, RemoveConstraint | RemoveIndex):
         return False
     is_removal = operation.category == OperationCategory.REMOVAL

@@ -1,7 +1,8 @@
-"""Find the conversions that would overwrite a field which the new release keeps.
+"""Catch conversions that would overwrite a field the new release still has.
 
-``ConvertFields`` computes the old fields from the new ones: whenever the new release
-writes during the rollout, and in all rows when the migration is reverted.
+``ConvertFields`` recomputes the old fields from the new ones whenever the new release
+writes a row during the rollout, and for every row when the migration is unapplied.
+That's only safe if the old fields are being removed.
 """
 
 from collections.abc import Iterator
@@ -20,9 +21,9 @@ from syzygy.stages.rules.verdicts import CONVERT
 def find_kept_fields(
     graph: MigrationGraph, migration: Migration
 ) -> Iterator[StageError]:
-    """Yield an error for each of a migration's conversions whose old fields stay.
+    """Yield an error for each conversion whose old fields are never removed.
 
-    Any later migration of the ``graph`` may remove them.
+    The removal can be in this migration or any later one in ``graph``.
     """
     for info in analyze_migration(migration):
         conversion = info.conversion

@@ -1,8 +1,8 @@
-"""Find the squashed migrations that would run operations too early.
+"""Catch squashed migrations that would run post-deploy operations too early.
 
-``squashmigrations`` drops the stages that the replaced migrations declare. That only
-matters to a database that is in use, and has applied none of them: Django then applies
-the squashed migration in their place.
+``squashmigrations`` discards the stages declared by the migrations it replaces. This
+only matters on a live database that hasn't applied any of them, since Django then
+applies the squashed migration instead.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -27,12 +27,12 @@ def find_early_squashes(
     files: Mapping[MigrationKey, Migration],
     get_state: Callable[[], ProjectState],
 ) -> Iterator[Problem]:
-    """Yield a problem for each squashed migration that runs a postponed operation.
+    """Yield a problem for each squashed migration that runs an operation too early.
 
-    That is an operation which the replaced migrations would leave until after the
-    rollout. ``files`` has the migrations on the disk, and ``get_state`` returns a new
-    state from before the schedule. A squashed migration is trusted if a stage is
-    declared for it, or if the files that it replaces are gone.
+    An operation is too early if the original migrations would have postponed it.
+    ``files`` holds the migrations on disk, and ``get_state`` returns a fresh copy of
+    the state before the schedule runs. A squashed migration is trusted if it has a
+    declared stage or the files it replaces have been deleted.
     """
     running = {get_key(migration) for migration in schedule.running}
     squashes = [
@@ -71,7 +71,7 @@ def find_early_squashes(
 def _unsquash(
     migration: Migration, files: Mapping[MigrationKey, Migration]
 ) -> list[Migration]:
-    """Return the replaced migrations if all files are there, or else the migration."""
+    """Expand a squashed migration into its originals, if their files all exist."""
     has_files = all(key in files for key in migration.replaces)
     if not migration.replaces or not has_files:
         return [migration]
@@ -84,8 +84,12 @@ def _unsquash(
 def _find_error(
     squashed: JudgedMigration, original: JudgedMigration, later: list[Migration]
 ) -> StageError | None:
-    """Return the error for a replaced migration, which the ``later`` ones follow."""
-    # The optimizer may have removed the operation that a stop waits for.
+    """Return an error if it's unsafe to run ``original`` as part of ``squashed``.
+
+    ``later`` holds the migrations that come after ``original``.
+    """
+    # Check required stops against the original, since the optimizer may have removed
+    # the operation that a stop waits for.
     stops = [migration for migration in later if has_stop(migration)]
     if stops and original.verdict.required_stage is Stage.POST_DEPLOY:
         return make_stop_error(stops[0], original.migration, is_backward=False)
@@ -95,11 +99,12 @@ def _find_error(
 
 
 def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> bool:
-    """Return whether a post-deploy operation of ``original`` may run in pre-deploy."""
+    """Return whether squashing may make a post-deploy operation run pre-deploy."""
     is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
     if not is_post_deploy and not original.first_part:
         return False
-    # The operations of the squashed migration don't show these reasons for a stage.
+    # A stage that was declared, came from the fallback, or was inferred for a data
+    # clean-up can't be recovered from the squashed migration's operations.
     if is_post_deploy and original.has_chosen_stage:
         return True
     for item in original.operations:
@@ -107,8 +112,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
     if conf.is_third_party(squashed.migration.app_label):
-        return False  # The project can't edit it, so the fallback decides, and warns.
-    # The rules still recognize the other operations, unless the optimizer removed them.
+        return False  # Users can't edit it, so the fallback applies, with a warning.
+    # Any other post-deploy operation is still recognized in the squashed migration,
+    # unless the optimizer removed it.
     positions = squashed.first_part or range(len(squashed.operations))
     stages = {squashed.operations[position].verdict.stage for position in positions}
     return Stage.POST_DEPLOY in stages
