@@ -1,1 +1,1 @@
-"""What a data migration mentions, and what its reverse writes."""
+"""Inspect data migrations to see which models and fields they use in each direction."""

@@ -1,8 +1,9 @@
-"""Which models and fields the Python code or SQL of a data migration mentions.
+"""Find the models and fields mentioned in a data migration's Python code or SQL.
 
-Nothing is run. Python code is read as it is compiled, so comments and the names of
-local variables don't count. The two directions of an operation are read separately.
-``analysis/dynamic_code.py`` recognizes those that may use more than they mention.
+The code is never run. Python is inspected in its compiled form, so comments and local
+variable names don't count. An operation's forwards and reverse code are read
+separately. ``analysis/dynamic_code.py`` detects code that may use models or fields
+without naming them. Such code is called "unreadable" here.
 """
 
 import ast
@@ -49,29 +50,32 @@ Models = Mapping[ModelKey, ModelState]
 _ASSIGNED_COLUMNS = re.compile(
     r"(?:\bset\s|,)\s*([\w.\"`]+)\s*=|\b(?:set|into\s+[^\s(]+)\s*\(([^)]*)"
 )
-# The calls whose keyword arguments only select rows.
+# Calls whose keyword arguments filter rows rather than assign values.
 _FILTERS = {"Q", "When", "exclude", "filter", "get"}
 _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmethod)
 
 
 @dataclass
 class Mentions(CodeText):
-    """The text of a data migration, and the models that it refers to."""
+    """The names and strings in a data migration, and the models they refer to."""
 
-    # Why the data migration may use more than it mentions, or "" if it is readable.
+    # Why the code may use more than it mentions, or "" if it can be fully analyzed.
     why_unreadable: str = ""
-    # The models that the unreadable code may use.
+    # Which models the code could be using, if it can't be fully analyzed.
     reach: Reach = Reach.ALL_MODELS
 
     def has_drop(self, drop: Drop, models: Models) -> bool:
-        """Return whether a dropped model is mentioned, or a field and its model."""
+        """Return whether the code mentions a dropped model or field.
+
+        A field only counts if its model or its join table is mentioned too.
+        """
         if drop.field is None:
             return self.has_model(drop.model, models)
         if self._has_word(get_join_table(drop.name, drop.field, drop.model, models)):
             return True
         _, model_name = drop.model
         if drop.field.many_to_many and self._has_word(f"{model_name}_{drop.name}"):
-            return True  # The model of its join table.
+            return True  # The auto-created through model.
         column = get_column(drop.name, drop.field)
         names = [drop.name, column, f"get_{drop.name}_display"]
         if drop.field.remote_field:
@@ -83,12 +87,12 @@ class Mentions(CodeText):
         return self._has_word(*names) and self.has_model(drop.model, models)
 
     def has_source(self, drop: Drop, models: Models, old_release: OldRelease) -> bool:
-        """Return whether a drop is mentioned, also by way of a removed relation."""
+        """Like ``has_drop()``, but also follow relations that have been removed."""
         old_models = {**models, **old_release.shrinking_models}
         return self.has_drop(drop, models) or self.has_drop(drop, old_models)
 
     def has_model(self, model: ModelKey, models: Models) -> bool:
-        """Return whether a model is named, or is reached from a model that is named."""
+        """Return whether the code names a model or reaches it through another one."""
         visited = set()
         pending = {model}
         while pending:
@@ -100,7 +104,7 @@ class Mentions(CodeText):
         return False
 
     def has_full_name(self, model: ModelKey, models: Models) -> bool:
-        """Return whether a model is named with its app, or by its table."""
+        """Return whether the code names a model with its app label, or its table."""
         has_label = ".".join(model) in self.strings or self.strings.issuperset(model)
         return has_label or self._has_word(get_table(model, models))
 
@@ -109,8 +113,8 @@ class Mentions(CodeText):
         if self.reach is Reach.ALL_MODELS:
             return bool(self.why_unreadable)
         if not any(self._names_model(other, models) for other in models):
-            return True  # It gets its models in a way that Syzygy doesn't know.
-        # A computed name may also be that of a relation.
+            return True  # There's no telling how the code gets its models.
+        # A name built at runtime could refer to a relation, so include related models.
         neighbors = {model}
         for owner, model_state in models.items():
             for relation in model_state.fields.values():
@@ -121,7 +125,7 @@ class Mentions(CodeText):
         return any(self.has_model(neighbor, models) for neighbor in neighbors)
 
     def find_assigned(self) -> set[str]:
-        """Return the names that evidently get a value, in lower case."""
+        """Return the lowercase names that the code clearly assigns values to."""
         names = []
         for text in self.strings:
             for column, columns in _ASSIGNED_COLUMNS.findall(text):
@@ -131,10 +135,11 @@ class Mentions(CodeText):
         return {name.lower() for name in names}
 
     def _find_origins(self, model: ModelKey, models: Models) -> Iterator[ModelKey]:
-        """Yield the models from which the code may get to the rows of a model.
+        """Yield the models through which the code could reach this model's rows.
 
-        These are its subclasses, the base of a proxy, and the other ends of the
-        mentioned relations. A many-to-many field also leads to its ``through`` model.
+        These are its subclasses, its base if it's a proxy, and the other end of any
+        relation the code mentions. A many-to-many field also leads to its ``through``
+        model.
         """
         is_proxy = get_options(model, models).get("proxy")
         proxied = models[model].bases if is_proxy else ()
@@ -172,7 +177,7 @@ class Mentions(CodeText):
 
 
 def _find_assigned(function: FunctionType) -> Iterator[str]:
-    """Yield the attributes, keyword arguments and keys that may get a copied value."""
+    """Yield attributes, keyword arguments, and dict keys that may be copied into."""
     for node in read_nodes(function):
         match node:
             case ast.Attribute(ctx=ast.Store()):
@@ -195,11 +200,11 @@ def read_mentions(
     is_backward: bool = False,
     reads_objects: bool = True,
 ) -> Mentions:
-    """Return the text of a ``RunSQL``, a ``RunPython`` or a custom operation.
+    """Return what a ``RunSQL``, ``RunPython``, or custom operation mentions.
 
-    ``judged`` is its migration. With ``only_copies``, leave out the SQL statements that
-    can't copy a value. With ``is_backward``, read what reverts the operation.
-    Without ``reads_objects``, leave out the classes and instances that the code uses.
+    ``judged`` is the operation's migration. ``only_copies`` skips SQL statements that
+    can't copy a value, and ``is_backward`` reads the reverse code or SQL instead. Pass
+    ``reads_objects=False`` to skip the classes and instances the code uses.
     """
     operation = info.operation
     if info.is_sql:
@@ -212,7 +217,7 @@ def read_mentions(
     reader = _Reader(get_package(type(judged.migration)), reads_objects=reads_objects)
     other_direction = "code" if is_backward else "reverse_code"
     for name, value in vars(operation).items():
-        # Django keeps all arguments once more, for deconstruct().
+        # Skip _constructor_args, Django's copy of all the arguments for deconstruct().
         if name != other_direction and not name.startswith("_constructor"):
             reader.read(value)
     cls = type(operation)
@@ -220,7 +225,7 @@ def read_mentions(
         reader.read(cls.database_backwards if is_backward else cls.database_forwards)
         reader.read(operation)
     explanation = reader.explain_unreadable(judged)
-    # A Backfill may have the path of its function.
+    # A Backfill's from_row can be a dotted path rather than a function.
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
         explanation = Explanation(f"it imports {from_row} when it runs")
@@ -229,7 +234,7 @@ def read_mentions(
 
 
 def _get_field_names(judged: JudgedMigration) -> set[str]:
-    """Return the names of all fields in the app of a migration."""
+    """Return the names of all the fields in a migration's app."""
     names: set[str] = set()
     for (app_label, _), model_state in judged.models.items():
         if app_label == judged.migration.app_label:
@@ -238,10 +243,10 @@ def _get_field_names(judged: JudgedMigration) -> set[str]:
 
 
 class _Reader(CodeReader):
-    """Also finds the code of the project that the reading has skipped.
+    """A ``CodeReader`` that also reports project code it wasn't able to follow.
 
-    ``package`` is the top-level package of the migration. It counts as the project's
-    code even if it is installed.
+    ``package`` is the migration's top-level package. It's treated as project code even
+    if it's installed in site-packages.
     """
 
     def __init__(self, package: str, *, reads_objects: bool = True) -> None:
@@ -250,7 +255,7 @@ class _Reader(CodeReader):
         super().__init__(self.mentions, reads_objects=reads_objects)
 
     def explain_unreadable(self, judged: JudgedMigration) -> Explanation:
-        """Return why the project's code that was read may use more than it mentions."""
+        """Explain why the code read so far may use more than it mentions, if it may."""
         seen = [value for value in self._seen.values() if type(value) is FunctionType]
         functions = [function for function in seen if self._is_own(function.__module__)]
         for name in self._find_all_unread(judged.models, get_names(functions)):
@@ -259,29 +264,32 @@ class _Reader(CodeReader):
         return dynamic_code.explain_python(functions, self._is_own, field_names)
 
     def _find_all_unread(self, models: Models, used_names: set[str]) -> Iterator[str]:
-        """Yield the unread code of the values, and of the used models' managers."""
+        """Yield the names of project code that's used but wasn't read.
+
+        This includes custom manager methods on the models the code mentions.
+        """
         for value in self._seen.values():
             yield from self._find_unread(value, used_names)
         for model, model_state in models.items():
             for _, manager in model_state.managers:
                 names = list(self._find_unread(manager, used_names))
-                # has_model() searches all relations, so it is asked last.
+                # Call has_model() last, since it searches every relation.
                 if names and self.mentions.has_model(model, models):
                     yield from names
 
     def _find_unread(self, value: object, used_names: set[str]) -> Iterator[str]:
-        """Yield the names of the project's code in a value that :meth:`read` skips."""
+        """Yield the names of any project code in ``value`` that :meth:`read` skips."""
         kind = type(value)
         if kind is ModuleType:
             name = cast("ModuleType", value).__name__
             if self._is_own(name):
                 yield name
         elif kind.__module__ == "functools" and hasattr(value, "__wrapped__"):
-            # A cached function.
+            # A function wrapped by functools.cache() or lru_cache().
             if self._is_own(value.__wrapped__.__module__):
                 yield value.__wrapped__.__name__
         else:
-            # The methods of models, managers, operations, and the bases of helpers.
+            # Methods on models, managers, operations, and helpers' base classes.
             cls = cast("type", value) if issubclass(kind, type) else kind
             for base in cls.__mro__:
                 for name in used_names.intersection(vars(base)):
@@ -292,7 +300,7 @@ class _Reader(CodeReader):
                         yield f"{base.__name__}.{name}"
 
     def _is_own(self, module_name: str | None) -> bool:
-        """Return whether a module is the project's, or is unknown."""
+        """Return whether a module belongs to the project. Unknown modules count too."""
         if is_library(module_name):
             return False
         package, _, _ = str(module_name).partition(".")
