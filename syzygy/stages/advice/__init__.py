@@ -1,1 +1,1 @@
-"""What Syzygy says about a migration that it refuses."""
+"""Advice that tells users how to fix a rejected migration."""

@@ -1,4 +1,4 @@
-"""The advice on an unsafe operation that needs a change to existing files."""
+"""Advice for an unsafe operation that's already been written to a migration file."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,8 @@ from syzygy.diagnostics import Paragraph, Prose
 from syzygy.diagnostics.parts import get_paragraphs, introduce
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
-# These refusals assume that the old release has the field or the model.
+# Verdicts with these codes assume that the field or model is already deployed. The
+# value says which of the two the operation changes.
 _CHANGED_BY_CODE = {
     "alter-generated": "field",
     "alter-join-table": "field",
@@ -41,18 +42,19 @@ def advise_on_file(
     similar: Sequence[Verdict] = (),
     options: str = "",
 ) -> Prose:
-    """Return the fix for an unsafe operation that is already in a migration's file.
+    """Return the fix for an unsafe operation in an existing migration file.
 
-    The rules word most fixes for ``makemigrations``, which hasn't written a file yet.
-    The steps include the edits for ``similar`` verdicts on the same file. ``options``
-    select the database of a suggested command.
+    Most rules word their advice for ``makemigrations``, before any file exists, so add
+    the steps for replacing the file. These include the edits for any ``similar``
+    verdicts in the same file. ``options`` is appended to suggested commands to select
+    the database.
     """
     app_label = migration.app_label
     if conf.is_third_party(app_label):
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
-        # Its fixes are alternatives, and the removal may be in an earlier file.
-        # Downtime is no way out, because the values would be lost anyway.
+        # This advice lists alternatives rather than steps, and the removal may be in an
+        # earlier file. Don't suggest downtime, since the data would be lost anyway.
         return verdict.advice, _REPLACE_FILES
     fix = verdict.advice
     if Trait.FIXED_IN_FILE not in verdict.traits:
@@ -84,9 +86,9 @@ def _describe_replacement(
 def with_undeployed_case(
     fix: Prose, code: str, app_label: str, options: str = ""
 ) -> Prose:
-    """Return a fix whose first note is for a field or a model that isn't deployed.
+    """Add a note to ``fix`` on what to do if the field or model isn't deployed yet.
 
-    No file shows whether a migration is deployed, so only the reader can tell.
+    The files don't show whether a migration is deployed, so only the user can tell.
     """
     changed = _CHANGED_BY_CODE.get(code)
     if changed is None:
@@ -107,9 +109,10 @@ def with_undeployed_case(
 
 
 def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
-    """Return a fix that doesn't begin with an edit if the app's files are installed.
+    """If the app is an installed package, lead with a fix that doesn't edit its files.
 
-    An application that is installed with its settings counts as the project's own code.
+    This comes up when an application is installed along with its settings module, since
+    its apps then count as the project's own rather than as third-party.
     """
     if not conf.is_installed(app_label):
         return fix

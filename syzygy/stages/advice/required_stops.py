@@ -1,8 +1,9 @@
-"""What ``migrate --pre-deploy`` says if a ``RequiredStop`` can't run.
+"""Messages for when ``migrate --pre-deploy`` can't run a ``RequiredStop``.
 
-``classifier.py`` finds a stop that its own file would postpone, and ``schedule.py`` a
-stop that depends on a postponed migration. No message may lead around a stop: with the
-code of the refused release, a plain ``migrate`` loses what the old release writes.
+``classifier.py`` detects a stop that would be postponed by its own file, and
+``schedule.py`` detects one that depends on a postponed migration. These messages must
+never suggest a way to bypass the stop: running a plain ``migrate`` from the blocked
+release would lose data written by the old one.
 """
 
 from django.db.migrations import Migration
@@ -35,7 +36,7 @@ def refuse_postponed_stop(migration: Migration) -> Verdict:
 def make_stop_error(
     stop: Migration, awaited: Migration, *, is_backward: bool
 ) -> AmbiguousPlan:
-    """Return the error for a stop and a post-deploy dependency in one command."""
+    """Return the error for running a stop and its post-deploy dependency together."""
     if is_backward:
         reason = (
             f"{stop} is a required stop, so it can't be reverted with {awaited}. "

@@ -1,4 +1,4 @@
-"""The advice on how to divide a migration into several files by hand."""
+"""Advice on splitting a migration into several files by hand."""
 
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
@@ -32,14 +32,14 @@ _SLOW_OPERATIONS = (
 
 
 class SuggestedFile(NamedTuple):
-    """The positions of the operations that go into one file, and advice on it."""
+    """One file in a suggested split: its operations' positions and how to set it up."""
 
     positions: Sequence[int]
     advice: str
 
 
 def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> Paragraph:
-    """Return the advice to split a migration, with the operations of each file."""
+    """Return advice on splitting a migration, listing the operations for each file."""
     lines = []
     for number, file in enumerate(files, start=1):
         lines.append(f"File {number}, {file.advice}:")
@@ -59,10 +59,10 @@ def separate(
     *,
     apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
-    """Return files for some operations, so that none keeps another from online DDL.
+    """Group operations into files so that none prevents another from running online.
 
-    ``apart`` names further classes of operations that can't share a file with slow
-    work. A removed constraint always stays with its replacement.
+    ``apart`` names additional operation classes that can't share a file with a slow
+    operation. Removing a constraint always stays in the same file as its replacement.
     """
     groups = [[position] for position in positions[:1]]
     for index, position in enumerate(positions[1:], start=1):
@@ -106,7 +106,7 @@ def _needs_new_file(
 
 
 def _may_be_slow(operation: Operation) -> bool:
-    """Return whether an operation may have work that online DDL does."""
+    """Return whether an operation may do slow work that could be done online."""
     if isinstance(operation, ops.AddField):
         field = operation.field
         is_key = isinstance(field, ForeignKey)
@@ -115,7 +115,7 @@ def _may_be_slow(operation: Operation) -> bool:
 
 
 def creates_target(earlier: OperationInfo, later: OperationInfo) -> bool:
-    """Return whether a later operation's foreign key refers to an earlier new model."""
+    """Return whether ``earlier`` creates the target of a foreign key in ``later``."""
     operation = later.operation
     if not later.model or not isinstance(operation, ops.AddField | ops.AlterField):
         return False
@@ -126,7 +126,7 @@ def creates_target(earlier: OperationInfo, later: OperationInfo) -> bool:
 
 
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:
-    """Return whether later operations may replace a constraint that a file removes."""
+    """Return whether ``later`` operations may replace a constraint ``file`` removes."""
     removing, adding = set(), set()
     for position, each in enumerate(analyze(migration.operations, "")):
         if position in file and isinstance(each.operation, _CONSTRAINT_REMOVALS):
@@ -137,7 +137,10 @@ def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) ->
 
 
 def runs_as_written(migration: Migration, positions: Sequence[int]) -> bool:
-    """Return whether some operations run Python code or SQL, or need atomic = False."""
+    """Return whether any of these operations runs Python or SQL, or is concurrent.
+
+    Concurrent operations, such as ``AddIndexConcurrently``, need ``atomic = False``.
+    """
     alone = Migration(migration.name, migration.app_label)
     alone.operations = [migration.operations[position] for position in positions]
     names = [type(operation).__name__ for operation in alone.operations]
