@@ -1,8 +1,8 @@
-"""The stage of a constraint for which a server gets no statement.
+"""Relax the verdicts on unique constraints that the database doesn't support.
 
-The rules hold for every server. But Django silently omits a unique constraint that the
-server doesn't support, such as one with a condition on MySQL. There, adding or removing
-it is safe in both stages. It keeps its stage where nothing requires the other one.
+The rules are the same for every database, but Django silently skips unique constraints
+that a database doesn't support, such as conditional ones on MySQL. Adding or removing
+one of those is safe in either stage, so its usual stage becomes just a preference.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,9 +27,9 @@ def judge_for_server(
     connection: BaseDatabaseWrapper,
     begun: Sequence[Migration] = (),
 ) -> list[JudgedMigration]:
-    """Return the result of ``judge_migrations()`` for the server of a connection.
+    """Like ``judge_migrations()``, but allow for constraints the database will skip.
 
-    ``state`` and ``begun`` are as for that function.
+    ``state`` and ``begun`` are passed on to that function.
     """
     rollout = judge_migrations(migrations, state, begun)
     omitted = set(_find_omitted(rollout, state, connection))
@@ -41,8 +41,8 @@ def _find_omitted(
     state: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Iterator[OperationInfo]:
-    """Yield the operations that add or remove a constraint which Django omits."""
-    # By their model and their name.
+    """Yield the operations that add or remove a constraint that Django will skip."""
+    # Keyed by model and constraint name.
     constraints: dict[tuple[ModelKey | None, str], BaseConstraint] = {
         (model, constraint.name): constraint
         for model, model_state in state.models.items()
@@ -59,22 +59,23 @@ def _find_omitted(
                 constraint = constraints.get((info.model, operation.name))
             else:
                 continue
-            # A subclass of either may have SQL of its own.
+            # A subclass of the operation or the constraint might run its own SQL.
             if not info.is_custom and is_unsupported(constraint, connection):
                 yield info
 
 
 def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool:
-    """Return whether Django omits a constraint on the server of a connection."""
+    """Return whether Django skips a constraint because the database can't create it."""
     if type(declaration) is not UniqueConstraint:
         return False
     return not internals.supports_unique_constraint(connection, declaration)
 
 
 def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigration:
-    """Return a migration in which the ``omitted`` operations need no stage."""
+    """Rejudge a migration, letting the ``omitted`` operations run in either stage."""
     if judged.verdict.safe:
-        # The schedule skips a constraint that the rollout both adds and removes.
+        # If the deployment both adds and removes a constraint, leave those operations
+        # alone. The scheduler skips them.
         reversals = judged.new_release.restrictions.reversals
         removals = [reversal.lifting for reversal in reversals.values()]
         omitted = omitted.difference(reversals, removals)
