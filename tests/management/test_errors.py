@@ -48,7 +48,7 @@ def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
         call_command("migrate", verbosity=0)
     notes = get_notes(caught.value)
     assert notes.count("shop.0002_step: Alter field title on Book") == 1
-    assert notes.count("This query finds them") == 1
+    assert notes.count("To find them") == 1
 
 
 def go_on_after_an_error(apps: Any, editor: Any) -> None:

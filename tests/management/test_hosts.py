@@ -186,7 +186,9 @@ def test_pool_of_one_works_without_the_lock(
     shop.monkeypatch.setattr(advisory_locks, "POOL_SECONDS", 1)
     shop.add(ADD_STOCK)
     with pgbouncer(tmp_path, mode, size=1) as pool, connecting_with(shop, pool):
-        with pytest.raises(CommandError, match=f"(?s)none free.*{WITHOUT_LOCK}"):
+        with pytest.raises(
+            CommandError, match=f"(?s)didn't provide one.*{WITHOUT_LOCK}"
+        ):
             migrate()
         settings.MIGRATION_LOCK = False
         migrate()
@@ -472,7 +474,7 @@ def test_conversion_needs_triggers_only_before_the_rollout(shop: Books) -> None:
     shop.add(*CONVERSION)
     original = schema()
     with restricted(shop, "TRIGGER ON shop_book", NO_DROP):
-        with pytest.raises(CommandError, match="needs the privilege TRIGGER on"):
+        with pytest.raises(CommandError, match=r"needs the .*TRIGGER.* on"):
             migrate(PRE)
         assert schema() == original
         migrate()
@@ -485,7 +487,7 @@ def test_conversion_needs_triggers_only_before_the_rollout(shop: Books) -> None:
 def test_conversion_needs_no_temporary_table(shop: Books) -> None:
     shop.add(*CONVERSION)
     with restricted(shop, NO_TEMPORARY, f"{NO_DROP}, TRIGGER"):
-        assert migrate(PRE).count("can't be tried in a temporary table") == 1
+        assert migrate(PRE).count("Can't test the rows in a temporary table") == 1
         migrate()
     shop.assert_same_as_django()
 
@@ -556,7 +558,7 @@ def test_type_changes_under_a_lock_without_the_privilege_for_triggers(
     shop.count_as_large()
     shop.add(WIDEN)
     with as_role(shop, "TRIGGER ON shop_book"):
-        assert "needs the privilege TRIGGER" in migrate()
+        assert "needs the TRIGGER privilege" in migrate()
     shop.assert_same_as_django()
 
 
@@ -589,7 +591,7 @@ def test_status_works_if_sessions_are_hidden(shop: Books) -> None:
 def test_type_changes_online_if_sessions_are_hidden(guarded: Books) -> None:
     guarded.add(WIDEN)
     with as_role(guarded, "SELECT ON pg_stat_activity", "SELECT ON pg_locks"):
-        assert migrate().count("Not waiting for older transactions") == 1
+        assert migrate().count("Can't check for older transactions") == 1
     guarded.assert_same_as_django()
 
 
@@ -650,7 +652,7 @@ def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
         AlterField("Book", "n", char(5, null=True), stage=Stage.POST_DEPLOY),
         m.AddConstraint("Book", CheckConstraint(condition=~Q(n="x"), name="known")),
     )
-    assert migrate(PRE).count("can't be counted yet") == 1
+    assert migrate(PRE).count("Can't count the rows") == 1
     migrate()
     shop.assert_same_as_django()
 

@@ -238,4 +238,4 @@ def test_keys_that_a_task_cannot_carry_are_refused(books: Books) -> None:
     migrate("--pre-deploy")
     books.project.packages["django_tasks_database"] = None  # type: ignore[assignment]
     result = books.project.run("backfill", "--enqueue", SYZYGY_TEST_APPS=APPS)
-    assert "can't carry the primary keys" in result.stderr
+    assert "can't be passed to a task" in result.stderr

@@ -45,7 +45,7 @@ def divide(rows: Rows) -> list[KeyRange]:
     except TypeError as error:
         table = batches.get_db_table(rows)
         raise CommandError(
-            f"A task can't carry the primary keys of {table}: {error}. "
+            f"The primary keys of {table} can't be passed to a task: {error}. "
             'Run "backfill" without --enqueue.'
         ) from error
     bounds = json.loads(serialized)

@@ -28,9 +28,9 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
     if role:
         raise make_error(
             "row-level-security",
-            f"Row-level security may hide rows of {backend.quote(table)} from the role "
+            f"Row-level security may hide rows in {backend.quote(table)} from the role "
             f"{role}, so Syzygy can't backfill or verify them. No data was dropped.",
-            "Run the command again as a role that has the BYPASSRLS attribute.",
+            "Rerun the command as a role with the BYPASSRLS attribute.",
         )
 
 
@@ -42,10 +42,10 @@ def require_exact_key(rows: Rows) -> None:
         if column in inexact and rows.exists():
             raise make_error(
                 "inexact-key",
-                f"Batches may skip rows of {table}, because of the type of its key "
-                f"{column}. No row was changed.",
-                "Give that column the type of its field first, or update the rows with "
-                "RunSQL.",
+                f"Updating {table} in batches could skip rows because of the type of "
+                f"its primary key column {column}. No rows were changed.",
+                "First change the column's type to match its field, or update the rows "
+                "with RunSQL.",
             )
 
 
@@ -73,9 +73,9 @@ def require_time_zones(connection: BaseDatabaseWrapper, sql: str, target: str) -
     if zones:
         raise make_error(
             "missing-time-zones",
-            f"The expression for {target} would give NULL, because the server's time "
-            f"zone tables lack {' and '.join(zones)}. It wasn't run.",
-            "Load these tables with mysql_tzinfo_to_sql, and run the command again.",
+            f"The expression for {target} wasn't run. It would return NULL because the "
+            f"server's time zone tables don't include {' and '.join(zones)}.",
+            "Load the time zone tables with mysql_tzinfo_to_sql and rerun the command.",
         )
 
 

@@ -211,7 +211,7 @@ def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: BackendSite) 
     # The old release's points would be rejected.
     assert site.start("--pre-deploy").end() == 1
     assert "Alter field place" in site.log.read_text()
-    assert "with an expression of its own" in site.migrate()
+    assert "with its own expression" in site.migrate()
     assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
         ("POINT Z (1 2 0)",)
     ]

@@ -80,8 +80,8 @@ def test_change_that_reads_the_rows_is_not_accepted(
 @pytest.mark.parametrize(
     ("field", "cause"),
     [
-        (AutoField(primary_key=True), "numbers each row"),
-        (IntegerField(db_default=Func(function="next_isbn")), "computes the default"),
+        (AutoField(primary_key=True), "number every row"),
+        (IntegerField(db_default=Func(function="next_isbn")), "new column's default"),
     ],
     ids=["identity", "unknown function"],
 )

@@ -75,7 +75,7 @@ OBSTACLES = {
     "deferrable": ("ALTER TABLE shop_book ADD UNIQUE (n) DEFERRABLE", "is deferrable"),
     "child-table": (
         "CREATE TABLE novel () INHERITS (shop_book)",
-        "it has partitions or inherits",
+        "it uses partitioning or inheritance",
     ),
     "function-of-the-row": (
         "CREATE FUNCTION label(shop_book) RETURNS text "
@@ -131,11 +131,11 @@ OBSTACLES_OF_A_KEY = {
     "partitioned": (
         "DROP TABLE item; "
         "CREATE TABLE item (id int PRIMARY KEY) PARTITION BY RANGE (id)",
-        "it has partitions or inherits",
+        "it uses partitioning or inheritance",
     ),
     "parent-table": (
         "CREATE TABLE thing (id int); ALTER TABLE item INHERIT thing",
-        "it has partitions or inherits",
+        "it uses partitioning or inheritance",
     ),
     "typed": (
         "CREATE TYPE thing AS (id int); ALTER TABLE item OF thing",
@@ -143,7 +143,7 @@ OBSTACLES_OF_A_KEY = {
     ),
     "publication": (
         "CREATE PUBLICATION everything FOR ALL TABLES",
-        "a publication replicates it",
+        "it is replicated by a publication",
     ),
     "no-key": ("ALTER TABLE item DROP CONSTRAINT item_pkey", "it has no primary key"),
     "options": ("ALTER TABLE item ALTER id SET (n_distinct = -1)", "or options"),
@@ -242,7 +242,7 @@ def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
     output = migrate(PRE)
     identity = query("SELECT indexrelid::regclass FROM pg_index WHERE indisreplident")
     assert identity == [("shop_book_pkey",)]
-    assert "an index is its replica identity" in output
+    assert "an index as its replica identity" in output
 
 
 @only_postgresql
@@ -339,7 +339,7 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
             output = migrate(PRE)
     finally:
         execute(f"GRANT TEMPORARY ON DATABASE {name} TO PUBLIC")
-    assert "needs the privilege TEMPORARY" in output
+    assert "needs the TEMPORARY privilege" in output
     large.assert_same_as_django()
 
 
@@ -562,7 +562,7 @@ def test_older_snapshot_keeps_a_shadow_column_from_replacing_its_column(
     with other_session() as report:
         report("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [(process,)] = report("SELECT pg_backend_pid()")  # It locks no table.
-        with pytest.raises(CommandError, match=f"older than the .* Process {process} "):
+        with pytest.raises(CommandError, match=f"started before .* Process {process} "):
             migrate(PRE)
         assert report("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
     migrate(PRE)

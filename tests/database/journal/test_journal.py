@@ -608,7 +608,7 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
     migrate(PRE)
     assert not find_warnings(migrate(PRE, "--undo", "--plan"))
     execute("DELETE FROM shop_book")
-    warning = rf"refers to a deleted row in {table}: 1. This query finds them:\s+(.*)"
+    warning = rf"refers to a deleted row in {table}: 1. To find them:\s+(.*)"
     for arguments in (["--plan"], []):
         [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
         assert query(sql) == [(1,)]

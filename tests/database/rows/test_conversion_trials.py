@@ -353,11 +353,11 @@ def test_undo_keeps_what_was_written_before_the_sync_triggers(
         migrate(PRE)
     execute(write)
     for _ in range(2):
-        with pytest.raises(CommandError, match=r"Correct each such row.*too\.$"):
+        with pytest.raises(CommandError, match=r"Fix each affected row.*too\.$"):
             migrate(PRE)
     if first_step:
         migrate(*first_step, "--undo")
-    with pytest.raises(CommandError, match="a doesn't contain the data of b"):
+    with pytest.raises(CommandError, match="a doesn't contain the data from b"):
         migrate("--undo")
     execute("UPDATE shop_book SET a = 7 WHERE b = 700")
     migrate("--undo")
@@ -460,7 +460,9 @@ def test_missing_time_zone_is_refused_before_any_change(
     books.add(m.AddField("Book", "size", NUMBER))
     books.add(*convert(MOMENT, in_zone("a", "UTC", "Europe/Berlin"), F("b")))
     books.project.ignore(LOSSY)
-    with pytest.raises(CommandError, match="time zone tables lack Europe/Berlin"):
+    with pytest.raises(
+        CommandError, match="time zone tables don't include Europe/Berlin"
+    ):
         migrate(*arguments)
     assert schema() == schema("other")
     books.correct(*convert(MOMENT, in_zone("a", "+00:00", "+01:00"), F("b")))

@@ -36,7 +36,7 @@ from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement
 
-REFUSAL = "Row 2 of shop_book would get yet another value"
+REFUSAL = "Row 2 of shop_book would change again"
 CALLS: list[int] = []
 
 

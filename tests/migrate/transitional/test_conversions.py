@@ -416,7 +416,9 @@ def test_old_field_returns_with_its_data_instead_of_its_default(
 def test_old_field_that_has_returned_alone_is_filled_by_hand(project: Project) -> None:
     both = convert_and_remove_separately(project)
     migrate_quietly("shop", "0002")
-    with pytest.raises(CommandError, match="price doesn't contain the data of amount"):
+    with pytest.raises(
+        CommandError, match="price doesn't contain the data from amount"
+    ):
         migrate_quietly("shop", "0001")
     execute("UPDATE shop_product SET price = round(amount)")
     migrate_quietly("shop", "0001")

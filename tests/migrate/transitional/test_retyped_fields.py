@@ -309,7 +309,7 @@ def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     execute("UPDATE shop_book SET a = 42 WHERE a = 5")
     execute("UPDATE shop_book SET a = NULL WHERE a = 9")
     books.project.write("shop", path.stem, source)
-    with pytest.raises(CommandError, match="withdrawn before") as error:
+    with pytest.raises(CommandError, match="rolled back earlier") as error:
         migrate("--pre-deploy")
     run_advised_sql(str(error.value))
     assert column("a") == [42, 7, None]

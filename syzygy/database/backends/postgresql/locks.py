@@ -77,16 +77,16 @@ _OBSTACLES = {
 _OBSTACLES_IN_OWN_SQL = {
     r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
         "its SQL builds an index without CONCURRENTLY",
-        "Write CREATE INDEX CONCURRENTLY, alone in a migration with atomic = False.",
+        "Use CREATE INDEX CONCURRENTLY in its own migration with atomic = False.",
     ),
     r"\bADD (CONSTRAINT \S+ )?(CHECK|FOREIGN KEY)\b(?!.*NOT VALID)": Obstacle(
         "its SQL adds a constraint without NOT VALID",
-        "Add NOT VALID, and run VALIDATE CONSTRAINT in a migration of its own.",
+        "Add NOT VALID, then run VALIDATE CONSTRAINT in a separate migration.",
     ),
     r"\bALTER .*\b(TYPE|SET NOT NULL)\b|\bADD\b.*\bUNIQUE\b": Obstacle(
-        "its SQL changes a column or a constraint, and runs as it is written",
-        "Make the change with AlterField or AddConstraint, in a migration without "
-        "RunSQL. Then migrate makes it online.",
+        "its SQL changes a column or constraint and is run exactly as written",
+        "Use AlterField or AddConstraint in a migration without RunSQL, so that "
+        "migrate can make the change online.",
     ),
 }
 
@@ -219,11 +219,11 @@ def _find_validated_checks(
     if not names:
         return None
     return Obstacle(
-        "for the new type, PostgreSQL validates each check constraint of the column "
-        f"again ({format_names(names)})",
-        "Nothing avoids the lock while the column has a check constraint. Set "
-        "allow_long_locks = True in the migration, and deploy it while few clients use "
-        "the table.",
+        "PostgreSQL revalidates a column's check constraints when its type changes "
+        f"({format_names(names)})",
+        "The lock is unavoidable as long as the column has a check constraint. Set "
+        "allow_long_locks = True in the migration and deploy it when traffic to the "
+        "table is low.",
     )
 
 

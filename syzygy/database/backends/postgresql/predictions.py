@@ -33,23 +33,23 @@ EXCLUSION = Obstacle(
     "If a UniqueConstraint can express the rule, use that instead.",
 )
 STORED_COLUMN = Obstacle(
-    "PostgreSQL computes a stored generated column for each row",
-    f'Add an ordinary field instead, and follow "{EXPLAIN} derive".',
+    "PostgreSQL has to compute a stored generated column for every row",
+    f'Add an ordinary field instead and follow "{EXPLAIN} derive".',
 )
 VOLATILE_DEFAULT = Obstacle(
-    "PostgreSQL computes the default of the new column for each row",
+    "PostgreSQL has to compute the new column's default for every row",
     "Add the field with null=True and no db_default. Set db_default in a second "
     "migration, and run a Backfill on the existing rows in a third.",
 )
 IDENTITY_COLUMN = Obstacle(
-    "PostgreSQL numbers each row for a new identity column",
-    "An AutoField can't be added without the lock. Set allow_long_locks = True in the "
-    "migration, and deploy it while few clients use the table.",
+    "PostgreSQL has to number every row when an identity column is added",
+    "There's no way to add an AutoField without this lock. Set allow_long_locks = True "
+    "in the migration and deploy it when traffic to the table is low.",
 )
 _NEW_COLLATION = Obstacle(
-    "PostgreSQL builds the indexes of a column again for a new collation",
-    "Nothing avoids the lock while the column has an index. Set allow_long_locks = "
-    "True in the migration, and deploy it while few clients use the table.",
+    "PostgreSQL rebuilds a column's indexes when its collation changes",
+    "The lock is unavoidable as long as the column is indexed. Set allow_long_locks = "
+    "True in the migration and deploy it when traffic to the table is low.",
 )
 # The only built-in Django functions that return a different value for each row.
 _VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}

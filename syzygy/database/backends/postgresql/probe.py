@@ -64,7 +64,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     create the copy or to run a statement in the block.
     """
     if not privileges.may_probe(backend):
-        reason = "the role needs the privilege TEMPORARY on the database"
+        reason = "the role needs the TEMPORARY privilege on the database"
         raise errors.CannotProbe(reason)
     connection = backend.connection
     current_name = forecast.get_current_name(table)
@@ -140,10 +140,10 @@ def _redirect(statement: Statement) -> str:
     """Return an ALTER TABLE's SQL, changed to run against the copy."""
     # Only one statement can be redirected. Any others would run on the real table.
     if _may_have_several_statements(statement):
-        raise errors.CannotProbe("the SQL may have several statements")
+        raise errors.CannotProbe("the SQL may contain several statements")
     [parsed] = parse(statement.sql, "postgresql")
     if not parsed.get_actions():
-        raise errors.CannotProbe("the table of the statement isn't recognized")
+        raise errors.CannotProbe("the statement's table couldn't be identified")
     return parsed.replace_table(COPY)
 
 

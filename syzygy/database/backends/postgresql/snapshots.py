@@ -21,7 +21,7 @@ _REPORT_AFTER_SECONDS = 1
 # and concurrent index builds are skipped because they don't return rows to a client.
 _FIND_SNAPSHOTS = """
     SELECT virtualtransaction, concat(
-        'Process ', pid, ' of the role ', usename,
+        'Process ', pid, ' running as ', usename,
         ' (' || nullif(application_name, '') || ')',
         ' has had a transaction open',
         ' for ' || round(extract(epoch FROM now() - xact_start)) || ' seconds',
@@ -54,7 +54,7 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
         with backend.optional():
             older = _find_snapshots(backend)
     except errors.Declined as reason:  # Some hosting providers hide pg_stat_activity.
-        message = f"Not waiting for older transactions, as they can't be read: {reason}"
+        message = f"Can't check for older transactions, so not waiting: {reason}"
         say_once("snapshots", message)
         return
     while older:
@@ -62,10 +62,10 @@ def wait_for_older_transactions(backend: Backend, table: str) -> None:
         seconds = time.monotonic() - started
         if seconds > timeouts.GIVE_UP_AFTER:
             raise timeouts.LockNotGranted(
-                f"Gave up waiting for a transaction that is older than the backfill of "
-                f"{table}, and could read NULL from the new column. The column wasn't "
+                f"Gave up waiting for a transaction that started before {table} was "
+                "backfilled and could read NULL from the new column. The column wasn't "
                 f"changed. {client}\n"
-                "Run the command again when that transaction has ended."
+                "Rerun the command once that transaction has ended."
             )
         if seconds > _REPORT_AFTER_SECONDS and not is_reported:
             say(f"Waiting for an older transaction to end. {client}")

@@ -56,7 +56,7 @@ class PostgreSQLStatistics(Statistics):
         if not self.backend.query_value(_IS_LOADED):
             yield Remedy(
                 instruction=(
-                    "Add pg_stat_statements to shared_preload_libraries, and restart "
+                    "Add pg_stat_statements to shared_preload_libraries and restart "
                     "the server."
                 )
             )
@@ -68,13 +68,13 @@ class PostgreSQLStatistics(Statistics):
                 yield Remedy(
                     make_grant(self.backend, "pg_read_all_stats").sql,
                     instruction=(
-                        "With pg_read_all_stats, this login also sees the queries of "
-                        "other logins."
+                        "With pg_read_all_stats, this user can also see other users' "
+                        "queries."
                     ),
                 )
         elif may_read is None:
             grant = make_grant(self.backend, f"USAGE ON SCHEMA {schema}")
-            instruction = f"Add the schema {schema} to the search_path of this login."
+            instruction = f"Add the {schema} schema to this user's search_path."
             yield Remedy(grant.sql, instruction)
         elif not may_read:
             yield make_grant(self.backend, f"SELECT ON {schema}.pg_stat_statements")
@@ -86,6 +86,6 @@ class PostgreSQLStatistics(Statistics):
         if roles:
             names = ", ".join(roles)
             yield StatisticsGap(
-                f"pg_stat_statements doesn't show this login the queries of {names}.",
+                f"pg_stat_statements hides queries run by {names} from this user.",
                 [make_grant(self.backend, "pg_read_all_stats")],
             )

@@ -88,9 +88,9 @@ class PostgreSQLTriggers(Triggers):
         schema = find_history_schema(self.backend)
         [answers] = self.backend.query_rows(_FIND_TRIGGER_PRIVILEGES, table, schema)
         needed = [
-            f"the privilege TRIGGER on {table}",
-            f"the privilege CREATE on the schema {schema}",
-            "the privilege USAGE on the language plpgsql",
+            f"the TRIGGER privilege on {table}",
+            f"the CREATE privilege on the {schema} schema",
+            "the USAGE privilege on the plpgsql language",
         ]
         missing = [
             privilege
