@@ -1,12 +1,14 @@
-"""What talks to the database. Nothing here plans a command.
+"""The code that talks to the database. Planning what a command does happens elsewhere.
 
-Each folder imports only from those below it:
+Each subpackage imports only from the ones listed after it:
 
 ``rows/``
-    Backfills, conversions, verifications, and the search for violating rows.
+    Backfilling, converting and verifying rows, and finding rows that violate a
+    constraint.
 ``journal/``
-    The record of rollouts and temporary changes, and the migration lock.
+    The tables in which Syzygy records deployments and temporary changes, and the lock
+    that lets only one ``migrate`` run at a time.
 ``backends/``
-    What differs between the servers: catalog queries, locks and their timeouts, online
-    DDL, triggers, query statistics and replicas. Begin with its ``base.py``.
+    Everything that differs between databases: introspection, locks and lock timeouts,
+    online DDL, triggers, query statistics and replicas. Start with ``base.py``.
 """

@@ -1,16 +1,16 @@
-"""Classifies database errors, so that each caller handles only those that it expects.
+"""Classify database errors so that callers can handle just the ones they expect.
 
-The codes are PostgreSQL's SQLSTATEs (appendix A of its manual), and the error numbers
-of MySQL and MariaDB.
+String codes are PostgreSQL SQLSTATEs (see appendix A of its manual). Integers are MySQL
+and MariaDB error numbers.
 """
 
 import re
 
 from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError
 
-# A trigger has raised an error: PL/pgSQL's RAISE, and SIGNAL.
+# Errors raised by a trigger, with RAISE on PostgreSQL or SIGNAL on MySQL.
 _RAISED_BY_TRIGGER = {"P0001", 1644}
-# Rejected values that the MySQL drivers report as OperationalError.
+# Errors about invalid values that MySQL's drivers raise as OperationalError.
 _REJECTED_BY_MYSQL = {
     1138,  # NULL.
     1265,  # A truncated value.
@@ -23,47 +23,48 @@ _REJECTED_BY_MYSQL = {
     3819,  # A violated check constraint on MySQL.
     4025,  # A violated check constraint on MariaDB.
 }
-# The beginnings of the SQLSTATEs of a cancelled statement or a lost connection.
+# SQLSTATE prefixes that mean the statement was canceled or the connection was lost.
 _CANCELLATIONS = (
-    "08",  # The connection has failed.
+    "08",  # The connection failed.
     "25P03",  # idle_in_transaction_session_timeout.
     "25P04",  # transaction_timeout.
-    "57",  # The statement was cancelled, or the session was ended.
+    "57",  # The statement was canceled or the session was terminated.
 )
-# The beginnings of the SQLSTATEs that don't depend on the statement or on the rows.
+# SQLSTATE prefixes for failures that aren't caused by the statement or the data.
 _INTERRUPTIONS = (
     *_CANCELLATIONS,
     "40",  # A deadlock, or a serialization failure.
-    "53",  # No disk space or memory.
+    "53",  # Out of disk space or memory.
     "55P03",  # lock_timeout.
     "58",  # An I/O error.
 )
 # On MySQL and MariaDB: KILL QUERY, KILL CONNECTION, the statement timeouts, and a lost
 # connection.
 _CANCELLATIONS_OF_MYSQL = {1317, 1927, 1969, 3024, 2006, 2013}
-# The same, a lock timeout, and a deadlock.
+# All of the above, plus a lock timeout and a deadlock.
 _INTERRUPTIONS_OF_MYSQL = {*_CANCELLATIONS_OF_MYSQL, 1205, 1213}
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005
-# MariaDB only passes on InnoDB's error number, with a text in quotes. The words before
-# the number depend on lc_messages.
+# MariaDB reports a duplicate foreign key name only as InnoDB error 121, followed by a
+# quoted description. Don't match the words before the number, which vary with
+# lc_messages.
 _DUPLICATE_KEY_OF_INNODB = re.compile(r'(?<!\d)121 "')
 
 # A table or a column doesn't exist.
 UNDEFINED_TABLE = {"42P01", 1146}
 UNDEFINED_COLUMN = {"42703", 1054}
-# The statement timeout has expired: on PostgreSQL, MySQL and MariaDB.
+# The statement timeout expired (PostgreSQL, MySQL and MariaDB, in that order).
 STATEMENT_TIMEOUT = {"57014", 3024, 1969}
-# PostgreSQL can't run a statement in a transaction, or at this point of one.
+# PostgreSQL can't run the statement inside a transaction, or not at this point in one.
 ACTIVE_TRANSACTION = {"25001"}
-# PostgreSQL can't alter a table whose changed rows await their deferred constraints.
+# PostgreSQL can't alter a table that has deferred constraint checks pending.
 PENDING_TRIGGERS = {"55006"}
-# The server has ended a deadlock by failing this session's statement.
+# The server resolved a deadlock by aborting this session's statement.
 DEADLOCK = {"40P01", 1213}
-# A lock timeout, MySQL's answer to NOWAIT, or a deadlock.
+# A lock timeout, a failed NOWAIT on MySQL, or a deadlock.
 LOCK_NOT_GRANTED = {"55P03", 1205, 3572, *DEADLOCK}
-# MySQL's errors for a statement that runs a second time: the object that it creates
-# already exists, or the object that it drops no longer exists.
+# The errors MySQL raises when DDL is run twice: the object to create already exists, or
+# the object to drop is already gone.
 ALREADY_DONE = {1050, 1051, 1060, 1061, 1091}
 # A table or a column already exists. PostgreSQL has the same code for an index.
 _DUPLICATE_NAME = {"42P07", "42701", 1050, 1060}
@@ -72,20 +73,21 @@ ACCESS_DENIED = {"42501", 1142, 1143, 1044, 1227}
 
 
 class Declined(Exception):
-    """The server has declined a statement that the command can do without.
+    """The server rejected an optional statement, and the command can carry on.
 
-    The message is the server's reason. See ``Backend.optional()``.
+    The message is the reason the server gave. See ``Backend.optional()``.
     """
 
 
 class CannotLock(Exception):
-    """The migration lock can't work here. The message says why."""
+    """The migration lock can't be used in this environment. The message says why."""
 
 
 class CannotProbe(Exception):
-    """A statement can't be tried on an empty copy of its table. The message says why.
+    """A statement can't be tested on an empty copy of its table. The message says why.
 
-    For example, the user may not create the copy, or the statement needs more than it.
+    For example, the user isn't allowed to create the copy, or the statement involves
+    other tables too.
     """
 
 
@@ -108,21 +110,22 @@ def get_reason(error: BaseException) -> str:
 
 
 def is_late_isolation_level(error: Error) -> bool:
-    """Return whether PostgreSQL has refused a new isolation level after a query."""
-    # Other statements have the same code. No translation changes the keywords.
+    """Return whether PostgreSQL refused to set the isolation level after a query."""
+    # Other statements fail with the same code, so check the message too. SQL keywords
+    # are never translated.
     return get_code(error) in ACTIVE_TRANSACTION and "ISOLATION LEVEL" in str(error)
 
 
 def is_duplicate_name(error: Error) -> bool:
-    """Return whether a statement has failed because its table or column exists."""
+    """Return whether a statement failed because its table or column already exists."""
     if code := get_code(error):
         return code in _DUPLICATE_NAME
-    # SQLite has no code for that.
+    # SQLite doesn't have an error code for this.
     return "already exists" in str(error) or "duplicate column name" in str(error)
 
 
 def is_caused_by_rows(error: Error) -> bool:
-    """Return whether the server has rejected a row's values, and not the statement."""
+    """Return whether an error was caused by a row's data rather than by the SQL."""
     if isinstance(error, (DataError, IntegrityError)):
         return True
     code = get_code(error)
@@ -130,9 +133,9 @@ def is_caused_by_rows(error: Error) -> bool:
 
 
 def is_cancellation(error: BaseException) -> bool:
-    """Return whether a statement was cancelled, or the connection is lost.
+    """Return whether the statement was canceled or the connection was lost.
 
-    Such an error stops the command, even if the statement was optional.
+    These errors abort the command even if the statement was optional.
     """
     if not isinstance(error, Error):
         return False
@@ -141,13 +144,14 @@ def is_cancellation(error: BaseException) -> bool:
         return code in _CANCELLATIONS_OF_MYSQL
     if code is not None:
         return code.startswith(_CANCELLATIONS)
-    # A driver reports a lost connection without a code, as SQLite does every error.
+    # Drivers report a lost connection without a code. SQLite's errors never have one
+    # either, so rule those out.
     is_from_sqlite = hasattr(error.__cause__, "sqlite_errorcode")
     return isinstance(error, OperationalError | InterfaceError) and not is_from_sqlite
 
 
 def is_interruption(error: Error) -> bool:
-    """Return whether a statement that has failed on a server may succeed later."""
+    """Return whether a failure is transient, so the statement may succeed later."""
     code = get_code(error)
     if code is None:
         # The driver reports a lost connection without a code.
@@ -158,7 +162,7 @@ def is_interruption(error: Error) -> bool:
 
 
 def is_duplicate_foreign_key(error: Error) -> bool:
-    """Return whether MySQL or MariaDB already has a foreign key of that name."""
+    """Return whether a MySQL or MariaDB error is about a duplicate foreign key name."""
     code = get_code(error)
     if code == _CANNOT_CREATE_TABLE:
         return _DUPLICATE_KEY_OF_INNODB.search(get_reason(error)) is not None

@@ -1,7 +1,7 @@
-"""Tracks the effects of statements that are planned but haven't run.
+"""Track the effects of statements that have been planned but haven't run yet.
 
-The database catalog doesn't show these effects yet, so later steps of the plan look
-them up here.
+Introspection can't see these effects, so later steps of the plan look them up here. For
+example, if one step renames a table, the next needs its old name to find out its size.
 """
 
 import re
@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.statements import Statement
 
-# The caveat for a statement that still has its placeholders, and so can't be run.
+# The caveat for a statement whose placeholders couldn't be filled in, so it can't be
+# run.
 UNKNOWN_VALUE = "the database driver doesn't know the type of a value yet"
 # Matches statements that may add, drop or rename a table's constraints and indexes, or
 # rename the columns that they cover.
@@ -38,7 +39,7 @@ class Forecast:
     # Maps the name of a sync trigger to True if the plan creates the trigger, or to
     # False if the plan drops it.
     triggers: dict[str, bool] = field(default_factory=dict)
-    # Maps the new name of a table to the name that the catalog still has.
+    # Maps a renamed table's new name to the name it still has in the database.
     renamed_tables: dict[str, str] = field(default_factory=dict)
     # Whether the plan resumes an interrupted migration.
     is_resumed: bool = False
@@ -61,7 +62,7 @@ class Forecast:
             self.triggers[trigger["name"]] = is_created
 
     def copy(self) -> "Forecast":
-        """Return an independent forecast for another step, without ``caveats``."""
+        """Return an independent copy for another step, leaving out ``caveats``."""
         statements = defaultdict(list)
         for table, planned in self.statements.items():
             statements[table] = list(planned)
@@ -73,11 +74,11 @@ class Forecast:
         )
 
     def get_current_name(self, table: str) -> str:
-        """Return the catalog's name for a table that the plan may have renamed."""
+        """Return the name a table has now, before any planned renames."""
         return self.renamed_tables.get(table, table)
 
     def get_statements(self, table: str) -> list[Statement]:
-        """Return the planned statements that affect a table, in their order."""
+        """Return the planned statements that affect a table, in order."""
         return self.statements.get(table, [])
 
     def changes(self, table: str) -> bool:
@@ -90,7 +91,7 @@ class Forecast:
         return any(statement.matches(_CHANGES_CONSTRAINTS) for statement in planned)
 
     def mentions(self, table: str, name: str) -> bool:
-        """Return whether a planned statement about a table contains a name."""
+        """Return whether ``name`` appears in any statement planned for a table."""
         planned = self.get_statements(table)
         return any(name in statement.sql for statement in planned)
 

@@ -1,8 +1,9 @@
-"""Recognizes tables and columns in the queries that a server lists in its statistics.
+"""Work out which tables and columns a query in the server's statistics refers to.
 
-The texts are those of PostgreSQL's pg_stat_statements and of the Performance Schema of
-MySQL and MariaDB, so they have no literals. This isn't a full SQL parser: it is exact
-for the queries of Django's ORM, and makes a good guess for other queries.
+This is how ``migrate`` tells whether clients still use a column before dropping it. The
+queries come from pg_stat_statements on PostgreSQL and from the Performance Schema on
+MySQL and MariaDB, so their literals have already been removed. This isn't a full SQL
+parser: it's exact for queries from Django's ORM and makes a good guess for the rest.
 """
 
 import re
@@ -16,9 +17,9 @@ _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
 _QUOTES = re.compile(r"[`\"]")
-# Words that can't be the name of a column, unless they are quoted or follow a table's
-# name. Capitals tell nothing: the Performance Schema also uses them for an unquoted
-# column, such as "status", that is a keyword in another place.
+# Words that can't be column names unless they're quoted or qualified with a table name.
+# Case is no help in spotting them: the Performance Schema also uppercases an unquoted
+# column name, such as "status", if it's a keyword in some other context.
 _KEYWORDS = re.compile(
     r"""
     (?<![`".])\b(
@@ -43,25 +44,26 @@ _TABLE = re.compile(
     r"(?=(?: AS)?(?: (?P<alias>\w+))?)",
     re.IGNORECASE,
 )
-# In these phrases, FROM and UPDATE aren't followed by the name of a table.
+# In these phrases, FROM and UPDATE aren't followed by a table name.
 _BEFORE_NO_TABLE = re.compile(r"\b(EXTRACT ?\( ?\w+ FROM|UPDATE OF)\b", re.IGNORECASE)
 # A name after "::" is a type, and a name before "(" is a function.
 _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
 _SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
-# Django's introspection sends this to PostgreSQL. pg_stat_statements keeps one text for
-# all queries that read the same columns, so this text may stand for a query of the ORM
-# that names each column.
+# The query that Django's introspection runs on PostgreSQL. pg_stat_statements groups
+# all queries that read the same columns under a single text, so this text may also
+# stand for an ORM query that lists every column.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 
 @dataclass(frozen=True)
 class CountedQuery:
-    """A query for which a server has a counter.
+    """A query whose executions the server counts.
 
-    ``key`` tells apart the counters of one ``text``. PostgreSQL has one for each role
-    that runs the query, and may discard one of them while it keeps the others.
+    ``key`` distinguishes counters that have the same ``text``. PostgreSQL keeps a
+    separate counter for each role that runs the query, and may discard one but keep the
+    others.
     """
 
     text: str
@@ -70,10 +72,10 @@ class CountedQuery:
 
 @dataclass(frozen=True)
 class BlindSpot:
-    """Queries that the statistics have counted, but don't show in full.
+    """Queries that the statistics count but don't show in full.
 
-    ``cause`` and ``remedy`` are clauses for a message. ``query`` is the visible
-    beginning of the text, if there is any.
+    ``cause`` and ``remedy`` are sentence fragments to use in a message. ``query`` is
+    the start of the query's text, if any of it is visible.
     """
 
     cause: str
@@ -83,11 +85,11 @@ class BlindSpot:
 
 @dataclass(frozen=True)
 class Query:
-    """What a query refers to. ``columns`` has pairs of a table and a column.
+    """The tables and columns that a query refers to.
 
-    ``tables`` and ``columns`` may also contain other words that were mistaken for
-    names. Use them only for membership tests. ``main_table`` is the first table in the
-    text, which is the one that an INSERT writes to.
+    ``columns`` holds (table, column) pairs. Both it and ``tables`` may include words
+    that were mistaken for names, so only use them for membership tests. ``main_table``
+    is the first table in the query; for an INSERT, that's the one being written to.
     """
 
     uses_rows: bool = False
@@ -108,7 +110,7 @@ class Query:
         return (table, column.lower()) in self.columns
 
     def omits(self, table: str, column: str) -> bool:
-        """Return whether the query inserts rows in which a column gets its default."""
+        """Return whether this is an INSERT that omits a column, using its default."""
         if not self.is_insert_with_columns or table != self.main_table:
             return False
         return (table, column.lower()) not in self.columns
@@ -153,8 +155,9 @@ def parse_query(text: str) -> Query:
 def _find_columns(
     text: str, main_table: str, tables_by_alias: dict[str, str]
 ) -> set[tuple[str, str]]:
-    """Return the table and the lowercase name of each column in a query."""
-    # The comma keeps a column before "IN (" from looking like a function.
+    """Return a (table, lowercase column name) pair for each column in a query."""
+    # Replace keywords with a comma, so that the column in "id IN (...)" isn't mistaken
+    # for a function call.
     text = _QUOTES.sub("", _KEYWORDS.sub(",", text))
     labels = set(_LABEL.findall(text))
     columns = set()

@@ -1,6 +1,6 @@
-"""What a server or a login lacks for a deployment, for ``check --deploy``.
+"""Check that the server and database user have what a deployment needs.
 
-All of this only reads.
+These checks run as part of ``check --deploy`` and never write to the database.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -24,7 +24,11 @@ class ReadinessWarning(NamedTuple):
 def find_shortcomings(
     backend: Backend, models: Sequence[type[Model]]
 ) -> Iterator[ReadinessWarning]:
-    """Yield what would stop or blind a deployment of the project's ``models``."""
+    """Yield a warning for each missing privilege or setting that a deployment needs.
+
+    These would either stop a deployment of ``models`` or leave it without information
+    it relies on, such as query statistics.
+    """
     try:
         yield from _examine_statistics(backend, models)
         yield from _examine_triggers(backend, models)
@@ -91,7 +95,7 @@ def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
 
 
 def _format_hint(remedies: Iterable[Remedy]) -> str:
-    """Return each instruction once, and then each statement on a line of its own."""
+    """Return a hint with the instructions followed by the SQL, without duplicates."""
     distinct = list(dict.fromkeys(remedies))
     lines = [remedy.instruction for remedy in distinct if remedy.instruction]
     statements = [f"{remedy.sql};" for remedy in distinct if remedy.sql]

@@ -1,4 +1,4 @@
-"""Statements that haven't run yet, and what they are going to do to their tables."""
+"""Data types that describe planned SQL statements and their effects on tables."""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -11,7 +11,7 @@ from syzygy.diagnostics import Prose
 
 
 class QuotedColumn(NamedTuple):
-    """A table and one of its columns, with the quotes that they have in SQL."""
+    """A table name and a column name, both quoted as they appear in SQL."""
 
     table: str
     column: str
@@ -19,21 +19,22 @@ class QuotedColumn(NamedTuple):
 
 @dataclass(frozen=True)
 class Statement:
-    """A statement of a step."""
+    """An SQL statement that a step of the plan will run."""
 
-    # The text of the statement, with the parameters in it.
+    # The SQL, with its parameters filled in.
     sql: str
-    # The text without parameters, which is the same each time that Django builds it.
+    # The SQL before parameters are filled in. It's the same every time Django generates
+    # the statement, so it can be used to recognize it.
     key: str = ""
-    # Django's template for the statement, if it has one, and the SQL for each of its
-    # placeholders, by name. That SQL has "%s" where ``sql`` has a parameter.
+    # The schema editor template that the statement was built from, if any, and the SQL
+    # for each of its placeholders, by name. Parameters still appear there as "%s".
     template: str = ""
     placeholders: Mapping[str, str] = field(default_factory=dict)
-    # Whether earlier steps have read the rows, so that the statement takes no time.
+    # Whether earlier steps have already scanned the rows, making this statement fast.
     needs_no_scan: bool = False
-    # The vendor of the connection, or "" for that of the default database.
+    # The connection's vendor, or "" to use the default database's.
     vendor: str = ""
-    # What the operation that has written the statement does to the table, if known.
+    # The change made to the table by the operation that generated this SQL, if known.
     change: TableChange | None = field(default=None, compare=False)
 
     @classmethod
@@ -51,42 +52,43 @@ class Statement:
 
     @property
     def quoted_table(self) -> str:
-        """The SQL for the placeholder "table", or "" if there is none."""
+        """The quoted name in the "table" placeholder, or "" if there isn't one."""
         return self.get_placeholder("table")
 
     @property
     def quoted_column(self) -> str:
-        """The SQL for the placeholder "column", or "" if there is none."""
+        """The quoted name in the "column" placeholder, or "" if there isn't one."""
         return self.get_placeholder("column")
 
     @property
     def column_key(self) -> QuotedColumn:
-        """The SQL for the placeholders "table" and "column"."""
+        """The quoted names in the "table" and "column" placeholders."""
         return QuotedColumn(self.quoted_table, self.quoted_column)
 
     @property
     def table(self) -> str:
-        """The statement's table in the form of ``db_table``, or "" if it is unknown."""
+        """The table's name as it would appear in ``db_table``, or "" if unknown."""
         quoted_name = self.get_placeholder("table") or self.get_placeholder("old_table")
         return unquote(quoted_name or find_table(self.sql, self.vendor))
 
     @property
     def locking(self) -> Locking:
-        """What the statement locks and reads, as far as its text tells."""
+        """What the statement locks and reads, judging by its SQL alone."""
         return get_locking(self.sql, self.vendor)
 
     def matches(self, pattern: str) -> bool:
-        """Return whether a regular expression is found in the statement.
+        """Return whether a regular expression matches anywhere in the statement.
 
-        Strings, quoted names and comments are masked; see ``ParsedStatement``.
+        Strings, quoted names and comments are masked first. See ``ParsedStatement``.
         """
         return matches(self.sql, pattern, self.vendor)
 
 
 class Obstacle(NamedTuple):
-    """Why work on a table needs a long lock, as a clause, and how to avoid that.
+    """The reason a change locks its table for a long time, and how to avoid that.
 
-    ``depends_on`` names what only the server knows, if that decides on the lock.
+    ``cause`` is a sentence fragment to use in a message. If the lock depends on
+    something only the server knows, such as its version, ``depends_on`` names it.
     """
 
     cause: str
@@ -96,10 +98,10 @@ class Obstacle(NamedTuple):
 
 @dataclass(frozen=True)
 class Access:
-    """What a statement does to a table.
+    """The lock a statement takes on a table, and whether it scans or rewrites it.
 
-    ``assumption`` says why ``work`` is only the worst case. ``obstacle`` says why the
-    server can't do the work without blocking.
+    If ``work`` is only a worst-case guess, ``assumption`` says why. ``obstacle`` says
+    why the server can't do the work without blocking other queries.
     """
 
     table: str
@@ -110,10 +112,10 @@ class Access:
 
 
 class TableSize(NamedTuple):
-    """The size of a table with its partitions. ``rows`` is the server's estimate.
+    """The size of a table, including partitions. ``rows`` is the server's estimate.
 
-    ``data_bytes`` includes the large values that are stored apart from their rows.
-    ``total_bytes`` also has indexes, and is ``None`` if the server doesn't report it.
+    ``data_bytes`` includes large values that are stored outside their rows.
+    ``total_bytes`` adds the indexes, and is ``None`` if the server doesn't report it.
     """
 
     rows: int

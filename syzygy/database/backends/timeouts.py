@@ -1,14 +1,17 @@
-"""Lock timeouts and retries.
+"""Run migrations with a short lock timeout, and retry when it expires.
 
-A statement that waits for the lock of a table blocks every query that comes after it.
-So the statement waits only briefly, and is then retried. In a transaction, the whole
-transaction is retried, unless it has run Python code of the project.
+While a statement such as ALTER TABLE waits for a table lock, every later query on that
+table queues behind it. To keep that queue short, the statement gives up quickly and
+tries again. If it's in a transaction, the whole transaction is retried, unless it has
+already run the project's Python code (such as a ``RunPython``).
 
-A transaction without the project's code or SQL gets the timeout once. In any other, it
-is set and reset around each such statement, so that the rest runs as with Django.
+If a transaction contains none of the project's own code or SQL, the timeout is set once
+at the start. Otherwise, it's set and reset around each statement that locks a table, so
+that everything else runs just as it would under Django.
 
-A user's SQL may have transactions or table locks of its own. It gets the timeout too,
-but no transaction around it, and nothing that it may have committed is retried.
+The user's SQL may manage its own transactions or table locks. It gets the timeout too,
+but it isn't wrapped in a transaction, and anything it may have committed is never
+retried.
 """
 
 import random
@@ -37,24 +40,26 @@ from syzygy.utils.output import say
 
 T = TypeVar("T")
 
-# Seconds until a migration stops retrying.
+# How long a migration keeps retrying, in seconds.
 GIVE_UP_AFTER = 600
-# The same after Python code has run in the transaction, which may have locked rows.
+# The shorter limit that applies once Python code has run in the transaction, since that
+# code may have locked rows.
 GIVE_UP_AFTER_CODE = 10
-# Seconds until the server ends a session that holds a table's lock, and sends nothing.
+# How many seconds a session may sit idle while holding a table lock before the server
+# terminates it.
 IDLE_SECONDS = 25
 # The longest pause between two attempts, in seconds, before jitter is applied.
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# Only an attempt that fails within this many seconds changes the order of the locks.
-# After a slower one, a table would stay locked during the slow work, and PostgreSQL
-# would end a client that has waited for a second as the victim of a deadlock.
+# Only reorder the locks if an attempt fails within this many seconds. If it took
+# longer, locking the table up front would keep it locked during the slow work, and
+# PostgreSQL would abort a client as a deadlock victim once it had waited for a second.
 _REORDER_WITHIN = 0.7
 
 
 class LockNotGranted(CommandError):
-    """A lock wasn't granted, and retrying hasn't helped or isn't safe."""
+    """A lock couldn't be acquired, and retrying either didn't help or isn't safe."""
 
 
 class Handling(Enum):
@@ -72,60 +77,66 @@ class Handling(Enum):
 
 @dataclass
 class RunningMigration:
-    """What the retries have to know about the migration that is running."""
+    """What the retry logic needs to know about the migration that's running."""
 
     name: str
     # Whether Syzygy runs it in one transaction.
     is_atomic: bool
-    # Whether it has Python code of the project, which may pause for any time.
+    # Whether it contains the project's Python code, which could pause for any length of
+    # time.
     may_be_slow: bool
     # The tables that it has created so far.
     new_tables: Collection[str]
-    # The description of the first such code that has started, or "".
+    # A description of the first piece of project code that has started running, or "".
     started_code: str = ""
     # Whether its SQL may have committed part of the migration.
     has_committed: bool = False
-    # The time.monotonic() after which no statement is retried, once the migration isn't
-    # repeatable.
+    # Once the migration is no longer repeatable, the time.monotonic() value after which
+    # its statements stop being retried.
     deadline: float | None = None
-    # The LOCK statements that precede its operations. See LockTimeouts._reorder().
+    # LOCK statements to run before its operations. See LockTimeouts._reorder().
     first_locks: list[str] = field(default_factory=list)
-    # The time.monotonic() at which the last attempt began to take locks.
+    # The time.monotonic() value when the latest attempt started taking locks.
     began: float = 0
 
     @property
     def is_repeatable(self) -> bool:
-        """Whether a rollback reverts all that the migration has done so far."""
+        """Whether rolling back the transaction would erase all its effects so far."""
         return not self.started_code and not self.has_committed
 
     def take_first_locks(self, backend: Backend) -> None:
-        """Take the locks that earlier attempts have failed to get."""
+        """Start by taking the locks that earlier attempts failed to get."""
         self.began = time.monotonic()
         for statement in self.first_locks:
             backend.execute_ddl(statement)
 
     def note_code(self, description: str) -> None:
-        """Note that Python code of the project is about to run."""
+        """Record that the project's Python code is about to run."""
         if not self.started_code:
             self.started_code = description
 
 
 class OwnTransactions:
-    """Tracks the transactions and table locks that users' SQL opens by itself."""
+    """Tracks transactions and table locks that the user's SQL opens on its own.
+
+    For example, a ``RunSQL`` might contain BEGIN or LOCK TABLES.
+    """
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        # What the SQL has opened on MySQL, whose drivers don't report it.
+        # The transaction and table locks that the SQL has open. This is only tracked on
+        # MySQL, whose drivers don't report them.
         self._open_scopes: set[Scope] = set()
-        # The statement that resets a timeout which is set for the SQL, or "".
+        # The statement that resets the timeout currently set for the SQL, or "".
         self._reset_sql = ""
-        # Such a statement that has run in a transaction, which may yet be rolled back.
+        # A reset statement that ran inside a transaction. It has to be run again if
+        # that transaction is rolled back.
         self._uncommitted_reset_sql = ""
 
     @property
     def is_open(self) -> bool:
-        """Whether the SQL has an open transaction, or on MySQL has locked tables."""
+        """Whether the SQL has a transaction open or, on MySQL, has tables locked."""
         return bool(self._open_scopes) or self.backend.locks.has_own_transaction()
 
     @property
@@ -141,16 +152,20 @@ class OwnTransactions:
         *,
         has_timeout: bool,
     ) -> T:
-        """Call ``run``, and note the scopes. ``context`` is the execute wrapper's."""
+        """Call ``run`` and record which transactions or table locks it leaves open.
+
+        ``context`` is the dictionary that Django passes to execute wrappers.
+        """
         if self.backend.locks.reports_own_transactions:
             return run()
         if control.commits_midway:
-            # Any of the statements may be the one that fails.
+            # Any statement in the script could fail, so assume up front that everything
+            # it opens is left open.
             self._open_scopes |= control.opens
         result = run()
         if control.commits_midway and (has_timeout or control.opens):
-            # The driver returns after the first statement. Django would ignore that a
-            # later one has failed, or has timed out.
+            # The driver returns after a script's first statement. Read the remaining
+            # results, or Django wouldn't notice a later one failing or timing out.
             while context["cursor"].nextset():
                 pass
         self._open_scopes = (self._open_scopes | control.opens) - control.closes
@@ -160,7 +175,10 @@ class OwnTransactions:
     def limiting_lock_waits(
         self, seconds: float, control: TransactionControl
     ) -> Iterator[None]:
-        """Set a lock timeout, unless it is 0, until the SQL leaves nothing open."""
+        """Set a lock timeout that lasts until the SQL has closed everything it opened.
+
+        If ``seconds`` is 0, don't set one.
+        """
         if seconds and not self._reset_sql:
             self._reset_sql = self.backend.locks.set_lock_timeout(
                 seconds, spans_commits=control.commits_midway
@@ -175,13 +193,14 @@ class OwnTransactions:
 
     @contextmanager
     def cleaning_up(self) -> Iterator[None]:
-        """Leave no timeout behind the block, and after an error no transaction."""
+        """Reset the timeout on exit. On error, also roll back any open transaction."""
         try:
             yield
         except BaseException:
             if self.is_open:
-                # With Django, the end of the process does this. Here, other statements
-                # follow, which must not commit half of the transaction.
+                # Under Django, the process would exit here and take the transaction
+                # with it. Syzygy runs more statements after an error, and they mustn't
+                # commit half of it.
                 self._open_scopes.clear()
                 self.backend.locks.roll_back_own_transaction()
             self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
@@ -203,7 +222,7 @@ class OwnTransactions:
         self.backend.execute(reset_sql)
 
     def _reset_after_error(self) -> None:
-        """Reset the timeout, unless that has to wait for the end of a transaction."""
+        """Reset the timeout, unless a transaction has to end first."""
         if self.connection.in_atomic_block or self.is_open:
             return
         if self._reset_sql and self.connection.is_usable():
@@ -213,8 +232,8 @@ class OwnTransactions:
 class LockTimeouts:
     """An execute wrapper that sets a lock timeout for statements that lock a table.
 
-    ``statement`` is the last such statement. It is used to find the blocking session.
-    Statements on the ``exempt_tables`` get no timeout.
+    ``statement`` is the most recent of these statements, and is used to find the
+    blocking session. Statements on ``exempt_tables`` don't get a timeout.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -230,15 +249,16 @@ class LockTimeouts:
         # Whether the database had no tables when the command began.
         self.is_database_new = False
         self._is_retrying = False
-        # Whether the timeouts are set until the open transaction ends.
+        # Whether the timeouts are already set for the rest of the current transaction.
         self._is_transaction_limited = False
-        # There are several if a migration calls "migrate".
+        # The running migrations. This is a stack because a migration can call
+        # "migrate".
         self._migrations: list[RunningMigration] = []
         self._is_in_callers_transaction = self.connection.in_atomic_block
 
     @property
     def timeout(self) -> float:
-        """The lock timeout of ``statement`` in seconds, or 0 if there is no limit."""
+        """The lock timeout for ``statement`` in seconds, or 0 for no limit."""
         if self.exempt_tables:
             statements = parse(str(self.statement), self.connection.vendor)
             tables = {unquote(each.table) for each in statements if each.table}
@@ -247,7 +267,7 @@ class LockTimeouts:
         return self._timeout
 
     def __call__(self, execute: Callable[..., T], sql: str, *args: Any) -> T:
-        """Run a statement of the connection."""
+        """Run a statement, applying a lock timeout and retries where appropriate."""
         connection = self.connection
         in_transaction = connection.in_atomic_block or self.own_transactions.is_open
         control = get_control(
@@ -278,19 +298,19 @@ class LockTimeouts:
                 return self._retry_statement(run)
 
     def choose_handling(self, sql: str, control: TransactionControl) -> Handling:
-        """Return how a statement runs. The first case that applies decides.
+        """Decide how to run a statement. The first matching case wins.
 
         ===============================================  ============================
         Case                                             Handling
         ===============================================  ============================
-        A user's SQL has transactions of its own         AS_WRITTEN
-        It locks no table, or the database is new        UNCHANGED
+        The user's SQL manages its own transactions      AS_WRITTEN
+        No table is locked, or the database is new       UNCHANGED
         ``atomic()`` has set the timeout already         UNDER_SET_TIMEOUT
         Its transaction couldn't recover from a timeout  WITHOUT_TIMEOUT
         The project's code has opened the transaction    RETRY_IN_TRANSACTION_OF_CODE
         Syzygy's transaction has run the project's code  RETRY_IN_SAVEPOINT
         The caller can repeat the whole transaction      RETRY_TRANSACTION
-        It commits at once, as all DDL does on MySQL     RETRY_STATEMENT
+        It commits immediately, like all DDL on MySQL    RETRY_STATEMENT
         ===============================================  ============================
         """
         if self._must_run_as_written(control):
@@ -314,13 +334,13 @@ class LockTimeouts:
         return Handling.RETRY_STATEMENT
 
     def _must_run_as_written(self, control: TransactionControl) -> bool:
-        """Return whether SQL can't be given a transaction and be retried in it."""
+        """Return whether it's unsafe to wrap the SQL in a transaction and retry it."""
         if self.own_transactions.is_open:
             return True
         if control.leaves_open or control.commits_midway:
             return True
         if not self.connection.in_atomic_block:
-            # This includes a script that is one transaction, from BEGIN to COMMIT.
+            # This includes a script that's a single BEGIN ... COMMIT transaction.
             return False
         if control.ends_transaction:
             return True
@@ -334,7 +354,7 @@ class LockTimeouts:
         sql: str,
         *args: Any,
     ) -> T:
-        """Run SQL that has, or is part of, a transaction or table locks of its own."""
+        """Run SQL that manages, or is inside, a user's transaction or table locks."""
         connection = self.connection
         may_time_out = not connection.in_atomic_block or self._handles_timeout(sql)
         has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
@@ -359,12 +379,14 @@ class LockTimeouts:
         for migration in self._migrations:
             migration.has_committed = True
         if self.connection.features.can_rollback_ddl:
-            # Inside Syzygy's transaction, Django's schema editor has a savepoint.
+            # Django's schema editor has a savepoint inside Syzygy's transaction, and
+            # the COMMIT destroys it.
             internals.forget_savepoints(self.connection)
 
     def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
-        """Return a function that also limits the idle time, and reports a delay."""
-        # The server can't tell a process that is frozen from code that is slow.
+        """Wrap ``execute`` to limit idle time and report a slow statement."""
+        # Skip the idle limit if the project's code may run, since the server can't tell
+        # slow code from a frozen process.
         may_be_idle = self.locks.is_in_transaction() and self._may_be_slow()
 
         def run() -> T:
@@ -376,7 +398,7 @@ class LockTimeouts:
         return run
 
     def _handles_timeout(self, sql: str) -> bool:
-        """Return whether a statement may time out in the transaction that is open."""
+        """Return whether a lock timeout can be handled in the current transaction."""
         if self._is_retrying:
             return True
         if not self.locks.can_retry_in_transaction(str(sql)):
@@ -386,8 +408,9 @@ class LockTimeouts:
         return bool(self._migrations[-1].started_code)
 
     def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
-        """Call ``run`` with the lock timeout, in a transaction that isn't Syzygy's."""
-        # The transaction keeps its locks meanwhile, like that of an atomic migration.
+        """Call ``run`` with a lock timeout in a transaction opened by project code."""
+        # The transaction holds its locks between retries, so treat it like an atomic
+        # migration.
         self._migrations.append(replace(self._migrations[-1], is_atomic=True))
         try:
             return self.retry(partial(self._limit_in_savepoint, run))
@@ -395,26 +418,28 @@ class LockTimeouts:
             self._migrations.pop()
 
     def _retry_statement(self, run: Callable[[], T]) -> T:
-        """Call ``run`` with the lock timeout, for a statement that commits at once."""
+        """Call ``run`` with a lock timeout, for a statement that autocommits."""
         if self.locks.timeout_needs_transaction:
             try:
                 return self.retry(partial(self.limit, run))
             except InternalError as error:
-                # Only the server knows all statements that refuse a transaction. They
-                # depend on the kind of the table, and on extensions.
+                # If the statement can't run in a transaction, fall through and run it
+                # without one. Only the server can tell for sure, since it depends on
+                # the kind of table and on installed extensions.
                 if errors.get_code(error) not in errors.ACTIVE_TRANSACTION:
                     raise
         return self.retry(partial(self._limit_without_transaction, run))
 
     def _may_be_slow(self) -> bool:
-        """Return whether the open transaction may include code of the project."""
-        # Syzygy retries its own transactions. Others may be those of signal receivers.
+        """Return whether the current transaction may include the project's code."""
+        # Syzygy's own transactions always run inside retry(). Any other transaction
+        # could belong to a signal receiver.
         if self._is_in_callers_transaction or not self._is_retrying:
             return True
         return any(migration.may_be_slow for migration in self._migrations)
 
     def _find_unrepeatable(self) -> RunningMigration | None:
-        """Return the migration whose open transaction can't be repeated."""
+        """Return the running atomic migration that can't be restarted, if any."""
         for migration in self._migrations:
             if migration.is_atomic and not migration.is_repeatable:
                 return migration
@@ -463,12 +488,13 @@ class LockTimeouts:
 
     @contextmanager
     def atomic(self) -> Iterator[None]:
-        """Run the block in a transaction that gets its timeouts once, at the start.
+        """Run the block in a transaction whose timeouts are set once, at the start.
 
-        The block must have neither code nor SQL of the project, and the caller has to
-        retry it. On MySQL, which can't roll back DDL, this does nothing.
+        The block must not run any of the project's code or SQL, and the caller is
+        responsible for retrying it. This does nothing on MySQL, which can't roll back
+        DDL.
         """
-        # The timeouts would stay for the rest of an enclosing transaction.
+        # In a nested transaction, the timeouts would last until the outer one ended.
         is_outermost = self.connection.autocommit and not self.own_transactions.is_open
         is_wanted = is_outermost and not self.is_database_new
         with self.backend.ddl.migration_transaction(sees_commits=False):
@@ -485,9 +511,9 @@ class LockTimeouts:
     def run_migration(
         self, run: Callable[[], None], migration: RunningMigration
     ) -> None:
-        """Call ``run``, and retry an atomic migration for as long as it is repeatable.
+        """Call ``run``, retrying an atomic migration for as long as that's safe.
 
-        Raises :class:`LockNotGranted` if the migration can't get a lock.
+        Raise :class:`LockNotGranted` if the migration can't get a lock.
         """
 
         def attempt() -> None:
@@ -517,14 +543,15 @@ class LockTimeouts:
         if migration.is_atomic:
             self.retry(attempt)
         else:
-            # Each statement is retried by itself.
+            # A non-atomic migration's statements are retried individually.
             attempt()
 
     def _reorder(self, migration: RunningMigration) -> None:
-        """Begin the next attempt with the lock that this one has failed to get.
+        """Make the next attempt start with the lock that this one failed to get.
 
-        Clients that write to two tables in the other order hold the second table while
-        they wait for the first.
+        Suppose the migration locks table A and then B, while clients write to B and
+        then A. The clients hold B while they wait for A, so retrying in the same order
+        would keep failing.
         """
         seconds = time.monotonic() - migration.began
         if not migration.is_atomic or seconds > _REORDER_WITHIN:
@@ -539,9 +566,10 @@ class LockTimeouts:
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
 
-        Raises :class:`LockNotGranted` after ``give_up_after`` seconds. In a transaction
-        that has run code of the project, ``run`` has to use a savepoint, and its
-        ``OperationalError`` is raised as soon as waiting would harm clients.
+        Raise :class:`LockNotGranted` after ``give_up_after`` seconds. If the
+        transaction has already run the project's code, ``run`` must use a savepoint,
+        and its ``OperationalError`` is re-raised as soon as further waiting would harm
+        clients.
         """
         was_retrying = self._is_retrying
         self._is_retrying = True
@@ -574,14 +602,16 @@ class LockTimeouts:
             blocker.wait(self.backend, attempts, deadline)
 
     def _may_keep_waiting(self, error: OperationalError) -> bool:
-        """Return whether clients can bear the locks that stay during a retry."""
+        """Return whether it's safe to retry while keeping the locks already held."""
         if self.own_transactions.is_open:
-            # A deadlock has rolled back the earlier statements of the transaction.
+            # A deadlock rolls back the transaction's earlier statements too, so
+            # retrying just this one would be wrong.
             return errors.get_code(error) not in errors.DEADLOCK
         migration = self._find_unrepeatable()
         if migration is None:
             return True
-        # In a deadlock, the other session waits for a lock that the transaction keeps.
+        # In a deadlock, the other session is waiting for a lock that this transaction
+        # would keep holding, so a retry can't help.
         if errors.get_code(error) in errors.DEADLOCK:
             return False
         if migration.deadline is None:
@@ -591,11 +621,11 @@ class LockTimeouts:
         return not self.locks.blocks_clients(migration.new_tables)
 
     def _investigate(self, timeout: OperationalError) -> Blocker:
-        """Cancel any autovacuum, and return why a lock wasn't granted."""
+        """Find out what's blocking the statement, and cancel it if it's autovacuum."""
         if errors.get_code(timeout) in errors.DEADLOCK:
             return Blocker("The server has detected a deadlock with another session.")
         if self.own_transactions.is_open:
-            # A query would come between the statements of that transaction.
+            # Don't slip a query in between the statements of the user's transaction.
             return Blocker("Another session holds it.")
         try:
             blocker = self.locks.find_blocker(self.statement)
@@ -611,7 +641,7 @@ class LockTimeouts:
 
 
 def _describe_stop(migration: RunningMigration) -> str:
-    """Return why a migration isn't retried, what state it is in, and what to do."""
+    """Explain why a migration wasn't retried, what state it's in, and what to do."""
     if migration.has_committed:
         return (
             f"{migration.name} isn't retried, because its SQL has transactions of its "
@@ -639,17 +669,17 @@ def _describe_stop(migration: RunningMigration) -> str:
 
 
 def lock_timeouts(backend: Backend) -> AbstractContextManager[object]:
-    """Give the statements of a connection lock timeouts, if the server has them."""
+    """Apply lock timeouts to a connection's statements, if the server supports them."""
     if not backend.features.has_lock_timeout:
         return nullcontext()
-    # A migration that calls "migrate" shares the retries of the outer command.
+    # If a migration calls "migrate", reuse the outer command's wrapper.
     if get_lock_timeouts(backend.connection):
         return nullcontext()
     return backend.connection.execute_wrapper(LockTimeouts(backend))
 
 
 def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
-    """Return the wrapper that :func:`lock_timeouts` has installed, or ``None``."""
+    """Return the wrapper installed by :func:`lock_timeouts`, or ``None``."""
     for wrapper in connection.execute_wrappers:
         if isinstance(wrapper, LockTimeouts):
             return wrapper
@@ -657,16 +687,15 @@ def get_lock_timeouts(connection: BaseDatabaseWrapper) -> LockTimeouts | None:
 
 
 def is_in_own_transaction(connection: BaseDatabaseWrapper) -> bool:
-    """Return :attr:`OwnTransactions.is_open` for a connection."""
+    """Return whether the user's SQL has left a transaction or table lock open."""
     timeouts = get_lock_timeouts(connection)
     return timeouts is not None and timeouts.own_transactions.is_open
 
 
 def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
-    """Call ``run``, and call it again each time that a lock timeout expires.
+    """Call ``run`` and return its result, retrying whenever a lock timeout expires.
 
-    Returns the result of ``run``. Raises :class:`LockNotGranted` if retrying doesn't
-    help.
+    Raise :class:`LockNotGranted` if retrying doesn't help.
     """
     timeouts = get_lock_timeouts(connection)
     if timeouts is None:
@@ -687,7 +716,7 @@ def run_migration(
     run: Callable[[], None],
     migration: RunningMigration,
 ) -> None:
-    """Call ``run``, with :meth:`LockTimeouts.run_migration` if the server has them."""
+    """Call ``run``, via :meth:`LockTimeouts.run_migration` if timeouts are in use."""
     timeouts = get_lock_timeouts(connection)
     if timeouts is None:
         run()
