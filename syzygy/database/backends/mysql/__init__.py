@@ -1,9 +1,12 @@
-"""MySQL and MariaDB, which have online DDL of their own, and can't roll back DDL.
+"""Support for MySQL and MariaDB, which have online DDL but can't roll back DDL.
 
-Begin with ``backend.py``. ``online.py`` makes the server refuse a long lock, and
-``editor.py`` applies that to Django's statements. ``locks.py`` tells what a statement
-locks, for which ``probe.py`` tries the statement on an empty table. ``predictions.py``
-predicts the lock from the fields alone, and ``probe_fallback.py`` decides if the
-statement can't be tried. ``digests.py`` reads the query statistics, ``privileges.py``
-the grants, ``blockers.py`` who holds a lock, and ``binlog.py`` the lag of replicas.
+Start with ``backend.py``. ``online.py`` tells the server to refuse a statement rather
+than take a long lock, and ``editor.py`` applies that to Django's statements.
+
+``locks.py`` works out what a statement locks, using ``probe.py`` to test it on an empty
+copy of the table, or ``probe_fallback.py`` when that isn't possible. ``predictions.py``
+predicts locks from the model fields alone.
+
+``digests.py`` reads query statistics, ``privileges.py`` reads grants, ``blockers.py``
+finds out who holds a lock, and ``binlog.py`` measures replica lag.
 """

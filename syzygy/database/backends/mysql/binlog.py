@@ -1,8 +1,9 @@
-"""Positions in the binary log of MySQL and MariaDB.
+"""Read and compare binary log positions, to measure replica lag on MySQL and MariaDB.
 
-MariaDB always has GTIDs, and MySQL has them with ``gtid_mode = ON``. Comparing GTIDs
-requires no privilege. Without GTIDs, a position is a file and an offset, and reading it
-requires the privilege REPLICATION CLIENT.
+Positions are global transaction IDs (GTIDs) where possible: always on MariaDB, and on
+MySQL with ``gtid_mode = ON``. Comparing GTIDs doesn't require any privileges.
+Otherwise, a position is a file and an offset, and reading it requires the REPLICATION
+CLIENT privilege.
 """
 
 from django.db import NotSupportedError
@@ -14,7 +15,7 @@ _NO_REPLICA = "it doesn't replay a binary log, so its lag is unknown"
 
 
 class MySQLReplication(Replication):
-    """The binary log, which replicas replay."""
+    """Tracks replication through the binary log."""
 
     def read_server_id(self) -> str:
         sql = "SELECT concat_ws(' ', @@server_id, @@hostname, @@port)"
@@ -53,8 +54,8 @@ class MySQLReplication(Replication):
         else:
             wait_function = "MASTER_POS_WAIT"
             status_sql = "SHOW SLAVE STATUS"
-        # The function returns -1 after the timeout, and NULL unless replication is
-        # running. The timeout is 0.01 seconds because 0 means no limit.
+        # The function returns -1 if it times out and NULL if replication isn't running.
+        # Use a timeout of 0.01 seconds, because 0 would mean no limit.
         wait_sql = f"SELECT {wait_function}(%s, %s, 0.01)"
         event_count = self.backend.query_value(wait_sql, position.file, position.offset)
         if event_count is not None:

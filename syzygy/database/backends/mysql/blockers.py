@@ -1,10 +1,11 @@
-"""Finds the sessions that block a statement, and waits for them without queueing.
+"""Find the sessions that block a statement, and wait for them outside the lock queue.
 
-Each time that DDL queues for a table, the server ends those transactions with a
-deadlock that have read the table and then write to it. So a hopeless retry does harm.
+Whenever DDL queues for a table, any transaction that has read the table and then writes
+to it fails with a deadlock. A retry that's bound to fail therefore harms clients, and
+it's better to wait until the blocking session has finished.
 
-Only the Performance Schema knows who holds a metadata lock, and by default MariaDB's
-doesn't. Otherwise, each open transaction on the server is a candidate.
+Only the Performance Schema knows who holds a metadata lock, and on MariaDB it doesn't
+track that by default. Without it, every open transaction on the server is a candidate.
 """
 
 import time
@@ -16,7 +17,8 @@ from syzygy.database.backends import errors
 from syzygy.database.backends.base import Backend, Blocker
 from syzygy.database.backends.mysql import online, server
 
-# The text of a query may contain binary values, which the driver would fail to decode.
+# Convert the query text to ASCII, since it may contain binary values that the driver
+# can't decode.
 _FIND_HOLDERS = """
     SELECT processlist_id, owner_event_id, coalesce(processlist_time, 0),
         object_name, true, convert(processlist_info USING ascii)
@@ -25,7 +27,7 @@ _FIND_HOLDERS = """
     WHERE object_type = 'TABLE' AND object_schema = database() AND object_name IN %s
         AND lock_status = 'GRANTED' AND processlist_id <> connection_id()
 """
-# The likeliest candidate comes first. The query requires the PROCESS privilege.
+# Lists open transactions, likeliest blocker first. Requires the PROCESS privilege.
 _FIND_TRANSACTIONS = """
     SELECT id, trx_started, timestampdiff(SECOND, trx_started, now()) AS age,
         coalesce(db, 'no database'), coalesce(db = database(), true)
@@ -39,16 +41,18 @@ _FIND_TABLES_IN_USE = """
 _SINGLE_DDL = r"^(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) [^;]*$"
 _LISTED_CANDIDATES = 3
 _POLL_SECONDS = 0.5
-# The holder may be none of the candidates, so a retry follows within this many seconds.
+# The real blocker may not be among the candidates, so retry after this many seconds at
+# most.
 _MAX_WAIT_FOR_CANDIDATES = 60
 
 
 @dataclass(frozen=True)
 class _Activity:
-    """A lock or a transaction of a session. It compares equal for as long as it lasts.
+    """A lock or transaction that belongs to another session.
 
-    ``place`` is the table of a lock, or the default database of a transaction.
-    ``is_local`` is false if that is another database than the one being migrated.
+    Two readings of the same lock or transaction compare equal. ``place`` is the locked
+    table, or the transaction's default database. ``is_local`` is false if that database
+    isn't the one being migrated.
     """
 
     process: int
@@ -61,7 +65,7 @@ class _Activity:
 
 @dataclass(frozen=True, kw_only=True)
 class _Holders(Blocker):
-    """The locks that the server reports. The statement needs all of them released."""
+    """Blocking locks reported by the server, all of which have to be released."""
 
     tables: list[str]
     locks: set[_Activity]
@@ -77,18 +81,19 @@ class _Holders(Blocker):
 
 @dataclass(frozen=True, kw_only=True)
 class _Candidates(Blocker):
-    """Open transactions. The end of any of them may have released the lock."""
+    """Open transactions, any of which might release the lock when it ends."""
 
     tables: list[str]
     transactions: list[_Activity]
-    # LOCK TABLES needs no transaction, but keeps its tables in use.
+    # Whether the tables were in use. This detects LOCK TABLES, which doesn't need a
+    # transaction.
     was_in_use: bool
 
     def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
         if attempts == 1:
-            return  # The holder may be too young to stand out.
-        # Younger transactions may only have queued behind the statement. They count if
-        # they are still open after the pause.
+            return  # The blocking transaction may still be too recent to stand out.
+        # Recent transactions may just have been queued behind our statement. Only watch
+        # them if they're still open now, after the pause between attempts.
         min_age = max(1, backend.locks.get_lock_timeout() or 0) + 1
         watched = {each for each in self.transactions if each.seconds >= min_age}
         if not watched:
@@ -105,19 +110,21 @@ class _Candidates(Blocker):
                 return
             has_clients = any(each.is_local for each in transactions - watched)
             if has_likely_holder and has_clients:
-                # An early retry would probably fail, and give these clients deadlocks.
+                # Retrying early would probably fail and cause deadlocks for these
+                # clients.
                 seconds = _MAX_WAIT_FOR_CANDIDATES
             time.sleep(_POLL_SECONDS)
 
 
 def find_blocker(backend: Backend, statement: str) -> Blocker:
-    """Return the holders of the lock that a statement needs, or else candidates."""
+    """Return the sessions blocking a statement, or likely candidates if unknown."""
     is_ddl = online.matches(statement, _SINGLE_DDL)
     tables = _find_tables(backend, statement) if is_ddl else []
     transactions = _read_transactions(backend)
     locks = _read_locks(backend, tables)
     if locks:
-        # The clients that have queued behind the statement hold the table for a moment.
+        # Clients that were queued behind the statement hold the table briefly, so look
+        # again and keep only the locks that are still there.
         time.sleep(_POLL_SECONDS)
         locks &= _read_locks(backend, tables)
     if locks:
@@ -134,7 +141,7 @@ def find_blocker(backend: Backend, statement: str) -> Blocker:
 
 
 def _find_tables(backend: Backend, ddl: str) -> list[str]:
-    """Return the tables that a statement names, and has to lock exclusively."""
+    """Return the tables named in a DDL statement that it has to lock exclusively."""
     names = [text.find_table(ddl, "mysql")]
     if not server.is_mariadb(backend.connection):
         pattern = rf"\bREFERENCES ({text.QUALIFIED_NAME})"
@@ -151,8 +158,9 @@ def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
     for row in rows:
         lock = _Activity(*row)
         if transaction := transactions.get(lock.process):
-            # The server counts events only if it records statements, and otherwise has
-            # only the age of the last statement.
+            # Prefer the transaction's start and age. The lock's event ID only advances
+            # if the server records statements, and its age only covers the last
+            # statement.
             lock = replace(lock, start=transaction.start, seconds=transaction.seconds)
         locks.add(lock)
     return locks

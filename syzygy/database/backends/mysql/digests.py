@@ -1,8 +1,9 @@
-"""The query statistics of the Performance Schema, and what is missing from them.
+"""Read query statistics from the Performance Schema, and detect gaps in them.
 
-The server counts queries by their *digest*, which has their tokens without literals. It
-keeps only the first bytes of a digest, and only a fixed number of digests. See
-"Performance Schema Statement Digests and Sampling" in the manual of MySQL.
+The server groups queries by *digest*, which is the query with its literals removed. It
+truncates long digests and only keeps a fixed number of them, so some uses of a column
+may not show up. See "Performance Schema Statement Digests and Sampling" in the MySQL
+manual.
 """
 
 import math
@@ -23,7 +24,8 @@ _FIND_QUERIES = f"""
     WHERE last_seen > now() - INTERVAL %s SECOND
     AND schema_name = database() AND digest_text REGEXP %s
 """
-# When the table is full, the server counts all other queries in a row without a digest.
+# Once the table is full, the server counts all new queries in one row whose digest is
+# NULL.
 _FIND_ANY_OVERFLOW = f"SELECT 1 FROM {DIGESTS_TABLE} WHERE digest IS NULL"
 _FIND_OVERFLOW = f"{_FIND_ANY_OVERFLOW} AND last_seen > now() - INTERVAL %s SECOND"
 _COUNT_ALL_QUERIES = f"SELECT sum(count_star) FROM {DIGESTS_TABLE}"
@@ -31,7 +33,8 @@ _ENABLE_CONSUMERS = (
     "UPDATE performance_schema.setup_consumers SET enabled = 'YES' WHERE name IN "
     "('global_instrumentation', 'thread_instrumentation', 'statements_digest')"
 )
-# A server may be built without the Performance Schema, and then lacks its variables.
+# These variables don't all exist if the server was built without the Performance
+# Schema.
 _FIND_VARIABLES = """
     SHOW GLOBAL VARIABLES WHERE variable_name IN (
         'max_digest_length',
@@ -41,18 +44,18 @@ _FIND_VARIABLES = """
     )
 """
 
-# A name in quotes, a word, or any other character.
+# Matches a quoted name, a word, or any other symbol.
 _TOKEN = re.compile(r"`(?P<name>[^`]*)`|\w+|\.\.\.|[<>!=]+|\S")
-# A digest has 2 bytes for each token. For a name, it also has the name and its length.
+# Each token takes up 2 bytes in a digest. A name also stores its length and its text.
 _TOKEN_BYTES = 2
 _NAME_OVERHEAD_BYTES = 4
 _LONGEST_NAME_BYTES = 64
-# The tokens with which the ORM ends a query.
+# The tokens that an ORM query can end with.
 _LAST_TOKEN = re.compile(r"(`|\?|\)|\b(ASC|DESC|NULL|FOR UPDATE|NOWAIT|LOCKED))\s*$")
 
 
 class MySQLStatistics(Statistics):
-    """The table of digests."""
+    """Query statistics from the Performance Schema's digest table."""
 
     are_recent = True
 
@@ -96,7 +99,7 @@ class MySQLStatistics(Statistics):
             account = privileges.read_account(self.backend)
             yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
             return
-        # If the server counts any queries, it has counted that one.
+        # If the server is counting queries at all, the one above has raised the total.
         if is_enabled and self.backend.query_value(_COUNT_ALL_QUERIES) == count:
             instruction = "Don't disable these consumers in the server's configuration."
             yield Remedy(_ENABLE_CONSUMERS, instruction)
@@ -108,7 +111,7 @@ class MySQLStatistics(Statistics):
         lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
         cut_off = [label for label in sorted(lengths) if lengths[label] > max_length]
         if cut_off:
-            # With room for select_related(), in whole kilobytes.
+            # Double it to leave room for select_related(), and round up to a kilobyte.
             needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
             instruction = (
                 f"Start the server with max_digest_length = {needed} and "
@@ -143,11 +146,11 @@ class MySQLStatistics(Statistics):
             with self.backend.optional():
                 return bool(self.backend.query_rows(_FIND_ANY_OVERFLOW))
         except errors.Declined:
-            return False  # advise_on_missing() names the privilege.
+            return False  # advise_on_missing() reports the missing privilege.
 
 
 def _get_query(model: type[Model]) -> str:
-    """Return the query with which the ORM gets a row, apart from any joins."""
+    """Return the query that the ORM uses to fetch a single row, ignoring joins."""
     options = model._meta
     columns = [
         f"`{field.model._meta.db_table}`.`{field.column}`"
@@ -160,7 +163,7 @@ def _get_query(model: type[Model]) -> str:
 
 
 def _measure(sql: str) -> int:
-    """Return how many bytes the digest of a query needs, or a few more."""
+    """Return the size of a query's digest in bytes, or a slight overestimate."""
     length = 0
     for token in _TOKEN.finditer(sql):
         name = token["name"]
@@ -172,12 +175,14 @@ def _measure(sql: str) -> int:
 
 
 def _is_cut_off(digest_text: str, max_length: int) -> bool:
-    """Return whether a digest may have had no room for the next token of its query.
+    """Return whether a digest may have been truncated.
 
-    The server doesn't mark such a digest.
+    The server doesn't mark truncated digests, so check whether there was room for
+    another token.
     """
     room = max_length - _measure(digest_text)
     if _LAST_TOKEN.search(digest_text):
-        # The longest name that can follow such a token is an alias of the ORM.
+        # The query looks complete. The longest name that could come next is one of the
+        # ORM's table aliases.
         return room < _measure("`T10`")
     return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES

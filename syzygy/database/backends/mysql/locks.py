@@ -1,4 +1,4 @@
-"""The lock that a statement takes on MySQL and MariaDB, and the work that it does."""
+"""Work out what a statement locks on MySQL and MariaDB, and how much work it does."""
 
 from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 from syzygy.database.backends import errors
@@ -7,9 +7,9 @@ from syzygy.database.backends.mysql import online, predictions, probe, probe_fal
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, Obstacle, Statement
 
-# Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
-# holds one of the other two locks, which are named after its LOCK clause. See "Online
-# DDL Operations" in the manual of MySQL.
+# Every ALTER TABLE briefly takes the metadata lock. For the rest of the statement, the
+# server holds one of the other two, which are named after the LOCK clause. See "Online
+# DDL Operations" in the MySQL manual.
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
@@ -38,10 +38,10 @@ _DEMANDS_NO_LOCK = r"\bLOCK( ?= ?| )NONE\b"
 def analyze(
     statement: Statement, forecast: Forecast, prober: probe.Prober | None
 ) -> Access | None:
-    """Return what a statement does to its table, or ``None`` if it changes no table.
+    """Return a statement's effect on its table, or ``None`` if it doesn't change one.
 
-    ``prober`` tries a statement on an empty copy of the table. Without a prober, the
-    result is estimated from the text of the statement.
+    ``prober`` tests the statement on an empty copy of the table. If it's ``None``,
+    estimate the result from the SQL instead.
     """
     table = statement.table
     locking = statement.locking
@@ -75,7 +75,7 @@ def _analyze_alter_table(
 
 
 def _analyze_without_probe(statement: Statement) -> Access | None:
-    """Return what a statement does if that is the same for every table."""
+    """Return a statement's effect if it's the same for any table, or else ``None``."""
     sql = statement.sql
     has_several_statements = online.matches(sql, ";")
     if has_several_statements:
@@ -128,7 +128,7 @@ def _get_work_without_rebuild(sql: str) -> Work:
 
 
 def _estimate(statement: Statement) -> Access:
-    """Return what a statement usually does. On a small table, a mistake is harmless."""
+    """Guess a statement's effect from its SQL. Errors are harmless on a small table."""
     sql = statement.sql
     if online.matches(sql, _MAY_COPY_TABLE):
         return _assume_copy(statement, "statements are tried only for large tables")
@@ -138,7 +138,7 @@ def _estimate(statement: Statement) -> Access:
 
 
 def _describe_copy(statement: Statement, detail: str) -> Access:
-    """Return the access of a statement that is known to copy its table."""
+    """Return the ``Access`` for a statement that's known to copy its table."""
     cause = f"the server copies the table {detail}"
     obstacle = _predict_obstacle(statement) or Obstacle(cause, predictions.ACCEPT_COPY)
     return Access(statement.table, SHARED, Work.REWRITE, obstacle=obstacle)
@@ -151,6 +151,6 @@ def _predict_obstacle(statement: Statement) -> Obstacle | None:
 
 
 def _assume_copy(statement: Statement, assumption: str) -> Access:
-    """Return the access of a statement that copies its table in the worst case."""
+    """Return the worst-case ``Access`` for a statement that might copy its table."""
     obstacle = _predict_obstacle(statement) or _POSSIBLE_COPY
     return Access(statement.table, SHARED, Work.REWRITE, assumption, obstacle)

@@ -1,7 +1,8 @@
-"""Online DDL: the clauses ALGORITHM and LOCK make the server refuse a long lock.
+"""Add ALGORITHM and LOCK clauses so that the server runs DDL online or not at all.
 
-A plan tries the algorithms on an empty copy of a table. ``migrate`` tries them in the
-same order on the table itself, where a rejection costs nothing either.
+Planning tries each algorithm on an empty copy of the table. ``migrate`` then tries them
+in the same order on the real table, which is safe because a rejected attempt costs
+nothing.
 """
 
 import re
@@ -17,45 +18,45 @@ from syzygy.analysis.sql import text
 from syzygy.database.backends import errors
 from syzygy.database.backends.mysql import server
 
-# Marks the statement that adds a text column with an implicit default. See
-# MySQLEditor.add_field().
+# Marks a statement that has to run with strict mode off, to add a text column with an
+# implicit default. See MySQLEditor.add_field().
 NOT_STRICT = "/* without strict mode */"
 _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
-# Ends the statement with which MySQLEditor adds an empty column and its foreign key. To
-# check that key, the server would copy the table and block writes meanwhile. With
-# foreign_key_checks = 0 it doesn't.
+# MySQLEditor appends this to a statement that adds an empty column with a foreign key,
+# so that it runs with foreign_key_checks = 0. Otherwise, the server would copy the
+# table to check the key, blocking writes in the meantime.
 UNCHECKED_KEY = "/* without foreign_key_checks: the column is empty */"
 
-# The errors with which the server refuses an algorithm.
+# The errors that the server raises when it rejects an algorithm.
 _REJECTIONS = {
     1800,  # The algorithm is unknown.
     1845,  # The algorithm or the lock isn't supported for this change.
     1846,  # The same, with a reason.
-    4092,  # The limit of ALGORITHM=INSTANT on row versions is reached.
-    4157,  # The limit of ALGORITHM=INSTANT on the size of a row is reached.
-    4158,  # The limit of ALGORITHM=INSTANT on the number of columns is reached.
+    4092,  # ALGORITHM=INSTANT has reached its limit on row versions.
+    4157,  # ALGORITHM=INSTANT has reached its limit on row size.
+    4158,  # ALGORITHM=INSTANT has reached its limit on the number of columns.
 }
 
 _ALTERS_TABLE = (
     r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
 )
-# Further statements, comments that the server runs, and clauses that concern other
-# tables, files or the algorithm.
+# SQL that shouldn't have an algorithm added: multiple statements, executable comments,
+# and clauses that involve other tables or files or already choose an algorithm.
 _UNUSUAL = (
     r";|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
     r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
 )
-# Dropping a constraint changes only the catalog.
+# Dropping a constraint only changes metadata.
 DROPS_CONSTRAINT = (
     r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
 )
 
 
 class Algorithm(Enum):
-    """The ways to alter a table without blocking writes, the cheapest first.
+    """The ways to alter a table without blocking writes, cheapest first.
 
-    Each value has the clauses that demand the algorithm.
+    Each value is the tuple of clauses that requests the algorithm.
     """
 
     INSTANT = ("ALGORITHM=INSTANT",)
@@ -63,7 +64,7 @@ class Algorithm(Enum):
     ONLINE_COPY = ("ALGORITHM=COPY", "LOCK=NONE")  # MariaDB 11.2 and later.
 
     def add_to(self, sql: str) -> str:
-        """Return a statement with the clauses that demand this algorithm."""
+        """Return ``sql`` with the clauses for this algorithm appended."""
         # CREATE INDEX takes its clauses without commas.
         separator = ", " if matches(sql, r"^ALTER\b") else " "
         return separator.join([_strip(sql), *self.value])
@@ -71,9 +72,9 @@ class Algorithm(Enum):
 
 @dataclass(frozen=True)
 class NotOnline:
-    """The server has no online algorithm for a statement.
+    """The result when the server can't run a statement with any online algorithm.
 
-    ``error`` is the server's answer to ALGORITHM=INPLACE.
+    ``error`` is the error it raised for ALGORITHM=INPLACE.
     """
 
     error: DatabaseError
@@ -93,7 +94,7 @@ def _strip(sql: str) -> str:
 
 
 def matches(sql: str, pattern: str) -> bool:
-    """Return whether a regular expression is found in the masked form of SQL."""
+    """Search SQL for a pattern, with its strings, quoted names and comments masked."""
     return text.matches(sql, pattern, "mysql")
 
 
@@ -109,7 +110,7 @@ def takes_algorithm(sql: str) -> bool:
 
 
 def checks_foreign_key(sql: str) -> bool:
-    """Return whether the server copies a table to check a statement's foreign key."""
+    """Return whether a statement copies its table to check a new foreign key."""
     adds_foreign_key = matches(sql, r"\bFOREIGN KEY\b.*\bREFERENCES\b")
     return adds_foreign_key and find_marker(sql) != UNCHECKED_KEY
 
@@ -128,9 +129,9 @@ def execute_online(
 ) -> Algorithm | NotOnline:
     """Run a statement with the cheapest online algorithm that the server accepts.
 
-    ``execute`` sends each attempt. Returns the algorithm that was used, or a
-    :class:`NotOnline` if the statement hasn't run. Any other ``DatabaseError`` is
-    raised.
+    ``execute`` is called for each attempt. Return the algorithm that worked, or a
+    :class:`NotOnline` if all were rejected and the statement didn't run. Any other
+    ``DatabaseError`` propagates.
     """
     rejections = {}
     for algorithm in _list_algorithms(connection, sql):
@@ -146,9 +147,9 @@ def execute_online(
 
 
 def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:
-    # MySQL refuses INSTANT for renaming a column that a foreign key refers to, which a
-    # copy of the table doesn't show. With INPLACE, a rename changes only the catalog as
-    # well.
+    # Skip INSTANT for column renames. MySQL rejects it if a foreign key refers to the
+    # column, and testing on a copy of the table wouldn't reveal that. An INPLACE rename
+    # only changes metadata anyway.
     if not matches(sql, r"^CREATE\b|\bRENAME COLUMN\b"):
         yield Algorithm.INSTANT
     yield Algorithm.INPLACE

@@ -1,12 +1,13 @@
-"""The changes for which MySQL or MariaDB copy a table, and how to avoid each copy.
+"""Predict which changes make MySQL or MariaDB copy a table, and suggest alternatives.
 
-These rules send no query, so they know neither the server nor a column's character set.
-``check_migrations`` reports what they predict. A plan asks the server whether it copies
-the table, and takes only the cause and the remedy from here. If the account can't try a
-statement, ``probe_fallback.py`` lets these rules decide.
+These rules don't query the database, so they don't know which server is in use or what
+character set a column has. ``check_migrations`` reports their predictions as is. When
+``migrate`` builds a plan, it asks the server whether the table will be copied, and only
+takes the explanation and advice from here. If the account isn't allowed to test
+statements, ``probe_fallback.py`` relies on these rules instead.
 
-The facts are from "Online DDL Operations" in the manual of MySQL, and from the tests,
-which compare the rules with both servers.
+The rules are based on "Online DDL Operations" in the MySQL manual, and the tests check
+them against both servers.
 """
 
 from collections.abc import Iterator
@@ -49,7 +50,7 @@ ACCEPT_COPY = (
 )
 _NO_ONLINE_WAY = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
 
-# What decides whether the copy blocks writes.
+# Values for Obstacle.depends_on. Each completes the sentence "That depends on ...".
 _VERSION = "the version of the server: MariaDB 11.2 and later may copy it online"
 _PRODUCT = "the server: MariaDB usually needs no copy for this"
 CHARACTER_SET = "the character set of the column, and on the server"
@@ -58,9 +59,9 @@ _USE_VALIDATOR = (
     "Use an IntegerField or a BigIntegerField with validators=[MinValueValidator(0)], "
     "which has no check constraint."
 )
-# The most bytes that a character takes in latin1, utf8mb3 and utf8mb4.
+# The maximum bytes per character in latin1, utf8mb3 and utf8mb4.
 _BYTES_PER_CHARACTER = (1, 3, 4)
-# A varchar of up to so many bytes stores its length in one byte, and otherwise in two.
+# A varchar of up to this many bytes stores its length in one byte. Longer ones use two.
 _MAX_SHORT_VARCHAR = 255
 _LARGE_OBJECTS = {"BinaryField", "JSONField", "TextField"}
 
@@ -71,7 +72,7 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 
 
 def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
-    """Yield the reasons for a copy. The remedy of the first one also covers others."""
+    """Yield the reasons for a copy. The first one's remedy also covers the others."""
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)
     elif isinstance(change, AlteredColumn):
@@ -121,8 +122,9 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     if has_default_expression:
         purpose = f"to add {name} with a default that is an expression in SQL"
         yield _copy(purpose, _advise_on_default(field), _PRODUCT)
-    # The statement also adds an index, so it can't be instant. MySQL can't run it in
-    # place either, because of the hidden column of the other index.
+    # The statement also adds an index, so it can't use ALGORITHM=INSTANT. If the table
+    # has an expression index, that index's hidden column rules out INPLACE on MySQL
+    # too.
     if change.has_index_on_expression and (field.unique or has_constraint(field)):
         purpose = f"to add {name} with its index, beside an index on an expression"
         yield _copy(purpose, ACCEPT_COPY, _PRODUCT)
@@ -134,17 +136,17 @@ def _has_db_default(field: Field) -> bool:
 
 
 def _has_default_expression(field: Field) -> bool:
-    """Return whether ADD COLUMN has a default in parentheses.
+    """Return whether ADD COLUMN will have an expression default, as in DEFAULT (...).
 
-    MySQL accepts no other default for a text, BLOB or JSON column.
+    That's the only kind of default MySQL accepts for text, BLOB and JSON columns.
     """
     is_large_object = get_internal_type(field) in _LARGE_OBJECTS
     if _has_db_default(field):
         is_expression = hasattr(field.db_default, "resolve_expression")
         is_constant = not is_expression or isinstance(field.db_default, Value)
         return is_large_object or not is_constant
-    # Django gives a nullable column no such default, and MySQLEditor.add_field() has a
-    # way around an empty one.
+    # Django doesn't use an expression default for a nullable column, and
+    # MySQLEditor.add_field() avoids one when the default is empty.
     if not is_large_object or field.null or not field.has_default():
         return False
     return field.default not in ("", b"", str, bytes)
@@ -191,7 +193,10 @@ def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
 
 
 def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
-    """Django drops a foreign key and adds it again for almost any change of a field."""
+    """Yield the reason, if any, that altering a foreign key copies the table.
+
+    Django drops and re-adds the constraint for almost any change to the field.
+    """
     purpose = f"to check the foreign key {change.name}, which Django adds again"
     differences = change.altered_options
     if not has_constraint(change.old):
@@ -225,16 +230,17 @@ def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
 
 
 def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
-    """Return whether a varchar can get a new maximum size without a copy."""
+    """Return whether a varchar can be resized without copying the table."""
     crosses_limit = old_bytes <= _MAX_SHORT_VARCHAR < new_bytes
     return old_bytes <= new_bytes and not crosses_limit
 
 
 def _advise_on_type(change: AlteredColumn) -> Prose:
-    """Return how to convert the values to a new column, where that is possible."""
+    """Return advice on converting the values to a new column, if that's possible."""
     old = change.old
     new = change.new
-    # In a plan, either field may have a temporary default, which is no obstacle.
+    # When planning, either field may have a temporary default. Ignore it, since it
+    # doesn't prevent a conversion.
     plain_fields = [
         with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
     ]
@@ -265,7 +271,7 @@ def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacl
         yield _copy(
             f"to validate the check constraint {definition.name}", _NO_ONLINE_WAY
         )
-    # Django creates no unique constraint with a condition on these servers.
+    # Django skips conditional unique constraints on MySQL and MariaDB.
     is_skipped = isinstance(definition, UniqueConstraint) and definition.condition
     if is_index_on_expression(definition) and not is_skipped:
         remedy = (

@@ -1,6 +1,6 @@
-"""The privileges of the current account, from SHOW GRANTS.
+"""Check the current account's privileges by parsing SHOW GRANTS.
 
-Unlike information_schema, that statement includes the privileges of the active roles.
+Unlike information_schema, SHOW GRANTS includes privileges that come from active roles.
 """
 
 import re
@@ -16,8 +16,8 @@ _GRANT = re.compile(
 )
 _ALL = "ALL PRIVILEGES"
 _WILDCARDS = {"%": ".*", "_": "."}
-# Each of these lets an account create triggers on a server with a binary log. The last
-# two are MySQL's, before and since version 8.2.
+# Any of these lets an account create triggers while binary logging is on. The last two
+# are MySQL's: SET_ANY_DEFINER replaced SET_USER_ID in version 8.2.
 _TRUSTED = (_ALL, "SUPER", "SET_USER_ID", "SET_ANY_DEFINER")
 _DISTRUSTS_TRIGGERS = "SELECT @@log_bin AND NOT @@log_bin_trust_function_creators"
 TRUST = Remedy(
@@ -34,7 +34,7 @@ def find_missing(backend: Backend, table: str, needed: Sequence[str]) -> list[st
     database = backend.query_value("SELECT database()")
     grants = _read_grants(backend)
     if not grants:
-        return []  # The statement that needs a privilege is going to tell.
+        return []  # Unknown. If one is missing, the statement that needs it will fail.
     granted: set[str] = set()
     for grant in grants:
         if not _covers(grant, database, table):
@@ -44,15 +44,15 @@ def find_missing(backend: Backend, table: str, needed: Sequence[str]) -> list[st
             privileges = set(needed)
         if grant["verb"] == "GRANT":
             granted |= privileges
-        else:  # A partial revoke follows the global grant that it restricts.
+        else:  # A partial revoke is listed after the global grant that it restricts.
             granted -= privileges
     return [privilege for privilege in needed if privilege not in granted]
 
 
 def is_distrusted(backend: Backend) -> bool:
-    """Return whether the binary log keeps the account from creating any trigger.
+    """Return whether binary logging prevents the account from creating triggers.
 
-    See "Stored Program Binary Logging" in the manual of MySQL.
+    See "Stored Program Binary Logging" in the MySQL manual.
     """
     if not backend.query_value(_DISTRUSTS_TRIGGERS):
         return False
@@ -75,15 +75,16 @@ def make_grant(backend: Backend, privileges: Sequence[str], table: str = "") -> 
 
 
 def read_account(backend: Backend) -> str:
-    """Return the current account as a GRANT statement names it."""
+    """Return the current account, formatted for a GRANT statement."""
     user, _, host = backend.query_value("SELECT current_user()").rpartition("@")
     return f"{backend.quote(user)}@{backend.quote(host)}"
 
 
 def _get_database_pattern(backend: Backend, database: str) -> str:
-    """Return the quoted name or pattern by which the account has the database.
+    """Return the quoted database name or pattern that the account's grants use.
 
-    Of several grants whose patterns match a database, the server uses only one.
+    A new grant has to use the same one, because if several patterns match a database,
+    the server only applies one of them.
     """
     for grant in _read_grants(backend):
         is_on_database = grant["database"] != "*" and grant["table"] == "*"
@@ -93,7 +94,7 @@ def _get_database_pattern(backend: Backend, database: str) -> str:
 
 
 def _read_grants(backend: Backend) -> list[re.Match[str]]:
-    """Return the grants on databases and tables. There are none if they are unknown."""
+    """Return the grants on databases and tables, or [] if they can't be read."""
     try:
         with backend.optional():
             lines = backend.query_values("SHOW GRANTS")
@@ -113,7 +114,7 @@ def _covers(grant: re.Match[str], database: str, table: str) -> bool:
         return True
     if grant["table"] != "*" and _unquote(grant["table"]).lower() != table.lower():
         return False
-    # The name of a database is a pattern, as in LIKE.
+    # The database name in a grant is a LIKE-style pattern.
     pattern = ""
     for piece in re.findall(r"\\?.", _unquote(grant["database"])):
         pattern += _WILDCARDS.get(piece) or re.escape(piece[-1])

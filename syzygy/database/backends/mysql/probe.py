@@ -1,9 +1,9 @@
-"""Tries statements on an empty copy of a table, to learn the server's algorithm.
+"""Test statements on an empty copy of a table to see whether they can run online.
 
-The copy is a real table, because the server always alters a temporary table by copying
-it. The copy has no foreign keys, which would lock the referenced tables. A separate
-connection creates the copy, so that no transaction is committed and no session variable
-has to be restored.
+The copy has to be a real table, because the server always alters temporary tables by
+copying them. Foreign keys are left out, since they would lock the tables they refer to.
+Everything runs on a separate connection, so it doesn't commit the caller's transaction
+or leave session variables to restore.
 """
 
 import re
@@ -21,12 +21,11 @@ from syzygy.database.backends.mysql import online, privileges, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Statement
 
-# The name differs from PROBE_TABLE, because a temporary table hides a real table of the
-# same name.
+# Don't reuse PROBE_TABLE, since a temporary table hides a real one with the same name.
 COPY = f"{PROBE_TABLE}_copy"
 PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
-# This lock lets one process at a time use the copy. So if the new holder of the lock
-# finds a copy, that copy is a leftover.
+# This lock ensures that only one process uses the copy at a time. If the copy already
+# exists when the lock is acquired, it's left over from an earlier run.
 _LOCK = "CONCAT('syzygy?', SHA2(DATABASE(), 224))"
 _LOCK_TIMEOUT_SECONDS = 10
 
@@ -36,8 +35,8 @@ _FIND_READ_ONLY = """
     AND value <> 'OFF'
 """
 _CREATED_TABLE = re.compile(r"^CREATE TABLE (?:`[^`]+`|\S+) \(")
-# A line of SHOW CREATE TABLE. The copy omits these constraints, because their names
-# have to be unique in the whole database.
+# Matches a foreign key or check constraint in SHOW CREATE TABLE. The copy leaves these
+# out, because their names must be unique across the database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
 _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
     r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
@@ -48,11 +47,11 @@ _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
 
 @dataclass(frozen=True)
 class Result:
-    """How the server runs a statement.
+    """The result of testing a statement on the copy.
 
-    ``is_rebuilt`` tells whether the server has rewritten the table. It is ``None`` if
-    the user doesn't have the PROCESS privilege to find out. ``definition`` is the
-    CREATE TABLE statement of the copy after the statement has run.
+    ``is_rebuilt`` says whether the server rewrote the table, or is ``None`` if the user
+    doesn't have the PROCESS privilege needed to find out. ``definition`` is the copy's
+    CREATE TABLE statement afterward.
     """
 
     answer: Algorithm | NotOnline
@@ -71,18 +70,18 @@ def _can_try(sql: str) -> bool:
 
 
 class Prober:
-    """Tries statements for one connection, and caches the results."""
+    """Tests statements on an empty copy of their table, and caches the results."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
-        # The key is the definition of the copy, and the statement that was tried on it.
+        # Keyed by the copy's definition and the statement that was tested on it.
         self._results: dict[tuple[str, str], Result] = {}
 
     def probe(self, statement: Statement, forecast: Forecast) -> Result:
-        """Try a statement that alters a table, and return how the server runs it.
+        """Test a statement that alters a table, and return how the server runs it.
 
-        The copy is the table as the statements in ``forecast`` are going to leave it.
-        Raises ``CannotProbe`` if the statement can't be tried.
+        The earlier statements in ``forecast`` are applied to the copy first. Raise
+        ``CannotProbe`` if the statement can't be tested.
         """
         if not _can_try(statement.sql):
             raise errors.CannotProbe("it may affect more than the copy")
@@ -102,7 +101,7 @@ class Prober:
             raise errors.CannotProbe(reason) from error
 
     def _try_once(self, definition: str, sql: str) -> Result:
-        """Try a statement on a copy with this definition, or reuse the result."""
+        """Test a statement on a copy with this definition, or use the cached result."""
         key = (definition, sql)
         if key not in self._results:
             with self._empty_copy(definition) as session:
@@ -112,9 +111,9 @@ class Prober:
 
     @contextmanager
     def _empty_copy(self, definition: str) -> Iterator[Backend]:
-        """Provide a new session in which ``COPY`` exists."""
-        # An administrator could write to a read-only replica, and must not do so by
-        # accident.
+        """Create the copy on a new connection, yield its backend, and then drop it."""
+        # An administrator's account can write even to a read-only replica, so check
+        # first to avoid doing that by accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
             raise errors.CannotProbe("the server or the session is read-only")
         missing = privileges.find_missing(self.backend, COPY, PRIVILEGES)
@@ -128,8 +127,8 @@ class Prober:
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
             _lock_copy(session)
-            # Drop any leftover. Without the DROP privilege, this statement fails before
-            # a copy is created that the user couldn't remove.
+            # Drop any leftover copy. If the user doesn't have the DROP privilege, this
+            # fails before creating a copy that they couldn't remove.
             session.execute(f"DROP TABLE IF EXISTS {COPY}")
             session.execute(definition)
             try:
@@ -178,9 +177,9 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
 
 
 def _replace_foreign_key(sql: str) -> str:
-    """Return a statement in which a new column's foreign key is only an index.
+    """Replace a new column's foreign key with a plain index.
 
-    The server doesn't check this foreign key, so it costs no more than its index.
+    The server doesn't check this foreign key, so it costs no more than the index does.
     """
     relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
     if relation is None:
@@ -189,24 +188,25 @@ def _replace_foreign_key(sql: str) -> str:
 
 
 def _redirect(sql: str) -> str:
-    """Return the statement that does to the copy what ``sql`` does to its table."""
+    """Rewrite a statement to alter the copy instead of the real table."""
     [statement] = parse(_replace_foreign_key(sql), "mysql")
     if not statement.table:
         raise errors.CannotProbe("the table of the statement isn't recognized")
     without_names = _NAME_OF_CHECK.sub("", statement.masked)
     sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
-    # Parsing has removed the comments.
+    # Parsing strips comments, so put back the marker that online.session_for() needs.
     return f"{sql_on_copy} {online.find_marker(sql)}".strip()
 
 
 def _run(session: Backend, sql: str) -> Result:
-    """Run a statement on the copy, and return how the server has run it."""
+    """Run a statement on the copy and return how the server ran it."""
     old_table_id = _read_table_id(session)
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # Django looks up indexes in the catalog, which doesn't show the earlier steps
-        # of a plan. Either such a statement won't be sent, or it fails at once.
+        # Django finds indexes by introspection, which doesn't reflect earlier steps of
+        # the plan, so the statement may be redundant. If so, it will either never be
+        # sent or fail immediately, so treat it as instant.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT
@@ -218,7 +218,7 @@ def _run(session: Backend, sql: str) -> Result:
 
 
 def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
-    """Alter the copy, online if possible, and return the server's answer."""
+    """Alter the copy, online if possible, and return which algorithm worked, if any."""
     # MariaDB's DROP INDEX has no ALGORITHM clause.
     if not online.takes_algorithm(sql):
         session.execute(sql)
@@ -226,12 +226,12 @@ def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
     with online.session_for(session.connection, sql):
         answer = online.execute_online(session.connection, sql, session.execute)
         if isinstance(answer, NotOnline):
-            session.execute(sql)  # Later statements need its result.
+            session.execute(sql)  # Run it anyway, since later statements build on it.
     return answer
 
 
 def _read_table_id(session: Backend) -> int | None:
-    """Return InnoDB's ID of the copy, or ``None`` if the user may not read it.
+    """Return InnoDB's ID for the copy, or ``None`` if the user can't read it.
 
     The ID changes when the server rebuilds the table.
     """

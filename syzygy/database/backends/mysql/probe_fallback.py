@@ -1,8 +1,9 @@
-"""Recognizes changes that run online, for an account that can't try them on a copy.
+"""Decide whether a statement runs online when it can't be tested on an empty copy.
 
-Django's operations are judged by ``predictions.py``, as in ``check_migrations``. Other
-SQL has no fields to judge, so this module reads its text. In doubt, the answer is no.
-If it is wrong, the server still refuses the statement: see ``online.py``.
+For Django's built-in operations, this uses the rules in ``predictions.py``, just as
+``check_migrations`` does. Other SQL has no model fields to go by, so its text is
+examined instead. When in doubt, assume that it doesn't run online. If a statement is
+wrongly judged to be online, the server still refuses to run it; see ``online.py``.
 """
 
 import re
@@ -25,7 +26,7 @@ _MODIFY = (
     rf"^MODIFY (COLUMN )?(?P<column>{NAME}) (?P<type>.+?)"
     r"( DEFAULT [^\s(]+)?(( NOT)? NULL)?$"
 )
-# Django's names of types, and those in the catalog.
+# Maps Django's type names to the ones in information_schema.
 _SYNONYMS = {
     "bool": "tinyint",
     "double precision": "double",
@@ -36,7 +37,7 @@ _FIND_ENGINE = """
     SELECT engine FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s
 """
-# A column with a collation of its own would lose it.
+# Skip columns that have their own collation, since MODIFY would remove it.
 _FIND_TYPE = """
     SELECT column_type, character_octet_length / nullif(character_maximum_length, 0)
     FROM information_schema.columns
@@ -55,7 +56,8 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
         return False
     if statement.change is not None:
         obstacle = predictions.predict_obstacle(statement.change)
-        # The catalog has the character set, which the fields don't tell.
+        # If the outcome depends on the character set, which the fields don't reveal, go
+        # on to look it up in the database.
         if obstacle is None or obstacle.depends_on != predictions.CHARACTER_SET:
             return obstacle is None
     if statement.matches(_CREATES_INDEX):
@@ -71,7 +73,7 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
 
 
 def _keeps_type(backend: Backend, table: str, action: ParsedStatement) -> bool:
-    """Return whether an action redefines a column, and its values are stored alike."""
+    """Return whether an action is a MODIFY that keeps values stored the same way."""
     change = action.search(_MODIFY)
     if change is None:
         return False
@@ -93,7 +95,7 @@ def _keeps_type(backend: Backend, table: str, action: ParsedStatement) -> bool:
 
 
 def _normalize(column_type: str) -> str:
-    """Return a type as the catalog spells it, without the display width of integers."""
+    """Spell a type as information_schema does, but without integer display widths."""
     text = column_type.lower().replace(", ", ",")
     for name, synonym in _SYNONYMS.items():
         text = re.sub(rf"^{name}\b", synonym, text)

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, cast
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 if TYPE_CHECKING:
-    # At run time, this import fails unless a MySQL driver is installed.
+    # At runtime, this import fails unless a MySQL driver is installed.
     from django.db.backends.mysql.base import DatabaseWrapper
 
 
@@ -24,7 +24,7 @@ def get_version(connection: BaseDatabaseWrapper) -> tuple[int, ...]:
 def clean_up_session(
     connection: BaseDatabaseWrapper, sql: str, params: Sequence[object] | None = None
 ) -> None:
-    """Run a statement that resets the session, unless the session has ended.
+    """Run a statement that resets session state, unless the session has already ended.
 
     This uses the driver's cursor, because Django's cursors refuse to work until a
     failed transaction is rolled back.

@@ -1,6 +1,7 @@
-"""What a column makes of a value, and how to compare the two exactly.
+"""Build SQL that converts a value as a column would store it, and compares it exactly.
 
-Django's ``Cast`` can't tell: for several of its fields, the server rejects it.
+Django's ``Cast`` can't be used for this, because the server rejects the SQL it
+generates for several field types.
 """
 
 import re
@@ -13,10 +14,11 @@ from syzygy.database.backends.mysql import server
 
 _TEXT = "CONVERT({value} USING utf8mb4)"
 _LENGTH = f"CHAR_LENGTH(RTRIM({_TEXT}))"
-# The SQL that converts a value as an assignment does, by a pattern of column types.
-# For these types, "=" ignores case, spaces at the end, 1 against 1.0, or 0 against -0.
+# Maps a column type pattern to SQL that converts a value just as assigning it would.
+# These types are compared as bytes, because "=" ignores case, trailing spaces, and the
+# differences between 1 and 1.0 or 0 and -0.
 _COMPARED_AS_BYTES = {
-    # Even in strict mode, these two drop some spaces at the end.
+    # These two types drop some trailing spaces, even in strict mode.
     r"char.*": f"RTRIM({_TEXT})",
     r"varchar\((\d+)\).*": f"LEFT({_TEXT}, GREATEST({{0}}, {_LENGTH}))",
     r"\w*text.*|enum.*": _TEXT,
@@ -30,12 +32,13 @@ _CASTS = {
     r"(tiny|small|medium|big)?int.*|bool": "CAST({value} AS signed)",
     r"(decimal|date|datetime|time|uuid)(\(.*\))?": "CAST({value} AS {type})",
 }
-# The last arguments of a CONVERT_TZ() that needs no time zone tables.
+# Matches the end of a CONVERT_TZ() call that uses numeric offsets, and so doesn't need
+# the time zone tables.
 _OFFSETS = re.compile(r"'[+-][\d:]+',\s*'[+-][\d:]+'\s*\)")
 
 
 def get_stored_sql(connection: BaseDatabaseWrapper, value: str, field: Field) -> str:
-    """Return the SQL for what a field's column makes of the SQL ``value``."""
+    """Return SQL that converts ``value`` the way a field's column would store it."""
     column_type = _get_type(connection, field)
     for pattern, template in _CASTS.items():
         if match := re.fullmatch(pattern, column_type):
@@ -46,12 +49,12 @@ def get_stored_sql(connection: BaseDatabaseWrapper, value: str, field: Field) ->
 def get_is_stored_sql(
     connection: BaseDatabaseWrapper, column: str, value: str, field: Field
 ) -> str:
-    """Return the condition that a field's column contains exactly a value."""
+    """Return SQL that tests whether a field's column holds exactly ``value``."""
     expected = get_stored_sql(connection, value, field)
     column_type = _get_type(connection, field)
     if not any(re.fullmatch(pattern, column_type) for pattern in _COMPARED_AS_BYTES):
         return f"{column} <=> {expected}"
-    # The column may have another character set.
+    # Convert the column too, since it may use a different character set.
     actual = get_stored_sql(connection, column, field)
     return f"CAST({actual} AS BINARY) <=> CAST({expected} AS BINARY)"
 
@@ -70,5 +73,6 @@ def find_time_zones(sql: str) -> list[str]:
     if len(calls) <= len(_OFFSETS.findall(sql)):
         return []
     strings = re.findall(r"'([\w/+-]+)'", sql)
-    # If the zones are in a column, any name shows whether the tables are loaded.
+    # If the zone names come from a column, check UTC instead. Any name will show
+    # whether the tables are loaded.
     return sorted(available_timezones().intersection(strings)) or ["UTC"]
