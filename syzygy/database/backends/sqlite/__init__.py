@@ -1,5 +1,6 @@
-"""SQLite, which has no online DDL, and alters most columns by copying their table.
+"""Support for SQLite, which has no online DDL and copies a table for most changes.
 
-Begin with ``backend.py``. ``editor.py`` keeps what Django would lose in such a copy,
-and ``objects.py`` reads it from the catalog. ``file_locks.py`` has the migration lock.
+Start with ``backend.py``. ``editor.py`` preserves the triggers, indexes and columns
+that Django would lose when it copies a table, and ``objects.py`` reads their
+definitions. ``file_locks.py`` implements the migration lock.
 """

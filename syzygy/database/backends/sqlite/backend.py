@@ -1,4 +1,4 @@
-"""The backend for SQLite."""
+"""The backend for SQLite. See ``base.py`` for what each method does."""
 
 import re
 import sqlite3
@@ -40,8 +40,8 @@ _FIND_SYNC_TRIGGERS = (
 _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
-# A trigger can't change the row that is being written, only write it again. ``old`` and
-# ``new`` are each a SyncedSide.
+# SQLite triggers can't modify the row being written, so they update it again afterward.
+# ``old`` and ``new`` are SyncedSide objects.
 _CREATE_INSERT_TRIGGER = (
     "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
     "UPDATE {table} SET {new.assignments} "
@@ -60,12 +60,12 @@ _CREATE_UPDATE_TRIGGER = (
     "WHERE rowid = NEW.rowid AND NOT {old.was_written} AND {new.was_written}; "
     "END"
 )
-# An integer or a string.
+# Matches an integer or string literal.
 _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 
 
 class SQLiteTriggers(Triggers):
-    """Two triggers for each conversion, which write the row again."""
+    """Sync triggers on SQLite: two per conversion, which update the row afterward."""
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
@@ -84,7 +84,8 @@ class SQLiteTriggers(Triggers):
     def find_conflicting(
         self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
     ) -> list[str]:
-        # Here a trigger needs an UPDATE of its own, which looks like that of a release.
+        # On SQLite, a trigger changes a row by running its own UPDATE, which the sync
+        # trigger can't tell from a release's. So both the old and new columns count.
         names = "|".join(map(re.escape, [*old_columns, *new_columns]))
         event = r"\bUPDATE\s+(OF|ON)\b"
         update = rf'\bUPDATE\s+"?{re.escape(table)}"?\s+SET\b'
@@ -96,14 +97,14 @@ class SQLiteTriggers(Triggers):
 
 
 class SQLiteFeatures(Features):
-    """Django alters most columns by copying their table."""
+    """Features of SQLite, where Django alters most columns by copying the table."""
 
     has_sized_types = False
     copies_tables = True
 
 
 class SQLiteCatalog(Catalog):
-    """Queries of ``sqlite_master`` and of the pragmas."""
+    """Introspection through ``sqlite_master`` and PRAGMA functions."""
 
     def read_column(self, table: str, name: str) -> Column | None:
         rows = self.backend.query_rows(_FIND_COLUMN, table, name)
@@ -120,7 +121,8 @@ class SQLiteCatalog(Catalog):
             return column
         if not _LITERAL.fullmatch(column.default):
             return column
-        # If a literal were set again as an expression, it would get parentheses.
+        # Return a literal as a Python value. If it were restored as an SQL expression,
+        # it would end up in parentheses.
         value = self.backend.query_value(f"SELECT {column.default}")
         return replace(column, default=value, is_sql=False)
 
@@ -140,7 +142,7 @@ class SQLiteCatalog(Catalog):
         )
 
     def is_large(self, table: str) -> bool:
-        return False  # SQLite has no online DDL, so the size decides nothing.
+        return False  # SQLite has no online DDL, so size makes no difference.
 
     def find_views(self, table: str, column: str | None) -> list[str]:
         views = []
@@ -155,7 +157,8 @@ class SQLiteCatalog(Catalog):
     def _find_read_columns(self, view: str, table: str) -> set[str]:
         """Return the columns of a table that a view reads.
 
-        SQLite asks the authorizer about each column while it prepares a query.
+        This relies on SQLite calling the authorizer for each column as it prepares a
+        query.
         """
         columns = set()
 
@@ -169,7 +172,8 @@ class SQLiteCatalog(Catalog):
         try:
             session.execute(f"SELECT * FROM {self.quote(view)} LIMIT 0")
         except sqlite3.OperationalError as error:
-            # A view that is already broken can't be broken by this migration.
+            # Ignore a view that's already broken, since the migration can't make it
+            # worse.
             if not str(error).startswith("no such "):
                 raise
         finally:
@@ -178,15 +182,15 @@ class SQLiteCatalog(Catalog):
 
 
 class SQLiteDDL(DDL):
-    """A migration takes the lock of the database when it begins."""
+    """Makes each migration take the database's write lock as soon as it starts."""
 
     @contextmanager
     def migration_transaction(self, *, sees_commits: bool) -> Iterator[None]:
         if self.connection.in_atomic_block:
             yield
             return
-        # The schema editor needs the foreign key checks disabled before any transaction
-        # begins.
+        # The schema editor requires foreign key checks to be disabled before the
+        # transaction starts.
         with (
             self.connection.constraint_checks_disabled(),
             self.backend.write_transaction(),
@@ -195,7 +199,7 @@ class SQLiteDDL(DDL):
 
 
 class SQLiteAnalyzer(Analyzer):
-    """Each statement blocks writes to the whole database."""
+    """Lock analysis for SQLite, where any statement blocks all writes to the file."""
 
     def analyze(self, statement: Statement, forecast: Forecast) -> list[Access]:
         table = statement.table
@@ -212,17 +216,17 @@ class SQLiteAnalyzer(Analyzer):
 
 
 class SQLiteRows(Rows):
-    """A column converts a value by its affinity."""
+    """Row handling on SQLite, where a column's type affinity converts its values."""
 
     sql_is_same = "{} COLLATE BINARY IS {}"
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
 
     def get_stored_sql(self, value: str, field: Field) -> str:
-        # Unlike a cast, a column keeps a value that it can't convert. See "Type
-        # Affinity" in SQLite's documentation.
+        # Unlike CAST, a column stores a value unchanged if it can't convert it. See
+        # "Type Affinity" in SQLite's documentation.
         column_type = str(field.db_type(self.connection)).lower()
         if column_type == "blob":
-            return f"+{value}"  # Without the affinity of the value's own column.
+            return f"+{value}"  # Unary "+" removes the source column's affinity.
         if re.search("char|clob|text", column_type):
             is_convertible = f"typeof({value}) <> 'blob'"
             affinity = "text"
@@ -239,10 +243,11 @@ class SQLiteRows(Rows):
 
     def get_is_restored_sql(self, column: str, value: str, field: Field) -> str:
         if isinstance(field, DecimalField) and field.decimal_places is not None:
-            # The column has a float, which Django rounds.
+            # The column stores a float, which Django rounds when reading it.
             as_read = f"round({{}}, {field.decimal_places})"
         elif isinstance(field, (DateTimeField, TimeField)):
-            # Django's cast writes three decimal places, and its fields six or none.
+            # Django's Cast writes seconds with three decimal places, but its fields
+            # write six or none.
             as_read = "rtrim({}, '0.')"
         else:
             return super().get_is_restored_sql(column, value, field)
@@ -250,13 +255,13 @@ class SQLiteRows(Rows):
 
 
 class SQLiteServer(Server):
-    """A rehearsal gets a database in memory."""
+    """Uses an in-memory database for ``rehearse``."""
 
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
 
 class SQLiteBackend(Backend):
-    """See ``base.py`` for what the backend and each of its components do."""
+    """The backend for SQLite. See ``base.py`` for the interface."""
 
     editor_class = SQLiteEditor
     features_class = SQLiteFeatures
@@ -269,5 +274,6 @@ class SQLiteBackend(Backend):
     triggers_class = SQLiteTriggers
 
     def write_transaction(self) -> AbstractContextManager[object]:
-        # A transaction that has read doesn't wait for another writer, but fails.
+        # Take the write lock up front. Once a transaction has read something, it fails
+        # instead of waiting for another writer.
         return internals.immediate_transaction(self.connection)

@@ -1,4 +1,4 @@
-"""The lock on a file that serves as the migration lock."""
+"""The migration lock for SQLite, implemented as a file lock."""
 
 import os
 import stat
@@ -16,12 +16,12 @@ from syzygy.database.backends.base import MigrationLock
 from syzygy.database.backends.errors import CannotLock
 from syzygy.diagnostics import make_error
 
-# The locks of the databases in memory, by alias.
+# Locks for in-memory databases, by alias.
 _memory_locks: dict[str, Lock] = {}
 
 
 class SQLiteMigrationLock(MigrationLock):
-    """A lock on a file beside the database."""
+    """A lock on a file next to the database file."""
 
     is_file = True
 
@@ -35,7 +35,8 @@ class SQLiteMigrationLock(MigrationLock):
         while True:
             with try_to_lock(path) as is_locked:
                 if is_locked:
-                    # Another process can lock a new file if this one is removed.
+                    # If the file is deleted, another process could lock a new one at
+                    # the same path, so keep checking that it's still the same file.
                     file_id = _read_file_id(path)
                     while True:
                         yield _read_file_id(path) == file_id
@@ -68,10 +69,11 @@ def _get_lock_path(database_file: str) -> Path:
 
 
 def _require_locks(folder: Path) -> None:
-    """Raise ``CannotLock`` unless a new file in a folder can be created and locked.
+    """Raise ``CannotLock`` unless a new file can be created and locked in ``folder``.
 
-    On some platforms, Django reports a file that can't be locked like one that another
-    process has locked. But no other process knows this file.
+    On some platforms, Django doesn't distinguish a file that can't be locked from one
+    that another process has locked. Testing with a file that no other process knows
+    about tells the two apart.
     """
     try:
         with TemporaryFile(dir=folder) as file:
@@ -85,13 +87,13 @@ def _require_locks(folder: Path) -> None:
 
 @contextmanager
 def try_to_lock(path: Path) -> Iterator[bool]:
-    """Try to lock a file, and provide whether that succeeded.
+    """Try to lock a file, and yield whether that succeeded.
 
-    After a success, the file is removed at the end of the block.
+    If it did, delete the file at the end of the block.
     """
     try:
         file = _open_lock_file(path, os.O_RDWR | os.O_CREAT)
-    except OSError as error:  # A process of another user may have left the file.
+    except OSError as error:  # The file may be left over from another user's process.
         raise CannotLock(f"It needs to write to {path}: {error.strerror}.") from error
     with file:
         is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
@@ -109,18 +111,19 @@ def try_to_lock(path: Path) -> Iterator[bool]:
 def _remove_locked_file(file: TextIO, path: Path) -> None:
     """Remove a lock file, unless that could give the lock to two processes."""
     if sys.platform == "win32":
-        # Windows doesn't remove a file that a process has open. So this process has to
-        # close the file first, and the file stays if another one has opened it since.
+        # Windows can't delete an open file, so close it first. If another process has
+        # opened it in the meantime, the deletion fails and the file stays.
         file.close()
     with suppress(FileNotFoundError, PermissionError):
         path.unlink()
 
 
 def _open_lock_file(path: Path, flags: int) -> TextIO:
-    """Open a lock file with the ``flags`` of ``os.open()``, without emptying it.
+    """Open a lock file with the given ``os.open()`` flags, without truncating it.
 
-    Raises ``CommandError`` for a symbolic link, a pipe or a folder. Whoever may write
-    beside the database could otherwise make the command create any file.
+    Raise ``CommandError`` if it's a symlink, pipe or directory. Otherwise, anyone with
+    write access to the database's directory could trick the command into creating an
+    arbitrary file.
     """
     status = _read_status(path)
     if status is not None and not stat.S_ISREG(status.st_mode):
@@ -129,7 +132,8 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
             f"The lock file {path} isn't a regular file.",
             "Find out who created it, remove it, and run the command again.",
         )
-    # A link or a pipe may have been created since. Windows has neither of these flags.
+    # Guard against a symlink or pipe created since the check above. Windows doesn't
+    # have either flag.
     flags |= getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
     return os.fdopen(os.open(path, flags, 0o666))
 
@@ -141,9 +145,10 @@ def _read_file_id(path: Path) -> int | None:
 
 
 def _read_status(path: Path) -> os.stat_result | None:
-    """Return the status of a file or a link, or ``None`` if it doesn't exist.
+    """Return ``lstat()`` for a path, or ``None`` if it doesn't exist.
 
-    This looks only once, because the holder of a lock can remove its file at any time.
+    Don't check for existence first, since the lock's holder can delete the file at any
+    time.
     """
     try:
         return path.lstat()
@@ -157,7 +162,7 @@ def _is_removed(file: TextIO) -> bool:
 
 
 def attempt_in_memory(alias: str) -> Generator[bool, None, None]:
-    """Lock a database in memory, which only the threads of one process can use."""
+    """Lock an in-memory database, which is only shared by one process's threads."""
     lock = _memory_locks.setdefault(alias, Lock())
     while not lock.acquire(blocking=False):
         yield False

@@ -1,4 +1,4 @@
-"""The tables, indexes and triggers that ``sqlite_master`` lists."""
+"""Read the definitions of tables, indexes and triggers from ``sqlite_master``."""
 
 from typing import NamedTuple
 
