@@ -261,7 +261,7 @@ class LockTimeouts:
         """The lock timeout for ``statement`` in seconds, or 0 for no limit."""
         if self.exempt_tables:
             statements = parse(str(self.statement), self.connection.vendor)
-            tables = {unquote(each.table) for each in statements if each.table}
+            tables = {unquote(parsed.table) for parsed in statements if parsed.table}
             if tables and tables <= self.exempt_tables:
                 return 0
         return self._timeout

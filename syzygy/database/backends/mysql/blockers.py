@@ -95,11 +95,11 @@ class _Candidates(Blocker):
         # Recent transactions may just have been queued behind our statement. Only watch
         # them if they're still open now, after the pause between attempts.
         min_age = max(1, backend.locks.get_lock_timeout() or 0) + 1
-        watched = {each for each in self.transactions if each.seconds >= min_age}
+        watched = {txn for txn in self.transactions if txn.seconds >= min_age}
         if not watched:
             return
         watched |= set(self.transactions) & set(_read_transactions(backend))
-        has_likely_holder = self.was_in_use or any(each.is_local for each in watched)
+        has_likely_holder = self.was_in_use or any(txn.is_local for txn in watched)
         began = time.monotonic()
         seconds = min(2**attempts, _MAX_WAIT_FOR_CANDIDATES)
         while time.monotonic() < min(began + seconds, deadline):
@@ -108,7 +108,7 @@ class _Candidates(Blocker):
                 return
             if self.was_in_use and not _is_in_use(backend, self.tables):
                 return
-            has_clients = any(each.is_local for each in transactions - watched)
+            has_clients = any(txn.is_local for txn in transactions - watched)
             if has_likely_holder and has_clients:
                 # Retrying early would probably fail and cause deadlocks for these
                 # clients.
@@ -153,7 +153,7 @@ def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
     rows = _query_if_permitted(backend, _FIND_HOLDERS, tables) if tables else []
     if not rows:
         return set()
-    transactions = {each.process: each for each in _read_transactions(backend)}
+    transactions = {txn.process: txn for txn in _read_transactions(backend)}
     locks = set()
     for row in rows:
         lock = _Activity(*row)
@@ -193,7 +193,7 @@ def _describe_candidates(transactions: list[_Activity]) -> str:
     if not transactions:
         return f'{unknown} See "A lock isn\'t available" in the documentation.'
     candidates = ", ".join(
-        f"process {each.process} ({each.seconds} seconds, in {each.place})"
-        for each in transactions[:_LISTED_CANDIDATES]
+        f"process {txn.process} ({txn.seconds} seconds, in {txn.place})"
+        for txn in transactions[:_LISTED_CANDIDATES]
     )
     return f"{unknown} These open transactions are only candidates: {candidates}."

@@ -235,9 +235,9 @@ class SQLiteRows(Rows):
             affinity = "real" if re.search("real|floa|doub", column_type) else "numeric"
         converted = f"CAST({value} AS {affinity})"
         if affinity == "numeric":  # 2.0 is stored as 2.
-            whole = f"CAST({converted} AS integer)"
+            as_int = f"CAST({converted} AS integer)"
             converted = (
-                f"CASE {whole} WHEN {converted} THEN {whole} ELSE {converted} END"
+                f"CASE {as_int} WHEN {converted} THEN {as_int} ELSE {converted} END"
             )
         return f"(CASE WHEN {is_convertible} THEN {converted} ELSE {value} END)"
 
