@@ -1,7 +1,7 @@
-"""The steps that create one prebuilt object on PostgreSQL, without a long lock.
+"""Build indexes, constraints and columns on PostgreSQL without taking a long lock.
 
-The steps skip the work that an earlier run has done.
-:mod:`~syzygy.migrate.online.planner` decides which objects a migration needs.
+Each object is built ahead of its migration, and any work that an earlier run finished
+is skipped. :mod:`~syzygy.migrate.online.prebuild_planner` decides what to build.
 """
 
 import time
@@ -27,10 +27,10 @@ _POLL_SECONDS = 1
 
 
 class Builder:
-    """Creates the prebuilt objects of one migration, and adds them to ``prebuilt``.
+    """Creates one migration's prebuilt objects and registers them with ``prebuilt``.
 
-    The steps that build indexes and constraints show ``caveats``. The caller may add to
-    that list at any time.
+    ``caveats`` lists reasons why the SQL may differ from the plan. The steps that build
+    indexes and constraints share this list, so the caller can add to it at any time.
     """
 
     def __init__(self, prebuilt: PrebuiltObjects, caveats: list[str]) -> None:
@@ -53,9 +53,9 @@ class Builder:
     # Indexes and constraints.
 
     def build(self, build: Build, last_backfill: Step | None = None) -> Steps:
-        """Build an index or a constraint, unless an earlier run has built it.
+        """Build an index or constraint, unless an earlier run already did.
 
-        ``last_backfill`` runs after a constraint is added, and before it is validated.
+        For a constraint, ``last_backfill`` runs between adding and validating it.
         """
         kind = (
             EntryKind.PREBUILT_INDEX
@@ -88,16 +88,16 @@ class Builder:
         return bool(self._find_objects(build))
 
     def find_lost_build(self) -> Build | None:
-        """Return an index or a constraint that was built, but is no longer usable.
+        """Return a finished build whose object is now missing or invalid, if any.
 
-        Call this method before the migration's first statement. At that point, only
-        another client can have dropped the object.
+        Call this before the migration's first statement, when only another client could
+        have dropped the object.
         """
         for build in self._completed_builds:
             existing = self._find_objects(build)
             if _is_complete(existing):
                 continue
-            # A partition that has been dropped needs no index or constraint.
+            # It's fine for the object to be missing if its whole partition was dropped.
             if online.exists(self.backend, self.forecast, build.table):
                 return build
         return None
@@ -125,9 +125,9 @@ class Builder:
         return replace(step, run=run)
 
     def _make_scan_step(self, build: Build, existing: list[CatalogObject]) -> Step:
-        """Return the step that reads the rows, to build an index or to validate.
+        """Return the step that scans the table to build or validate the object.
 
-        ``existing`` has the objects that an earlier run has left.
+        ``existing`` lists any objects left over from an earlier run.
         """
         name = _strip_quotes(build.name)
         table = _strip_quotes(build.table)
@@ -142,14 +142,14 @@ class Builder:
         statements.append(build.validation)
         step = self._make_step(description, statements, build.table)
         if build.partitions:
-            # The steps for the partitions have read all rows, so this step is fast.
+            # Each partition has been validated by now, so this step doesn't scan.
             validation = replace(step.statements[0], needs_no_scan=True)
             step = replace(step, statements=[validation])
         run = partial(self._scan, build)
         return replace(step, run=run, is_atomic=False, caveats=self.caveats)
 
     def _scan(self, build: Build) -> None:
-        """Build an index or validate a constraint, and retry after a lock timeout."""
+        """Build an index or validate a constraint, retrying after lock timeouts."""
 
         def attempt() -> None:
             if build.is_index:
@@ -157,7 +157,7 @@ class Builder:
                 existing = self._find_objects(build)
                 if _is_complete(existing):
                     return
-                # A build that has failed leaves an invalid index.
+                # A failed concurrent build leaves an invalid index behind.
                 for leftover in existing:
                     self.backend.execute_ddl(leftover.drop_sql)
             with without_time_limits(self.backend, is_atomic=not build.is_index):
@@ -166,13 +166,13 @@ class Builder:
         try:
             timeouts.retry(self.connection, attempt)
         except IntegrityError as error:
-            # The server reports the temporary name, which the user doesn't know.
+            # The server's message uses the temporary name. Show the real one instead.
             name = _strip_quotes(build.name)
             message = str(error).replace(build.temporary_name, name)
             raise IntegrityError(message) from error
 
     def _wait_for_earlier_build(self, build: Build) -> None:
-        """Wait while the server goes on with the index of a command that was killed."""
+        """Wait if the server is still building this index for a killed command."""
         try:
             with self.backend.optional():
                 pid = online.find_building_process(self.backend, build)
@@ -185,13 +185,14 @@ class Builder:
             )
         while pid:
             pid = online.find_building_process(self.backend, build)
-            # Also at the end, because a build stops reporting just before it commits.
+            # Sleep after the last poll too, because a build stops reporting progress
+            # just before it commits.
             time.sleep(_POLL_SECONDS)
 
     # Shadow columns.
 
     def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
-        """Add a shadow column and its sync trigger, unless an earlier run has."""
+        """Add a shadow column and its sync trigger, unless they're already in place."""
         entry = self.prebuilt.make_entry(
             kind=EntryKind.SHADOW_COLUMN,
             table=unquote(shadow.table),
@@ -233,10 +234,10 @@ class Builder:
         )
 
     def can_reuse_column(self, earlier: Entry, addition: Statement) -> bool:
-        """Return whether the column of an ``earlier`` entry can serve for an addition.
+        """Return whether the column recorded in an ``earlier`` entry can be reused.
 
-        The same statement of the same migration must have added the column. The column
-        of another migration may have constraints that this migration doesn't know.
+        It must have been added by the same statement in the same migration. A column
+        from another migration may have constraints that this one doesn't know about.
         """
         if earlier.owner != self.make_column_entry(addition).owner:
             return False
@@ -245,13 +246,13 @@ class Builder:
         return mark == online.get_column_mark(addition)
 
     def make_column_step(self, addition: Statement, entry: Entry) -> Step:
-        """Return the step that adds a new column, marks it, and writes its entry."""
+        """Return the step that adds a column, marks it as prebuilt, and records it."""
         _, table, column = entry.key
         statements = [addition.sql, online.get_mark_column_sql(addition)]
 
         def attempt() -> None:
-            # Only the mark and the entry distinguish this column from a column that has
-            # data, so all three are created in one transaction.
+            # Only its comment and its journal entry set this column apart from one that
+            # holds real data, so create all three in a single transaction.
             with transaction.atomic(self.connection.alias):
                 self.backend.execute_all(statements)
                 self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))
@@ -263,10 +264,10 @@ class Builder:
 
 
 def _is_complete(objects: list[CatalogObject]) -> bool:
-    """Return whether the objects of a temporary name show a finished build."""
+    """Return whether the object found under a temporary name is fully built."""
     return bool(objects) and objects[0].is_valid
 
 
 def _strip_quotes(name: str) -> str:
-    """Return a name for a message: without any quotes, even after its schema."""
+    """Remove all quotes from a name, which may be schema-qualified, for display."""
     return name.replace('"', "")

@@ -1,7 +1,9 @@
-"""Tells which statements invalidate a prebuilt index, constraint or shadow column.
+"""Detect statements that invalidate a prebuilt index, constraint or shadow column.
 
-``migrate`` drops an object that one of its own statements invalidates. The argument
-``editor`` is a schema editor, which has Django's SQL templates.
+For example, an interrupted run may leave an index behind, and a later migration may
+rename the indexed column. ``migrate`` drops such an object before running the
+statement. Throughout this module, ``editor`` is a schema editor that's only used for
+Django's SQL templates.
 """
 
 import re
@@ -13,12 +15,13 @@ from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.records import Entry, EntryKind
 
-# Strings count as well, because the body of a function or dynamic SQL may be executed.
+# This deliberately matches inside string literals too, since they may hold a function
+# body or dynamic SQL that gets executed.
 _TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
 
 
 def find_quoted_names(sql: str) -> set[str]:
-    """Return the quoted names in SQL that Django has written, without the quotes."""
+    """Return the quoted identifiers in Django-generated SQL, without their quotes."""
     quoted = text.find_captures(sql, text.PLACEHOLDER)
     return {unquote(name) for name in quoted if name.startswith(('"', "`"))}
 
@@ -42,10 +45,11 @@ def find_changed_columns(
 def redefines_table(
     editor: BaseDatabaseSchemaEditor, statement: Statement, table: str
 ) -> bool:
-    """Return whether a statement may change what a table's names refer to.
+    """Return whether a statement may change what a table or column name refers to.
 
-    Renaming or dropping the table does that, and so does renaming a column. It also has
-    to be assumed of DDL that Django hasn't built from a template, such as ``RunSQL``.
+    This is true if it renames or drops the table, or renames one of its columns. For
+    SQL that doesn't come from one of Django's templates, such as a ``RunSQL``, assume
+    it's true of any table DDL that mentions the table.
     """
     if not statement.template:
         pattern = rf"\b{re.escape(table)}\b"
@@ -71,12 +75,13 @@ def drops_constraint(statement: Statement) -> bool:
 def invalidates_object(
     editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
-    """Return whether an entry's prebuilt object must be dropped for a statement."""
+    """Return whether a prebuilt object has to be dropped before a statement runs."""
     kind, table, _ = entry.key
     if kind is EntryKind.PREBUILT_COLUMN:
         return _conflicts_with_column(editor, statement, entry)
     if redefines_table(editor, statement, table):
-        # An index would be taken over on the wrong column, and a trigger would fail.
+        # If it were kept, an index could end up being used for the wrong column, and a
+        # sync trigger would fail.
         return True
     if kind is EntryKind.SHADOW_COLUMN:
         if statement.table != table:
@@ -89,10 +94,10 @@ def invalidates_object(
 def _conflicts_with_column(
     editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
-    """Return whether a statement needs a prebuilt column's name, or renames its table.
+    """Return whether a statement reuses a prebuilt column's name or renames its table.
 
-    No other statement is a reason to drop the column, which is in use if its migration
-    was completed by hand.
+    Nothing else justifies dropping the column, because it may be in use if someone
+    finished its migration by hand.
     """
     if statement.table != entry.key.table:
         return False
@@ -106,9 +111,10 @@ def _conflicts_with_column(
 
 
 def _may_drop_original(statement: Statement, entry: Entry) -> bool:
-    """Return whether a statement may drop the original of an index or a constraint.
+    """Return whether a statement may drop the index or constraint that was copied.
 
-    The copy that was built for a shadow column must not outlive its original.
+    A shadow column gets copies of the original column's indexes and constraints. If one
+    of the originals is dropped, its copy has to go too.
     """
     original = entry.definition["name"]
     if not statement.template:
@@ -116,6 +122,6 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     if entry.key.kind is EntryKind.PREBUILT_INDEX:
         name = unquote(statement.get_placeholder("name"))
         return drops_constraint(statement) and name == original
-    # The copy of a foreign key has another name than the original.
+    # A foreign key's copy isn't named after the original, so match any constraint.
     is_same_table = statement.table == entry.key.table
     return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")

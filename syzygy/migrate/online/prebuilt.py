@@ -1,11 +1,12 @@
-"""The journal entries of prebuilt objects, and the steps that drop these objects.
+"""Track prebuilt objects in the journal, and drop the ones that are no longer needed.
 
-A prebuilt object is an index, a constraint, a column or a shadow column that is created
-before its migration runs. It has an entry in the journal until the migration takes it
-over, so that the next run can reuse it or drop it after an interruption.
+A prebuilt object is an index, constraint, column or shadow column that's created ahead
+of its migration. It has a journal entry until the migration takes it over, so that the
+next run can reuse or drop it after an interruption.
 
-An entry may be forged, so the catalog has to show that Syzygy has made the object: a
-column by its comment, and any other object by its temporary name.
+Journal entries can be forged, so nothing is dropped unless the database itself shows
+that Syzygy created it. A prebuilt column is recognized by its comment, and any other
+object by its temporary name.
 """
 
 from collections.abc import Callable, Sequence
@@ -26,15 +27,15 @@ from syzygy.migrate.steps.step import JournalUpdate, Steps
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.utils.output import format_database_options, say
 
-# For how many seconds the cleanup after a failure retries to get a lock. The failure is
-# reported only afterwards.
+# How long the cleanup after a failure keeps trying to get a lock. The original error
+# isn't reported until the cleanup is over.
 CLEANUP_SECONDS = 20
 
 
 class PrebuiltObjects:
     """The objects that this run builds or reuses for the migration ``owner``.
 
-    ``partitions`` has the unquoted names of the partitions that get an object.
+    ``partitions`` holds the unquoted names of the partitions that objects are built on.
     """
 
     def __init__(self, database: Database, owner: MigrationKey | None) -> None:
@@ -43,7 +44,7 @@ class PrebuiltObjects:
         self.owner = owner
         self.partitions: set[str] = set()
         self._keys: set[EntryKey] = set()
-        # The objects that can't reject a write.
+        # The subset of objects that can never cause a client's write to fail.
         self._harmless_keys: set[EntryKey] = set()
 
     def make_entry(
@@ -58,7 +59,7 @@ class PrebuiltObjects:
         )
 
     def add(self, key: EntryKey, *, can_reject_writes: bool) -> None:
-        """Count an object among those of the migration. This writes no entry."""
+        """Register an object with this migration, without writing to the journal."""
         self._keys.add(key)
         if not can_reject_writes:
             self._harmless_keys.add(key)
@@ -79,16 +80,17 @@ class PrebuiltObjects:
         """Delete the entries of the objects that the migration has just taken over."""
         for entry in self._read_entries():
             if entry.key.table in self.partitions:
-                # There may be hundreds of partitions, and the table is locked.
-                # drop_unused() deletes their entries after the transaction.
+                # There may be hundreds of partitions and the table is still locked, so
+                # let drop_unused() delete these entries after the transaction.
                 continue
-            # When it is taken over, any object but a column loses its temporary name.
+            # Taking over an object removes its temporary name, so there's nothing left
+            # to drop. Columns are the exception, since they never had a temporary name.
             is_column = entry.key.kind is EntryKind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
                 self.journal.delete_entry(entry)
 
     def forget_all(self) -> None:
-        """Delete all entries. In a preview, the migration takes over every object."""
+        """Delete all entries. A preview assumes that every object is taken over."""
         for entry in self._read_entries():
             self.journal.delete_entry(entry)
 
@@ -97,10 +99,10 @@ class PrebuiltObjects:
         yield from drop_prebuilt(self.database, self._read_entries())
 
     def drop_after_failure(self, error: BaseException) -> Steps:
-        """Drop the objects of a failed migration, so that they reject no write.
+        """Drop a failed migration's objects so that they can't reject clients' writes.
 
-        After an interruption, the objects that can't reject a write stay, and the next
-        run reuses them. If the cleanup fails, add a note to ``error``.
+        If the migration was only interrupted, keep the objects that can't reject writes
+        for the next run to reuse. If the cleanup itself fails, add a note to ``error``.
         """
         if not self._keys or self.database.is_preview:
             return
@@ -124,13 +126,14 @@ class PrebuiltObjects:
             )
 
     def _may_stay(self, entry: Entry) -> bool:
-        """Return whether an object rejects no write, and the next run can reuse it."""
+        """Return whether an object is harmless to keep and can be reused later."""
         if entry.key not in self._harmless_keys:
             return False
         kind, table, name = entry.key
         if kind is not EntryKind.PREBUILT_INDEX:
             return True
-        # No query uses the invalid index of a failed build, but writes may update it.
+        # A failed build leaves an invalid index, which queries can't use but writes may
+        # still have to update.
         return self.database.backend.catalog.is_prebuilt_valid(table, name)
 
     def drop_conflicting_leftovers(
@@ -138,21 +141,23 @@ class PrebuiltObjects:
         statements: Sequence[Statement],
         is_obsolete: Callable[[Entry], bool],
     ) -> Steps:
-        """Drop the objects of other runs that are obsolete or about to be invalid.
+        """Drop objects left over from earlier runs if they can no longer be used.
 
-        ``statements`` are those of the migration.
+        That's the case if ``is_obsolete`` says so, or if one of the migration's
+        ``statements`` is about to invalidate them.
         """
         entries = _find_prebuilt(self.database)
         leftovers = [entry for entry in entries if entry.key not in self._keys]
         invalid = []
-        # The migrations that lose a shadow column.
+        # The migrations whose shadow columns are being dropped.
         owners_of_shadows = set()
         for entry in leftovers:
             if is_obsolete(entry) or self._is_invalidated(entry, statements):
                 invalid.append(entry)
                 if entry.key.kind is EntryKind.SHADOW_COLUMN:
                     owners_of_shadows.add(entry.owner)
-        # The foreign key of another table may refer to a shadow column.
+        # Drop those migrations' prebuilt constraints too, since a foreign key on
+        # another table may point to the shadow column.
         for entry in leftovers:
             is_constraint = entry.key.kind is EntryKind.PREBUILT_CONSTRAINT
             if is_constraint and entry.owner in owners_of_shadows:
@@ -169,7 +174,7 @@ class PrebuiltObjects:
 
 
 def _is_interruption(error: BaseException) -> bool:
-    """Return whether the next run may well succeed, as after a timeout or Ctrl+C."""
+    """Return whether an error is likely transient, such as a timeout or Ctrl+C."""
     if isinstance(error, Error):
         return errors.is_interruption(error)
     return isinstance(error, (timeouts.LockNotGranted, KeyboardInterrupt))
@@ -178,10 +183,11 @@ def _is_interruption(error: BaseException) -> bool:
 def forget_taken_over_columns(
     database: Database, is_taken_over: Callable[[Entry], bool]
 ) -> Steps:
-    """Unmark the prebuilt columns for which ``is_taken_over`` is true, and forget them.
+    """Stop tracking the prebuilt columns for which ``is_taken_over`` returns true.
 
-    A model can get such a column without its migration running, for example by
-    ``--fake``. Releases write to the column, so it must never be dropped as a leftover.
+    This removes both the comment that marks the column and its journal entry. A model
+    can gain such a column without its migration running, for example with ``--fake``.
+    Releases then write to the column, so it must never be dropped as a leftover.
     """
     if not database.is_in_use:
         return
@@ -200,9 +206,9 @@ def _unmark_column(database: Database, entry: Entry) -> Steps:
 
 
 def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
-    """Drop the prebuilt objects of journal entries, and delete the entries.
+    """Drop the prebuilt objects for the given journal entries and delete the entries.
 
-    ``entries`` has the oldest entry first. The newest object is dropped first.
+    ``entries`` must be ordered oldest first. The objects are dropped in reverse order.
     """
     for entry in reversed(entries):
         statements = _get_drop_sql(database, entry)
@@ -222,9 +228,10 @@ def clean_up(
     models: ProjectState,
     is_abandoned: Callable[[Entry], bool],
 ) -> Steps:
-    """Drop the objects of abandoned migrations, and report those of interrupted ones.
+    """Drop objects left by abandoned migrations, and report any from interrupted ones.
 
-    ``models`` is the state of the applied migrations. Its columns are never dropped.
+    ``models`` is the state of the applied migrations. Columns that appear in it are
+    never dropped.
     """
 
     def is_declared(entry: Entry) -> bool:
@@ -263,10 +270,10 @@ def _make_deletion(database: Database, entry: Entry) -> JournalUpdate:
 
 
 def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
-    """Return the statements that drop a prebuilt object, or none if it is missing."""
+    """Return the SQL to drop a prebuilt object, or an empty list if it's gone."""
     ddl = database.backend.ddl
     kind, table, name = entry.key
     if kind is EntryKind.PREBUILT_COLUMN:
         return ddl.get_drop_prebuilt_column_sql(table, name)
-    # database/journal/validation.py has made sure that this is a temporary name.
+    # database/journal/validation.py has already checked that this is a temporary name.
     return ddl.get_drop_prebuilt_sql(table, name)

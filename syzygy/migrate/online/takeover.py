@@ -1,4 +1,8 @@
-"""What a migration still has to run after its slow work was done online."""
+"""The SQL that's left for a migration to run once its slow work has been done online.
+
+For example, if an index has been prebuilt under a temporary name, the migration renames
+it instead of running Django's CREATE INDEX. This is called "taking over" the index.
+"""
 
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -7,7 +11,7 @@ from typing import TypeAlias
 from syzygy.database.backends.statements import Obstacle, Statement
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step
 
-# Returns the SQL that runs in place of one of Django's statements, or None.
+# Returns the SQL to run instead of Django's statement, or None to keep Django's.
 _Confirm: TypeAlias = Callable[[], Iterable[str] | None]
 
 
@@ -15,9 +19,9 @@ _Confirm: TypeAlias = Callable[[], Iterable[str] | None]
 class Substitute:
     """The SQL that runs in place of one of Django's statements.
 
-    ``planned`` is the SQL that the plan shows. ``confirm`` is called in the migration's
-    transaction, and returns the SQL that runs. If it returns ``None``, Django's
-    statement runs.
+    ``planned`` is the SQL shown in the plan. ``confirm`` is called inside the
+    migration's transaction and returns the SQL to actually run, or ``None`` to fall
+    back on Django's statement.
     """
 
     planned: list[str]
@@ -25,22 +29,26 @@ class Substitute:
 
     @classmethod
     def fixed(cls, statements: list[str]) -> "Substitute":
-        """Return a replacement that always runs the planned statements."""
+        """Return a substitute that always runs exactly these statements."""
         return cls(planned=statements, confirm=statements.copy)
 
 
 @dataclass(frozen=True)
 class Takeover:
-    """How a migration takes over prebuilt objects. By default, there are none."""
+    """The changes to a migration's SQL that make it use prebuilt objects.
 
-    # By the key of Django's statement.
+    With the default values, Django's SQL runs unchanged.
+    """
+
+    # Maps the ``key`` of one of Django's statements to the SQL that replaces it.
     substitutes: Mapping[str, Substitute] = field(default_factory=dict)
     # The SQL that locks the altered tables at the start of the migration.
     lock_sql: Sequence[str] = ()
-    # Raises CommandError if the prebuilt objects don't fit the tables once locked.
+    # Called once the tables are locked. Raises CommandError if they've changed and no
+    # longer match the prebuilt objects.
     check_locked_tables: Callable[[], None] = lambda: None
-    # Why some of the work wasn't done online. It has no remedy if the cause is another
-    # operation of the same migration.
+    # Why some of the work couldn't be done online. If another operation in the same
+    # migration is to blame, the remedy is left empty for the caller to fill in.
     obstacle: Obstacle | None = None
     # Why the SQL may differ from the plan.
     caveats: Sequence[str] = ()
@@ -50,7 +58,7 @@ class Takeover:
         return {key: substitute.confirm for key, substitute in self.substitutes.items()}
 
     def replace(self, statements: Sequence[Statement]) -> Iterator[Statement]:
-        """Yield the statements that the migration runs in place of Django's."""
+        """Yield Django's statements with the planned substitutes swapped in."""
         # As in the schema editor, a repeated statement is replaced only once.
         unused = dict(self.substitutes)
         for statement in statements:
