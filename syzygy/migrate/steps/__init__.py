@@ -1,9 +1,16 @@
-"""One step of a plan: what it is, which SQL it has, and how it is resumed.
+"""The steps that make up a ``migrate`` plan, and the code that runs and resumes them.
 
-Begin with ``step.py``. ``database.py`` describes the database that a step is for,
-``concerned_tables.py`` tells whether a step may concern a large table,
-``alteration.py`` says what a migration is to do, ``collecting.py`` lets Django write
-its SQL, and ``running.py`` runs it. A preview calls ``drafting.py`` instead.
-``resume/`` continues an interrupted step on MySQL, where ``gaps.py`` guards a replaced
-constraint. ``project_code.py`` finds the Python code that a step mustn't run twice.
+A step is a unit of work, such as applying a migration or building an index. A preview,
+such as ``migrate --plan``, goes through the same steps without running them.
+
+Start with ``step.py``. The other modules are:
+
+- ``database.py``: the database being migrated.
+- ``concerned_tables.py``: predicts whether a step may touch a large table.
+- ``alteration.py``: describes a migration that's ready to run.
+- ``collecting.py``: generates a migration's SQL without running it.
+- ``running.py``: runs the migration. A preview uses ``drafting.py`` instead.
+- ``resume/``: resumes interrupted steps on MySQL.
+- ``gaps.py``: keeps duplicates out while MySQL replaces a constraint.
+- ``project_code.py``: finds Python code that a step must not run twice.
 """

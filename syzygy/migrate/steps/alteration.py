@@ -1,4 +1,8 @@
-"""What one migration, or one operation of a temporary change, is to do."""
+"""A description of a migration that's ready to run.
+
+This is either one of the project's migrations, or a single operation that adds or
+removes a temporary change, wrapped in a migration of its own.
+"""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -16,59 +20,60 @@ from syzygy.migrate.transitional.translation import TemporaryChanges
 
 @dataclass(frozen=True)
 class Alteration:
-    """A migration whose operations are already adapted to the database.
+    """A migration whose operations have been adapted to the database's actual schema.
 
     ``migrate/planning/alteration.py`` plans its steps, and ``running.py`` runs it.
     """
 
-    # What it does, such as the description of each operation.
+    # The parts of the step's description, typically one per operation.
     clauses: Sequence[str]
     migration: Migration
-    # The state of the database without the migration.
+    # The state of the database when the migration isn't applied.
     state: ProjectState
-    # The migration that the alteration is for. It owns any new temporary change, unless
-    # ``only_ends_changes`` is set.
+    # The migration that this alteration belongs to. Any new temporary changes are
+    # attributed to it, unless ``only_ends_changes`` is set.
     owner: MigrationKey | None
     # The temporary changes that exist before and after the alteration.
     before: TemporaryChanges = field(default_factory=dict)
     after: TemporaryChanges = field(default_factory=dict)
     only_ends_changes: bool = False
     destructive_operations: Sequence[str] = ()
-    # Whether SQLite's copy of a table needs the columns that no model declares.
+    # Whether SQLite must keep columns that no model declares when it rebuilds a table.
     keeps_unknown_columns: bool = False
-    # How many operations of ``migration`` stand for each of the file's. See Adapter.
+    # For each operation in the migration file, the number of operations that replace it
+    # in ``migration``. See Adapter.
     piece_counts: list[int] | None = None
-    # The next three are set only for a migration of the project.
+    # The next three are only set for real migrations, not for temporary changes.
     migration_run: MigrationRun | None = None
-    # Makes sure that no other process has run the migration.
+    # Checks that another process hasn't already run the migration.
     claim: Callable[[], None] | None = None
-    # The method of Django's executor that applies or reverts the migration.
+    # The method of Django's executor that applies or unapplies the migration.
     run_and_record: Callable[[ProjectState, Migration], ProjectState] | None = None
-    # The state of the database with the migration, if the caller has computed it.
+    # The state once the migration is applied, if the caller has already computed it.
     known_result: ProjectState | None = None
 
     @property
     def is_backward(self) -> bool:
-        """Whether the migration is reverted."""
+        """Whether the migration is being unapplied."""
         return self.migration_run is not None and self.migration_run.is_backward
 
     @cached_property
     def resulting_state(self) -> ProjectState:
-        """The state of the database afterwards."""
+        """The state of the database after the alteration."""
         if self.is_backward:
             return self.state
         return self.known_result or states.advance(self.state, self.migration)
 
     @property
     def written_migration(self) -> Migration:
-        """The migration with the operations of its file, if it has one."""
+        """The migration as written in its file, or ``migration`` if there's no file."""
         if self.migration_run:
             return self.migration_run.migration
         return self.migration
 
     @property
     def owner_of_changes(self) -> MigrationKey | None:
-        """The migration that owns the new temporary changes, if any does."""
+        """The migration that new temporary changes are attributed to, if any."""
         if self.only_ends_changes:
             return None
         return self.owner

@@ -1,4 +1,4 @@
-"""Lets Django write the SQL of a migration, without running any of it."""
+"""Generate a migration's SQL without running it, much as ``sqlmigrate`` does."""
 
 from collections.abc import Callable, Iterable
 from copy import copy
@@ -33,10 +33,11 @@ from syzygy.utils.provenance import has_own_apply
 
 @dataclass
 class CollectedSQL:
-    """The statements of a migration, and the ``accesses`` of its backfills.
+    """The SQL that a migration would run.
 
-    ``caveats`` says why the statements may be incomplete, or may differ when they run.
-    ``failure`` is the error of an operation that couldn't write its SQL.
+    ``accesses`` lists the tables that its backfills scan and lock. ``caveats`` lists
+    reasons why the statements may be incomplete or differ from what actually runs. If
+    an operation's SQL couldn't be generated, ``failure`` is the error message.
     """
 
     statements: list[Statement] = field(default_factory=list)
@@ -49,7 +50,7 @@ class CollectedSQL:
 class Collector:
     """Collects the SQL of one migration.
 
-    It never calls the Python code of the project or of a third-party app.
+    It never calls Python code from the project or from third-party apps.
     """
 
     def __init__(self, database: Database, options: EditorOptions) -> None:
@@ -65,9 +66,9 @@ class Collector:
     def collect(
         self, migration: Migration, state: ProjectState, *, is_backward: bool
     ) -> CollectedSQL:
-        """Return the SQL that applies a migration, or reverts it if ``is_backward``.
+        """Return the SQL to apply a migration, or to unapply it if ``is_backward``.
 
-        In both directions, ``state`` is the state without the migration.
+        Either way, ``state`` is the state in which the migration isn't applied.
         """
         if has_own_apply(migration):
             self.forecast.add_caveat("its migration has an apply() of its own")
@@ -96,7 +97,7 @@ class Collector:
     def _look_up_constraints(
         self, read: Callable[[], Constraints], table: str
     ) -> Constraints:
-        """Return the constraints of a table, which an earlier step may yet create."""
+        """Return a table's constraints, even if a pending step has yet to create it."""
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
             if not self.backend.catalog.table_exists(table):
@@ -109,7 +110,8 @@ class Collector:
         for operation in migration.operations:
             operations.append(self._guard(operation))
             if self.backend.features.resumes_operations:
-                # A resumable operation runs its deferred SQL before the next operation.
+                # Match the real run, where each operation's deferred SQL is executed
+                # before the next operation starts.
                 flush = RunPython(_flush_deferred_sql, reverse_code=_flush_deferred_sql)
                 operations.append(flush)
         guarded = copy(migration)
@@ -154,7 +156,7 @@ class Collector:
         if info.conversion and not info.conversion.is_schema_only:
             model = app_label, info.conversion.model_name_lower
             self._note_backfill(model, state)
-        # Some of Django's operations change their own attributes while they run.
+        # Work on a copy, since some of Django's operations mutate themselves.
         disposable = copy(operation)
         if is_backward:
             method = disposable.database_backwards
@@ -166,18 +168,20 @@ class Collector:
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             if self._is_interruption(error):
-                # Without its SQL, the operation would run under a long lock.
+                # Don't carry on without the SQL, or the operation would end up running
+                # under a long lock.
                 raise
-            # The operation may depend on an earlier statement, which hasn't run. If it
-            # doesn't, it fails again in the migration.
+            # The operation may depend on an earlier statement that hasn't run yet. If
+            # the error is real, it will come up again when the migration runs.
             self._note_failure(operation, error)
         if not is_backward:
             changes = find_table_changes(OperationInfo(operation, app_label), state)
             self._note_changes(start, changes)
 
     def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:
-        """Give each statement from the index ``start`` on the change that it makes."""
-        # A key that refers to its own table makes two changes. The first is the cause.
+        """Tag each statement from index ``start`` onward with the change it makes."""
+        # A self-referential key produces two changes to the same table. Keep the first,
+        # which causes the second.
         changes_by_table: dict[str, TableChange] = {}
         for change in changes:
             changes_by_table.setdefault(change.table, change)
@@ -226,7 +230,7 @@ class Collector:
 
 
 def _without_own_code(migration: Migration) -> Migration:
-    # The project may also have wrapped the methods of Django's class.
+    # Unwrap the methods in case the project has patched Django's Migration class too.
     methods = {name: unwrap(getattr(Migration, name)) for name in ("apply", "unapply")}
     plain_class = type("Migration", (Migration,), methods)
     plain: Migration = plain_class(migration.name, migration.app_label)

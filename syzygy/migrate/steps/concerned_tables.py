@@ -1,8 +1,8 @@
-"""Tells whether migrations may concern a large table, before their SQL is known.
+"""Predict whether migrations may touch a large table, without generating their SQL.
 
-Only then is it worth writing their SQL in advance, for the online steps and the limit
-on long locks. Unrelated tables aren't measured, because measuring a table waits for its
-locks.
+Online steps and the limit on long locks both need the SQL in advance, but generating it
+is only worthwhile if a large table is involved. Unrelated tables aren't measured,
+because measuring a table means waiting for any locks on it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -34,10 +34,11 @@ from syzygy.migrate.transitional.translation import find_element
 def may_concern_large_table(
     database: Database, migrations: Iterable[Migration], state: ProjectState
 ) -> bool:
-    """Return whether applying or reverting migrations may lock or read a large table.
+    """Return whether applying or unapplying migrations may lock or read a large table.
 
-    ``state`` is the state without the migrations. The size of a table includes its
-    partitions. The tables of Python code aren't known, and no guard asks for them.
+    ``state`` is the state in which the migrations aren't applied. A table's size
+    includes its partitions. Tables used by Python code are ignored: they can't be
+    determined, and none of the safety checks need them.
     """
     if not database.is_in_use or not database.backend.features.backfills_online:
         return False
@@ -54,7 +55,7 @@ def may_concern_large_table(
 
 
 def has_change_of_large_table(database: Database, state: ProjectState) -> bool:
-    """Return whether ending the journal's changes may lock or read a large table.
+    """Return whether cleaning up temporary changes may lock or read a large table.
 
     ``state`` is the state of the applied migrations.
     """
@@ -69,7 +70,7 @@ def _is_about_large_table(
 ) -> bool:
     kind = entry.key.kind
     if kind is EntryKind.UNFINISHED_STATEMENT:
-        return True  # Only its statements name the table.
+        return True  # The table only appears in the entry's SQL, so assume it's large.
     key = find_element(state, entry.key) if kind.is_transitional else None
     if key is None:
         return False
@@ -84,10 +85,11 @@ def _is_about_large_table(
 
 
 def _may_reach_any_table(info: OperationInfo, state: ProjectState) -> bool:
-    """Return whether only Django's SQL tells which tables an operation concerns.
+    """Return whether it takes the actual SQL to tell which tables an operation affects.
 
-    Django alters the keys that refer to a renamed model or to an altered field, and the
-    keys that refer to those. A renamed field may be altered under its new name.
+    When a model is renamed or a field is altered, Django also alters the foreign keys
+    that point to it, and any that point to those. Renamed fields count too, since they
+    may be altered later under the new name.
     """
     operation = info.operation
     if isinstance(operation, ops.RenameModel):
@@ -112,10 +114,10 @@ def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
 
 
 def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
-    """Yield the table of an operation's model, and the tables of its relations.
+    """Yield the table of an operation's model and the tables it's related to.
 
-    ``state`` may be from before earlier operations. A table that it doesn't know is
-    then among the tables of those operations.
+    ``state`` may not reflect earlier operations. That's fine, because any table it's
+    missing is yielded for the operation that introduced it.
     """
     operation = info.operation
     model = info.added.model if info.added else info.model
@@ -132,7 +134,7 @@ def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
 
 
 def _may_touch_table(info: OperationInfo, model: ModelKey, state: ProjectState) -> bool:
-    """Return whether an operation has SQL, or lets later operations have some."""
+    """Return whether an operation runs SQL or makes an unmanaged model managed."""
     operation = info.operation
     is_managed = has_table(get_options(model, state.models))
     if isinstance(operation, ops.CreateModel):
@@ -145,7 +147,7 @@ def _may_touch_table(info: OperationInfo, model: ModelKey, state: ProjectState) 
 def _find_fields(
     info: OperationInfo, model: ModelKey, state: ProjectState
 ) -> Iterator[tuple[str, Field]]:
-    """Yield the fields that an operation changes, before and after it, with names."""
+    """Yield (name, field) for the old and new versions of the fields being changed."""
     operation = info.operation
     if isinstance(operation, ops.CreateModel):
         yield from operation.fields
@@ -164,7 +166,7 @@ def _find_fields(
 def _find_related_tables(
     name: str, field: Field, model: ModelKey, state: ProjectState
 ) -> Iterator[str]:
-    """Yield the join table of a field, and the table to which its constraint refers."""
+    """Yield a field's many-to-many table and the table its foreign key references."""
     join_table = get_join_table(name, field, model, state.models)
     if join_table:
         yield join_table

@@ -1,4 +1,4 @@
-"""The database that a plan is for, and the sizes of its tables."""
+"""The database being migrated, with the command's options and table size checks."""
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
@@ -21,16 +21,16 @@ from syzygy.migrate.transitional.schema import TransitionalSchema
 
 
 class DatabaseUse(Enum):
-    """Who uses a database."""
+    """Whether a database is brand new, used for tests, or live."""
 
-    NEW = auto()  # No migration is applied, so no release uses it yet.
-    TEST = auto()  # A test runner has kept it, or a test case migrates it.
-    LIVE = auto()  # Releases use it.
+    NEW = auto()  # No migrations are applied, so no release is using it yet.
+    TEST = auto()  # It was kept by a test runner or is being migrated by a test case.
+    LIVE = auto()  # It's in use by one or more releases.
 
 
 @dataclass(frozen=True)
 class ResumeAt:
-    """The argument of ``--resume-at``. The numbers count from 1."""
+    """The parsed value of ``--resume-at``. Operations and statements count from 1."""
 
     # The name of the interrupted migration, such as "shop.0002_order".
     label: str
@@ -39,65 +39,66 @@ class ResumeAt:
 
     @property
     def place(self) -> str:
-        """The numbers as they are written, such as "3" or "3.2"."""
+        """The position as the user types it, such as "3" or "3.2"."""
         if self.statement is None:
             return str(self.operation)
         return f"{self.operation}.{self.statement}"
 
     def __str__(self) -> str:
-        """Return the argument as it is written."""
+        """Return the value as it's written on the command line."""
         return f"{self.label}:{self.place}"
 
 
 @dataclass
 class Database:
-    """The database that a plan is for."""
+    """The database being migrated, along with context that all of the steps share."""
 
     journal: Journal
-    # In a preview, no step runs.
+    # Whether the steps are only being planned, as with --plan, rather than run.
     is_preview: bool = False
     use: DatabaseUse = DatabaseUse.LIVE
-    # The option --allow-long-locks.
+    # The value of --allow-long-locks.
     allow_long_locks: bool = False
     # The migrations that have "allow_long_locks = True".
     allow_long_locks_in: Collection[MigrationKey] = ()
-    # The option --resume-at.
+    # The value of --resume-at.
     resume_at: ResumeAt | None = None
-    # What the earlier steps of a preview would have changed.
+    # In a preview, the changes that the earlier steps would have made.
     forecast: Forecast = field(default_factory=Forecast)
     # The temporary defaults that earlier steps set, by (table, column).
     known_defaults: dict[tuple[str, str], Expression] = field(default_factory=dict)
-    # Whether the command goes on although it may not create the journal.
+    # Whether the journal couldn't be created and the command is carrying on without it.
     lacks_journal: bool = False
 
     def __post_init__(self) -> None:
-        """Add the connection and its backend."""
+        """Set up the connection, backend and model renderer."""
         self.connection = self.journal.connection
         self.backend = get_backend(self.connection)
         self.renderer = Renderer()
 
     @cached_property
     def editor(self) -> BaseDatabaseSchemaEditor:
-        """The backend's own schema editor, from which to read Django's SQL templates.
+        """An instance of the backend's schema editor, for reading its SQL templates.
 
-        Its class won't do: on MySQL and MariaDB, some templates are properties.
+        The class isn't enough, because some templates are properties on MySQL and
+        MariaDB.
         """
         return type(self.connection).SchemaEditorClass(self.connection)
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the database has tables whose clients and rows need care."""
+        """Whether the database may have clients and data to protect (it isn't new)."""
         return self.use is not DatabaseUse.NEW
 
     @property
     def is_rollout(self) -> bool:
-        """Whether the command is a deployment, which the journal records."""
+        """Whether this command counts as a deployment to record in the journal."""
         if self.lacks_journal or self.connection.in_atomic_block:
             return False
         return self.use is DatabaseUse.LIVE
 
     def for_preview(self) -> "Database":
-        """Return a copy with a draft of the journal, and with an empty forecast."""
+        """Return a copy for previewing, with a draft journal and an empty forecast."""
         preview = replace(
             self,
             journal=DraftJournal(self.connection),
@@ -105,7 +106,7 @@ class Database:
             forecast=Forecast(),
             known_defaults={},
         )
-        # The backend remembers what it has probed.
+        # Share the backend, since it caches the results of probing the server.
         preview.backend = self.backend
         return preview
 
@@ -128,9 +129,9 @@ class Database:
         return is_above_lock_limit(size)
 
     def is_guarded(self, table: str, *, allow_long_locks: bool) -> bool:
-        """Return whether the server is told to refuse a long lock on a table.
+        """Return whether to make the server reject DDL that needs a long table lock.
 
-        ``allow_long_locks`` is the attribute of the step that alters the table.
+        ``allow_long_locks`` comes from the step that alters the table.
         """
         if allow_long_locks or self.allow_long_locks or not self.is_in_use:
             return False
@@ -147,12 +148,13 @@ class Database:
         owner: MigrationKey | None,
         table: str,
     ) -> Step:
-        """Return a step that runs DDL, and retries after a lock timeout.
+        """Return a step that runs DDL, retrying after lock timeouts.
 
-        Several statements run in one transaction.
+        If there's more than one statement, they run in a single transaction.
         """
         if len(statements) == 1:
-            # A single statement may be one that can't run in a transaction.
+            # Don't open a transaction, since statements such as DROP INDEX CONCURRENTLY
+            # can't run in one.
             attempt = partial(self.backend.execute_ddl, statements[0])
             run = partial(timeouts.retry, self.connection, attempt)
         else:
@@ -173,7 +175,7 @@ class Database:
 
 
 def is_above_lock_limit(size: TableSize | None) -> bool:
-    """Return whether the size of a table is above ``MIGRATION_LONG_LOCK_LIMIT``."""
+    """Return whether a table size exceeds ``MIGRATION_LONG_LOCK_LIMIT``."""
     limit: int | None = conf.get("MIGRATION_LONG_LOCK_LIMIT")
     if limit is None or size is None:
         return False

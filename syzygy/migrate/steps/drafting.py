@@ -1,4 +1,4 @@
-"""What a preview records about the temporary changes of a step that it doesn't run."""
+"""Simulate a step's effect on the journal in a preview, where the step isn't run."""
 
 from dataclasses import replace
 
@@ -12,7 +12,7 @@ from syzygy.migrate.transitional.recording import recorded
 def draft_journal(
     database: Database, alteration: Alteration, statements: list[Statement]
 ) -> None:
-    """Update a preview's journal as running an alteration's statements would."""
+    """Update a preview's draft journal as if ``statements`` had run."""
     journal = database.journal
     # The statements don't run, so the block is empty.
     with recorded(
@@ -21,8 +21,8 @@ def draft_journal(
         pass
     if not alteration.is_backward:
         return
-    # Reverting relaxes only the columns that it touches. For the other temporary
-    # changes, the catalog has to tell whether they exist.
+    # Unapplying a migration only relaxes the columns that it touches. Mark any other
+    # temporary changes as unconfirmed so that they're checked against the catalog.
     for key in alteration.new_changes:
         if _is_touched(database, key, statements):
             continue
@@ -32,7 +32,7 @@ def draft_journal(
 
 
 def _is_touched(database: Database, key: EntryKey, statements: list[Statement]) -> bool:
-    """Return whether a statement names the column or the join table of a change."""
+    """Return whether any statement touches a temporary change's column or M2M table."""
     column = database.backend.quote(key.column)
     join_table = f"{key.table}_{key.column}"
     for statement in statements:

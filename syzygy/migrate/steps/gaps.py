@@ -1,8 +1,9 @@
-"""On MySQL, one statement drops a constraint, and a later one adds its replacement.
+"""Keep duplicates out of a MySQL table while one of its constraints is replaced.
 
-Between two attempts of a statement in that gap, clients could write duplicates. So a
-statement on the constraint's table gets no lock timeout, and the clients queue behind
-it, as they do with Django. A queue for another table would prevent no duplicate.
+MySQL drops the old constraint and adds the new one in separate statements. If a
+statement timed out in that gap, clients could write duplicates before the retry. To
+prevent this, turn off the lock timeout for that table and let clients queue, as they
+would under Django. Other tables keep their timeout, since blocking them wouldn't help.
 """
 
 import re
@@ -17,12 +18,13 @@ from syzygy.stages.ordering.replaced_constraints import Replacement, find_replac
 from syzygy.stages.unsupported import is_unsupported
 
 QUEUEING = "Clients may queue: there is no lock timeout while a constraint is replaced."
-# No query may follow a script, whose results haven't been read yet.
+# Match single statements only. A multi-statement script leaves unread results on the
+# connection, so it isn't safe to run another query right after one.
 _TABLE_DDL = re.compile(r"(ALTER TABLE|CREATE UNIQUE INDEX|DROP INDEX) [^;]*")
 
 
 def find_nonatomic(database: Database, alteration: Alteration) -> list[Replacement]:
-    """Return the replacements in an alteration that the server can't make atomic."""
+    """Return the constraint replacements that the server can't perform atomically."""
     if database.connection.vendor != "mysql" or not database.is_in_use:
         return []
     replacements = find_replacements([alteration.migration], lambda: alteration.state)
@@ -31,7 +33,10 @@ def find_nonatomic(database: Database, alteration: Alteration) -> list[Replaceme
 
 @contextmanager
 def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
-    """While a table has a gap, lift its lock timeout, and name the gap in an error."""
+    """Turn off a table's lock timeout for as long as its constraint is missing.
+
+    If an exception is raised in the meantime, add a note about the missing constraint.
+    """
     timeouts = get_lock_timeouts(database.connection)
     if not gaps or timeouts is None or database.is_preview:
         yield
@@ -49,7 +54,7 @@ def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
             update()
         return result
 
-    update()  # An earlier command may have stopped in the gap.
+    update()  # An interrupted command may have already dropped the constraint.
     try:
         with database.connection.execute_wrapper(run):
             yield

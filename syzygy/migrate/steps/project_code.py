@@ -1,7 +1,7 @@
-"""Finds the Python code of the project, or of a third-party app, in a migration.
+"""Find custom Python code in a migration, from the project or a third-party app.
 
-Such code may have effects that no rollback reverts, so it runs at most once for each
-command. It may also take any amount of time between two statements.
+Custom code can have side effects that survive a transaction rollback, so it's run at
+most once per command. It can also take arbitrarily long between two statements.
 """
 
 import sys
@@ -27,12 +27,12 @@ from syzygy.utils.provenance import (
     runs_project_code,
 )
 
-# The methods of an operation, and whether each reverts it.
+# Maps the name of each Operation method to whether it runs backward.
 _METHODS = {"database_forwards": False, "database_backwards": True}
 
 
 def may_be_slow(migration: Migration) -> bool:
-    """Return whether a migration runs such code, be it only the default of a field."""
+    """Return whether a migration runs custom code, even if just a callable default."""
     if has_own_apply(migration):
         return True
     infos = analyze(migration.operations, migration.app_label)
@@ -42,7 +42,7 @@ def may_be_slow(migration: Migration) -> bool:
 
 
 def is_plain_ddl(migration: Migration, editor_class: type) -> bool:
-    """Return whether only Django's schema editor sends a migration's statements."""
+    """Return whether all of a migration's SQL comes from Django's own schema editor."""
     if may_be_slow(migration) or find_project_methods(editor_class):
         return False
     infos = analyze(migration.operations, migration.app_label)
@@ -50,9 +50,9 @@ def is_plain_ddl(migration: Migration, editor_class: type) -> bool:
 
 
 def watch(migration: Migration, on_start: Callable[[str], None]) -> Migration:
-    """Return a copy of a migration that calls ``on_start`` before it runs such code.
+    """Return a copy of a migration that calls ``on_start`` before any custom code.
 
-    ``on_start`` gets a description of the code.
+    ``on_start`` is passed a description of the code that's about to run.
     """
     watched = copy(migration)
     watched.operations = [
@@ -81,7 +81,7 @@ def _watch_operation(info: OperationInfo, on_start: Callable[[str], None]) -> Op
 
 
 def _precede(target: object, name: str, before: Callable[[], None]) -> None:
-    """Make the method ``name`` of an object call ``before`` first."""
+    """Patch the method ``name`` on ``target`` so that it calls ``before`` first."""
     method = getattr(target, name)
 
     def run(*args: object, **options: object) -> object:
@@ -92,7 +92,7 @@ def _precede(target: object, name: str, before: Callable[[], None]) -> None:
 
 
 def _computes_values(operation: Operation) -> bool:
-    """Return whether an operation may call such code for the values of rows."""
+    """Return whether an operation may call custom code to compute row values."""
     if isinstance(operation, Backfill):
         return True
     field = getattr(operation, "field", None)

@@ -1,4 +1,4 @@
-"""The items that the planner yields."""
+"""The steps and other instructions that the planner yields to the executor."""
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass
@@ -17,8 +17,8 @@ from syzygy.utils.output import format_migration
 class StepKind(Enum):
     """What a step does to the database."""
 
-    MIGRATION = "migration"  # Applies or reverts a migration.
-    SCHEMA = "schema"  # Creates or ends a temporary change, or prebuilds an object.
+    MIGRATION = "migration"  # Applies or unapplies a migration.
+    SCHEMA = "schema"  # Adds or removes a temporary change, or prebuilds an object.
     BACKFILL = "backfill"  # Updates rows, with a transaction for each batch.
     CHECK = "check"  # Only reads.
     JOURNAL = "journal"  # Creates or drops the tables that record migrations.
@@ -26,7 +26,7 @@ class StepKind(Enum):
 
 @dataclass(frozen=True)
 class MigrationRun:
-    """The migration that a step applies or reverts, for Django's progress messages."""
+    """The migration a step applies or unapplies, for Django's progress messages."""
 
     migration: Migration
     is_backward: bool
@@ -35,44 +35,45 @@ class MigrationRun:
 
 @dataclass(frozen=True)
 class Step:
-    """One unit of work. The executor calls ``run``."""
+    """A unit of work in a plan, which the executor performs by calling ``run``."""
 
     kind: StepKind
     description: str
     run: Callable[[], object]
-    # The migration that the step is for.
+    # The migration that this step belongs to.
     owner: MigrationKey | None = None
     table: str = ""
     statements: Sequence[Statement] = ()
-    # What the step does to tables, apart from the effects of its statements.
+    # Any table locks and scans that can't be derived from ``statements``.
     accesses: Sequence[Access] = ()
-    # Whether the step holds each lock until its end.
+    # Whether the step holds all of its locks until it finishes.
     is_atomic: bool = False
-    # The descriptions of the operations by which the step destroys data.
+    # Descriptions of the step's operations that destroy data.
     destructive_operations: Sequence[str] = ()
-    # An optional step counts for "migrate --check" only until its stage has succeeded.
+    # "migrate --check" stops treating an optional step as pending once its stage has
+    # succeeded. An example is backfilling rows that the old release keeps inserting.
     is_optional: bool = False
-    # Whether the step calls code of the project, which may take any amount of time.
+    # Whether the step calls the project's own code, which could take arbitrarily long.
     runs_python: bool = False
     # Whether the step's migration has "allow_long_locks = True".
     allow_long_locks: bool = False
-    # Whether the tables of the step's migration were found to be large, or may be.
+    # Whether the step's migration touches, or might touch, a large table.
     may_concern_large_table: bool = False
-    # The parts of the description, if it lists operations. A plan may shorten the list.
+    # If the description is a list of operations, its items, so a plan can shorten it.
     clauses: Sequence[str] = ()
-    # Why the SQL may differ when the step runs.
+    # Reasons why the SQL that actually runs may differ from ``statements``.
     caveats: Sequence[str] = ()
-    # What the plan has to say about the step, even on a small table.
+    # Warnings to show in the plan, even if the table is small.
     warnings: Sequence[str] = ()
     # Why the step can't run online.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
-    # A preview calls this in place of ``run``, to update its draft of the journal.
+    # Called instead of ``run`` in a preview, to update the preview's draft journal.
     draft: Callable[[], None] | None = None
 
     @property
     def migration(self) -> str | None:
-        """The name of the owner, such as "shop.0002_order"."""
+        """The name of the step's migration, such as "shop.0002_order"."""
         # The journal stores a missing owner as two empty strings.
         if self.owner and all(self.owner):
             return format_migration(self.owner)
@@ -85,7 +86,7 @@ class Step:
 
     @property
     def is_pending_work(self) -> bool:
-        """Whether the command has work to do as long as this step is in its plan."""
+        """Whether having this step in the plan means there's still work to do."""
         if self.is_optional:
             return False
         return self.kind not in {StepKind.CHECK, StepKind.JOURNAL}
@@ -93,21 +94,21 @@ class Step:
 
 @dataclass(frozen=True)
 class JournalUpdate:
-    """An update of the journal between steps. A preview updates a ``DraftJournal``."""
+    """A journal write between two steps. In a preview, it goes to ``DraftJournal``."""
 
     write: Callable[[], object]
 
 
 class Begin:
-    """Tells the executor to record the rollout, because all checks have passed."""
+    """Tells the executor that all checks passed, so it can record the deployment."""
 
 
-# If a step fails, the executor raises its error at the yield, where the planner can
-# handle it.
+# If a step fails, the executor throws the exception into the generator so that the
+# planner can handle it.
 Steps: TypeAlias = Generator[Step | JournalUpdate | Begin, None, None]
 
 
-# Steps, and the state that the database has after them.
+# Like Steps, but the generator also returns the database's state after the steps.
 StepsToState: TypeAlias = Generator[Step | JournalUpdate | Begin, None, ProjectState]
 
 
@@ -120,7 +121,7 @@ def make_backfill_step(
 ) -> Step:
     """Return a step that updates rows in batches.
 
-    ``sql`` is the statement for the plan, without the range of keys of a batch.
+    ``sql`` is the statement to show in the plan. It omits each batch's key range.
     """
     return Step(
         kind=StepKind.BACKFILL,
@@ -136,7 +137,7 @@ def make_backfill_step(
 def make_check_step(
     description: str, run: Callable[[], object], owner: MigrationKey | None, table: str
 ) -> Step:
-    """Return a step that reads all rows of a table, and changes nothing."""
+    """Return a read-only step that scans a whole table."""
     return Step(
         kind=StepKind.CHECK,
         description=description,

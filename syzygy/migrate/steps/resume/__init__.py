@@ -1,12 +1,18 @@
-"""Resumes interrupted migrations on MySQL and MariaDB, which can't roll back DDL.
+"""Resume interrupted migrations on MySQL and MariaDB, which can't roll back DDL.
 
-While a migration runs, a journal entry records how far it has come, and how it has left
-its tables. The next ``migrate`` continues only if the catalog proves that entry right.
-Otherwise it says what has run, and the user names the place with ``--resume-at``.
+If a migration adds two columns and fails on the second, the first stays in place, and
+rerunning the migration from the top would fail. So while a migration runs, a journal
+entry records how far it has gotten and what its tables look like. The next ``migrate``
+picks up from there, but only if the actual tables match the entry. Otherwise, it lists
+what has run and asks the user to say where to continue with ``--resume-at``.
 
-Begin with ``progress.py``, which has the entry, and ``locating.py``, which decides
-where to resume. ``outline.py`` numbers the operations of a file, and ``definitions.py``
-compares tables. ``tracking.py`` runs the operations and records the progress. The next
-command begins with ``interrupted.py``, and ``resumption.py`` continues the migration
-itself. ``advice.py`` has the messages.
+Start with ``progress.py``, which defines the entry, and ``locating.py``, which decides
+where to resume. The other modules are:
+
+- ``outline.py``: numbers a migration's operations.
+- ``definitions.py``: compares table definitions.
+- ``tracking.py``: runs the operations and records their progress.
+- ``interrupted.py``: deals with interrupted steps at the start of the next command.
+- ``resumption.py``: resumes the migration itself.
+- ``advice.py``: builds the messages.
 """

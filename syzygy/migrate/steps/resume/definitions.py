@@ -1,7 +1,7 @@
-"""The definitions of tables, and whether a statement explains how one has changed.
+"""Read table definitions and check whether a statement explains a change in one.
 
-A definition is the sorted lines of ``SHOW CREATE TABLE``. A table that doesn't exist
-has no lines. Only the statements of Django's schema editor are understood.
+A definition is the sorted list of lines from ``SHOW CREATE TABLE``, or an empty list if
+the table doesn't exist. Only statements from Django's schema editor are understood.
 """
 
 import re
@@ -24,15 +24,15 @@ _ADDS_KEY = rf"^(?:ADD CONSTRAINT|CREATE (?:\w+ )?INDEX) ({NAME})"
 _DROPS_KEY = rf"^DROP (?:INDEX|FOREIGN KEY|CHECK|CONSTRAINT(?: IF EXISTS)?) ({NAME})"
 
 _NAMED_LINE = re.compile(r"(?P<key>(\w+ )?KEY |CONSTRAINT )?(?P<name>`[^`]+`)")
-# The server adds and drops the index of a foreign key as it needs to. The index has the
-# name that Django gives to the foreign key.
+# The server adds and drops a foreign key's index as needed, and names it after the
+# constraint. This matches the names that Django gives to foreign key constraints.
 _IMPLICIT_INDEX = re.compile(r"KEY `[^`]*_[0-9a-f]{7,8}_fk")
 _REFERENCES = re.compile(r" REFERENCES `.*?`\)")
 _AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
 
 
 class _DefinedObject(NamedTuple):
-    """What a line defines: a column, a key or a constraint, or the table's options."""
+    """The thing a line defines: a column, a key or constraint, or table options."""
 
     kind: str
     quoted_name: str = ""
@@ -43,13 +43,13 @@ _PRIMARY_KEY = _DefinedObject("primary key")
 
 
 def read_lines(backend: Backend, table: str) -> list[str]:
-    """Return the definition of a table, without what changes to other tables affect."""
+    """Return a table's definition, minus the parts that depend on other tables."""
     # The quotes depend on the session's sql_mode.
     definition = backend.catalog.read_definition(backend.quote(table)).replace('"', "`")
     lines = []
-    # The first line has only the name of the table.
+    # Skip the first line, which only contains the table name.
     for text in definition.splitlines()[1:]:
-        # A rename in another table rewrites what a foreign key refers to.
+        # Strip REFERENCES clauses, which change when their target is renamed.
         line = _REFERENCES.sub("", text.strip().removesuffix(","))
         if not _IMPLICIT_INDEX.match(line):
             lines.append(line)
@@ -57,7 +57,10 @@ def read_lines(backend: Backend, table: str) -> list[str]:
 
 
 def find_altered_tables(sql: str) -> list[str]:
-    """Return the tables whose definitions SQL changes. A new name comes last."""
+    """Return the tables whose definitions ``sql`` changes.
+
+    For a rename, the old name is followed by the new one.
+    """
     tables = []
     for statement in parse(sql, "mysql"):
         if statement.search(_ALTERS_TABLE):
@@ -70,7 +73,7 @@ def find_altered_tables(sql: str) -> list[str]:
 def is_idempotent(sql: str) -> bool:
     """Return whether a statement only sets a type, a default or a comment.
 
-    The catalog doesn't show whether such a statement has run, but it can run again.
+    The catalog doesn't show whether such a statement has run, but it's safe to repeat.
     """
     actions = _list_actions(sql)
     return all(action.search(_IS_IDEMPOTENT) for action in actions)
@@ -82,7 +85,7 @@ def is_foreign_key(line: str) -> bool:
 
 
 def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
-    """Return whether a statement adds the missing foreign key of a column."""
+    """Return whether ``sql`` adds a foreign key that its column is still missing."""
     for action in _list_actions(sql):
         if match := action.search(rf"^ADD CONSTRAINT {NAME} FOREIGN KEY \(({NAME})\)"):
             column = action.unmask(match[1])
@@ -94,15 +97,15 @@ def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
 
 
 def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
-    """Return whether a statement accounts for every line in which its table differs.
+    """Return whether a statement accounts for every change in its table's definition.
 
-    ``before`` is the definition of the statement's table before it was sent. ``after``
-    has the current definition of each table of :func:`find_altered_tables`.
+    ``before`` is the definition from before the statement was sent. ``after`` maps each
+    table returned by :func:`find_altered_tables` to its current definition.
     """
     table, *new_names = after
     if new_names:
         [new_name] = new_names
-        # The server also renames the check constraints that it has named itself.
+        # Renaming a table also renames its automatically named check constraints.
         lines = _replace(before, f"`{table}_chk_", f"`{new_name}_chk_")
         return not after[table] and lines == set(after[new_name])
     if sql.startswith("CREATE TABLE"):
@@ -122,7 +125,7 @@ def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
 
 
 def _list_actions(sql: str) -> list[ParsedStatement]:
-    """Return the actions of an ALTER TABLE. Any other statement is one action."""
+    """Split an ALTER TABLE into its actions. Any other statement is a single action."""
     actions = []
     for statement in parse(sql, "mysql"):
         actions += statement.get_actions() or [statement]
@@ -155,7 +158,7 @@ def _find_objects(
 def _remove_effect(
     action: ParsedStatement, old: set[str], new: set[str]
 ) -> tuple[set[str], set[str]]:
-    """Return two definitions of a table without what an action may have changed."""
+    """Return the old and new definitions, minus anything ``action`` could change."""
     created, dropped = _find_objects(action)
     if created and dropped:
         names = dropped.quoted_name, created.quoted_name

@@ -1,8 +1,10 @@
-"""What each ``migrate`` does about the steps that were interrupted.
+"""Deal with interrupted steps at the start of each ``migrate``.
 
-Any command completes a temporary change. A migration is continued only by its own step.
-Meanwhile other commands run, so that the containers of both releases can start, unless
-they alter the migration's tables, or turn back from a drop.
+An interrupted temporary change is completed by whichever command runs next, but an
+interrupted migration is only resumed by a command that runs that migration. Other
+commands still work in the meantime, so that both releases' containers can start. They
+are only refused if they would alter the migration's tables or abandon a drop that it
+has started.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -41,20 +43,20 @@ from syzygy.utils.output import format_migration, say
 def find_pending(
     journal: Journal, applied: Container[MigrationKey]
 ) -> list[ResumePoint]:
-    """Return the resume points, except those of migrations that have finished since."""
+    """Return the resume points, skipping migrations that have since been completed."""
     points = find_unfinished(journal)
     return [point for point in points if not _is_recorded(point.target, applied)]
 
 
 def _is_recorded(target: ResumeTarget, applied: Container[MigrationKey]) -> bool:
-    """Return whether Django has recorded a migration as applied, or as reverted."""
+    """Return whether Django has recorded the target as fully applied or unapplied."""
     if target.key is None:
         return False
     return split.is_applied(target.key, applied) != target.is_backward
 
 
 def find_point(journal: Journal, target: ResumeTarget) -> ResumePoint | None:
-    """Return the resume point of a target, or ``None`` if it wasn't interrupted."""
+    """Return a target's resume point, or ``None`` if it wasn't interrupted."""
     for point in find_unfinished(journal):
         if point.target == target:
             return point
@@ -62,7 +64,7 @@ def find_point(journal: Journal, target: ResumeTarget) -> ResumePoint | None:
 
 
 def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Migration]:
-    """Return pending migrations without the operations that have already finished."""
+    """Return the migrations, minus any operations that ran before an interruption."""
     progresses = {point.target: point.progress for point in find_unfinished(journal)}
     remainders = []
     for migration in migrations:
@@ -78,7 +80,7 @@ def omit_finished(journal: Journal, migrations: Sequence[Migration]) -> list[Mig
 
 
 def refuse_unknown_option(database: Database, loader: Loader) -> None:
-    """Raise ``CommandError`` if ``--resume-at`` names nothing that was interrupted."""
+    """Raise ``CommandError`` if the ``--resume-at`` migration wasn't interrupted."""
     if database.resume_at is None:
         return
     points = find_pending(database.journal, loader.applied_migrations)
@@ -99,10 +101,10 @@ def refuse_altering(
     statements: Sequence[Statement],
     migration: MigrationKey | None = None,
 ) -> None:
-    """Raise ``CommandError`` if statements alter a table of an interrupted migration.
+    """Raise ``CommandError`` if statements alter an interrupted migration's tables.
 
-    The table could no longer prove how far that migration has come. ``migration`` is
-    the key of the migration that has the statements, if there is one.
+    Once a table is altered, it can't be used to verify how far that migration got.
+    ``migration`` is the key of the migration that the statements come from, if any.
     """
     for point in points:
         for statement in statements:
@@ -113,7 +115,7 @@ def refuse_altering(
 
 
 def _name_dependency(target: ResumeTarget, other: MigrationKey | None) -> str:
-    """Return the name of ``other`` if the target can't run before it, or else ""."""
+    """Return the name of ``other`` if the target depends on it, and "" otherwise."""
     graph = Loader(None).graph
     if other is None or target.is_backward or target.key not in graph.nodes:
         return ""
@@ -128,12 +130,13 @@ def settle(
     withdraws: bool,
     only_records: bool,
 ) -> Steps:
-    """Locate each interrupted step, and yield the steps that end a temporary change.
+    """Work out how far each interrupted step got, and finish any temporary changes.
 
-    ``withdraws`` tells that the command abandons the migrations that it doesn't apply,
-    and ``only_records`` that it runs none. Raises ``CommandError`` before any change.
+    ``withdraws`` means that the command abandons any migrations it doesn't apply, as in
+    a rollback. ``only_records`` means that it doesn't actually run any migrations. If
+    the command can't go ahead, raise ``CommandError`` before changing anything.
     """
-    # DDL would commit the transaction of a test.
+    # Do nothing inside a transaction, such as a test's, since DDL would commit it.
     if database.connection.in_atomic_block:
         return
     running = {
@@ -167,7 +170,7 @@ def settle(
 def _get_outline(
     target: ResumeTarget, migration: Migration | None, loader: Loader
 ) -> Outline:
-    """Return the outline of a migration, which is empty without its file."""
+    """Return a migration's outline, or an empty one if its file is missing."""
     if migration is None and target.key and target.key in loader.graph.nodes:
         migration = loader.get_node(target.key)
     operations = migration.operations if migration else []
@@ -177,19 +180,20 @@ def _get_outline(
 def _refuse_abandoned_drop(
     point: ResumePoint, progress: Progress | None, loader: Loader, *, withdraws: bool
 ) -> None:
-    """Refuse to go on with a release that needs what a migration has begun to drop."""
+    """Refuse to continue if the release needs something that may be half dropped."""
     may_have_dropped = withdraws and progress is None and not point.is_trusted
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:
         return
-    # The pre-deploy stage of a newer release postpones the migration again.
+    # It's fine if this release has the migration too. A newer release's pre-deploy
+    # stage just postpones it again.
     is_known = point.entry.owner in loader.get_known()
     if withdraws or not is_known or point.target.is_backward:
         raise advice.refuse_abandoned_drop(point, progress)
 
 
 def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps:
-    """Record what the catalog has shown, and complete a temporary change."""
+    """Save the verified progress, and complete the step if it's a temporary change."""
     if progress.is_empty:
         yield JournalUpdate(point.forget)
         return
@@ -209,7 +213,7 @@ def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps
 
 
 def describe_continuation(target: ResumeTarget, progress: Progress) -> str:
-    """Return the line that says where an interrupted migration continues."""
+    """Return the message that says where an interrupted migration will resume."""
     place = str(progress.place.position + 1)
     if progress.remaining:
         place += f".{progress.done + 1}"
@@ -217,9 +221,9 @@ def describe_continuation(target: ResumeTarget, progress: Progress) -> str:
 
 
 def complete(database: Database, point: ResumePoint) -> Steps:
-    """Yield the step that runs the remaining statements of a trusted entry."""
+    """Yield a step that runs the remaining statements stored in a trusted entry."""
     statements = [Statement(sql) for sql in point.progress.remaining]
-    # The file decides this, and not the journal.
+    # Take this setting from the migration file rather than from the journal.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in
     is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
 

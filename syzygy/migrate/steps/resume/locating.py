@@ -1,4 +1,8 @@
-"""Where an interrupted migration continues: on proof, or else where the user says."""
+"""Work out where to resume an interrupted migration.
+
+The recorded progress is only used if the tables confirm it. Otherwise, the user has to
+choose a place with ``--resume-at``.
+"""
 
 from dataclasses import replace
 
@@ -18,9 +22,9 @@ from syzygy.migrate.steps.resume.progress import (
 def find_progress(
     point: ResumePoint, outline: Outline, resume_at: ResumeAt | None
 ) -> Progress:
-    """Return the progress from which an interrupted migration continues.
+    """Return the progress to resume an interrupted migration from.
 
-    Raises ``CommandError`` if there is no proof, unless ``resume_at`` names a place.
+    Raise ``CommandError`` if it can't be verified, unless ``resume_at`` gives a place.
     """
     if resume_at and resume_at.label == point.target.label:
         return _take_users_word(point, outline, resume_at)
@@ -45,7 +49,7 @@ def find_progress(
 
 
 def compare_with_catalog(point: ResumePoint) -> Progress | None:
-    """Return the progress that the tables prove, or ``None`` if they prove none."""
+    """Return the progress that matches the actual tables, or ``None`` if none does."""
     if not point.is_trusted:
         return None
     progress = point.progress
@@ -58,7 +62,7 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
         return None if _restores_line(point) else explained
     has_run_code = progress.has_run_code or progress.has_begun_code
     if actual == progress.before_piece | progress.before_migration and not has_run_code:
-        # The whole migration was reverted by hand.
+        # Someone has reversed all of the migration's changes by hand.
         return Progress()
     return None
 
@@ -66,7 +70,7 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
 def _explain_by_statement(
     point: ResumePoint, actual: dict[str, str]
 ) -> Progress | None:
-    """Return the progress if the statement that was under way explains the tables."""
+    """Return the progress if the in-flight statement explains the current tables."""
     progress = point.progress
     if progress.lines is None:
         return None
@@ -86,9 +90,10 @@ def _explain_by_statement(
 
 
 def _restores_line(point: ResumePoint) -> bool:
-    """Return whether the statement that was under way seems to revert an earlier one.
+    """Return whether the in-flight statement seems to put back something removed.
 
-    Then nothing shows whether it has run, or the earlier one was reverted by hand.
+    For example, it may re-add a column that an earlier statement dropped. There's then
+    no telling whether it ran or someone reversed the earlier statement by hand.
     """
     progress = point.progress
     sql = progress.remaining[0]
@@ -99,7 +104,7 @@ def _restores_line(point: ResumePoint) -> bool:
     if len(tables) == 1:
         new_lines -= set(progress.lines or [])
     for line in new_lines:
-        # An AlterField adds the foreign keys again that it has dropped.
+        # Foreign keys don't count, since AlterField routinely drops and re-adds them.
         is_back = make_digest(tables[-1], line) in progress.removed
         if is_back and not definitions.is_foreign_key(line):
             return True
@@ -107,10 +112,11 @@ def _restores_line(point: ResumePoint) -> bool:
 
 
 def _may_be_stale(progress: Progress, outline: Outline) -> bool:
-    """Return whether code has run, and an operation remains or was removed since.
+    """Return whether custom code has run and the migration still had more to do.
 
-    No catalog shows whether the code has to run again. A skipped copy loses what
-    clients have written meanwhile, and a repeated "n = n * 10" corrupts the rows.
+    This includes operations that have since been removed from the file. The catalog
+    can't show whether the code needs to run again. Skipping a copy would lose whatever
+    clients have written since, while repeating "n = n * 10" would corrupt the data.
     """
     if progress.backfill and progress.statements:
         return True
@@ -119,7 +125,7 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
 
 
 def _before_filling_nulls(progress: Progress) -> Progress:
-    """Repeat the UPDATE that precedes NOT NULL, for the NULLs written meanwhile."""
+    """Step back to repeat the UPDATE before a NOT NULL, in case there are new NULLs."""
     if not progress.done:
         return progress
     if matches(progress.statements[progress.done - 1], r"^UPDATE .* IS NULL$", "mysql"):
@@ -130,7 +136,7 @@ def _before_filling_nulls(progress: Progress) -> Progress:
 def _take_users_word(
     point: ResumePoint, outline: Outline, resume_at: ResumeAt
 ) -> Progress:
-    """Return the progress at a place, with the tables and the file as they are now."""
+    """Return the progress for ``--resume-at``, trusting the current tables and file."""
     progress = point.progress
     position = resume_at.operation - 1
     if resume_at.place not in advice.list_places(outline, progress):
@@ -143,7 +149,7 @@ def _take_users_word(
         get_recovery(operation, is_backward=outline.is_backward)
         for operation in outline.operations[:position]
     }
-    # If the migration stops again, its code has gone stale again.
+    # Remember that code has run, since another interruption would make it stale again.
     has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
     progress = replace(
         progress,
@@ -168,10 +174,11 @@ def _take_users_word(
 
 
 def _is_half_done(point: ResumePoint) -> bool:
-    """Return whether an operation of Django's was neither completed nor reverted."""
+    """Return whether one of Django's operations is still only partly applied."""
     progress = compare_with_catalog(point)
     if progress is None:
-        # Django adds only the foreign keys again that it finds, so this one is lost.
+        # Django only re-adds the foreign keys that it finds in the table, so one that's
+        # already been dropped would be lost for good.
         return any(
             definitions.is_foreign_key_missing(point.backend, sql)
             for sql in point.progress.remaining

@@ -1,8 +1,11 @@
-"""Numbers the operations of a migration in the order in which they run.
+"""Number a migration's operations in the order they run.
 
-The database operations of a ``SeparateDatabaseAndState`` count one by one. A strategy
-may replace an operation with several *pieces*, or with none, and may decide otherwise
-in the next command. So positions are those of the file, and pieces are counted apart.
+Each database operation in a ``SeparateDatabaseAndState`` gets its own number.
+
+At run time, a ``Strategy`` may replace an operation with any number of others, called
+*pieces*. For example, an ``AddField`` may become an ``AddField`` plus an
+``AlterField``. The next command may split it differently, so positions always refer to
+the operations in the migration file, and pieces are counted separately.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -26,26 +29,26 @@ from syzygy.utils import provenance
 
 
 class Recovery(Enum):
-    """What becomes of an operation that had finished when its migration stopped."""
+    """How to treat an operation that finished before its migration was interrupted."""
 
-    # Django's statements. The catalog shows whether their effect is still there.
+    # Django's own SQL. Check the catalog to see whether its changes are still there.
     COMPARE = auto()
-    # Code that no later operation depends on, and that can run twice.
+    # Code that's safe to run twice and that no later operation depends on.
     SKIP = auto()
-    # A backfill or a conversion. It goes stale, but can run again.
+    # A backfill or conversion. Its results go stale, but it's safe to run again.
     REPEAT = auto()
-    # Code of the project. Only the user knows whether it has to run again.
+    # The project's own code. Only the user knows whether it needs to run again.
     ASK = auto()
 
 
 def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
-    """Return how an operation that has no nested ones is resumed."""
+    """Return how to resume an operation, which must not contain nested operations."""
     if isinstance(operation, ConvertFields):
         if operation.run.is_verified:
             return Recovery.COMPARE
         precedes_drop = isinstance(operation, RevertConversion) == is_backward
         return Recovery.REPEAT if precedes_drop else Recovery.SKIP
-    # The class is asked, because the methods of a running operation are wrapped.
+    # Look at the class, because the instance's methods are wrapped while it runs.
     operation_class = type(operation)
     methods = operation_class.database_forwards, operation_class.database_backwards
     if (
@@ -57,7 +60,7 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
         return Recovery.REPEAT
     if isinstance(operation, RunPython):
         function = operation.reverse_code if is_backward else operation.code
-        # A strategy's own function gives the rows of a new column their defaults.
+        # A Strategy method is Syzygy's own code for filling a new column with defaults.
         is_own = isinstance(getattr(function, "__self__", None), Strategy)
         return Recovery.SKIP if is_own or function is RunPython.noop else Recovery.ASK
     if isinstance(operation, (RunSQL, SeparateDatabaseAndState)):
@@ -66,10 +69,10 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
 
 
 class Outline:
-    """The operations of a migration's file, in the order in which they run.
+    """The operations in a migration file, in the order they run.
 
-    ``piece_counts`` has the number of pieces of each operation, in the order of the
-    file. If it is ``None``, each operation runs as it is written.
+    ``piece_counts`` gives the number of pieces for each operation, in file order. If
+    it's ``None``, every operation runs as written.
     """
 
     def __init__(
@@ -93,8 +96,8 @@ class Outline:
         for operation, count in counted:
             position = len(self.operations)
             self._places += [Place(position, piece) for piece in range(count)]
-            # Django adds this one only in a command that runs the migration. So it has
-            # no position of its own, and runs whenever the next operation does.
+            # Django only injects RenameContentType when it's about to run a migration,
+            # so don't give it a position. It runs whenever the next operation does.
             if not isinstance(operation, RenameContentType):
                 self.operations.append(operation)
                 self._piece_counts.append(count)
@@ -104,7 +107,7 @@ class Outline:
         fingerprints = list(_make_fingerprints(self._written, []))
         if self.is_backward:
             fingerprints.reverse()
-        # For the place after the last operation.
+        # The extra item is for the position after the last operation.
         return [*fingerprints, ""]
 
     @cached_property
@@ -116,27 +119,27 @@ class Outline:
         return digests
 
     def has_finished_operations(self, progress: Progress) -> bool:
-        """Return whether the file still has the operations that have finished."""
+        """Return whether the operations that finished are unchanged in the file."""
         position = progress.place.position
         if position > len(self.operations):
             return False
         return self._digests[position] == progress.digest
 
     def has_current_operation(self, progress: Progress) -> bool:
-        """Return whether the file still has the operation that was interrupted."""
+        """Return whether the interrupted operation is unchanged in the file."""
         position = progress.place.position
         if position > len(self.operations):
             return False
         return self._fingerprints[position] == progress.fingerprint
 
     def is_edited(self, progress: Progress) -> bool:
-        """Return whether the file no longer has the operations that had an effect."""
+        """Return whether an operation was edited after it ran, in whole or in part."""
         if progress.has_begun_operation and not self.has_current_operation(progress):
             return True
         return not self.has_finished_operations(progress)
 
     def move(self, progress: Progress, place: Place) -> Progress:
-        """Return the progress at another place of the file as it is now."""
+        """Return ``progress`` moved to ``place``, based on the file as it is now."""
         piece_counts = [*self._piece_counts, 1]
         begun = self.operations[: place.position + 1]
         groups = groupby(str(operation.describe()) for operation in begun)
@@ -153,7 +156,7 @@ class Outline:
     def replace_pieces(
         self, adapted: Migration, substitute: Callable[[Place, Operation], Operation]
     ) -> Migration:
-        """Return a copy of the adapted migration, with a substitute for each piece."""
+        """Return a copy of ``adapted`` with each piece run through ``substitute``."""
         places = reversed(self._places) if self.is_backward else iter(self._places)
 
         def replace_nested(operation: Operation) -> Operation:
@@ -187,7 +190,7 @@ def _list_operations(operations: Sequence[Operation]) -> Iterator[Operation]:
 def _make_fingerprints(
     operations: Sequence[Operation], state_operations: list[Operation]
 ) -> Iterator[str]:
-    """Yield digests. Each includes the ``state_operations`` just before it."""
+    """Yield a digest of each operation and any state operations directly before it."""
     for operation in operations:
         if separate := _as_separate(operation):
             nested = separate.database_operations
@@ -199,20 +202,21 @@ def _make_fingerprints(
 
 
 def _serialize(operation: Operation) -> str:
-    """Return the arguments of an operation, as Django would write them into a file."""
+    """Serialize an operation's arguments the way ``makemigrations`` would."""
     if isinstance(operation, RunPython):
-        # It may have a lambda. Only a noop is ever skipped without asking the user.
+        # The functions may be lambdas, which can't be serialized. It's enough to record
+        # which are no-ops, since nothing else is skipped without asking the user.
         functions = operation.code, operation.reverse_code
         are_noops = [function is RunPython.noop for function in functions]
         return f"{operation.describe()} {are_noops}"
     if provenance.is_custom(operation):
-        # Take the arguments of its constructor. Its own deconstruct() may not work.
+        # Use the constructor arguments, since a custom deconstruct() may not work.
         arguments = Operation.deconstruct(operation)
     else:
         arguments = operation.deconstruct()
     try:
         text, _ = MigrationWriter.serialize(arguments)
     except ValueError:
-        # Nothing can prove that such an operation is unchanged.
+        # There's no way to tell if it's unchanged, so use a value that never matches.
         return uuid4().hex
     return text

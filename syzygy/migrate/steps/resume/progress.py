@@ -1,9 +1,9 @@
-"""The journal entry that records how far a migration has run.
+"""The journal entry that records how far a migration has gotten.
 
-Django derives the SQL of its operations from the catalog, and may be unable to write it
-again once half of it has run. So the entry stores that SQL. The login of the web
-application may write to the journal, so the entry is signed. Nothing is read from an
-entry without a valid signature.
+The entry stores the current operation's SQL, because Django generates it by inspecting
+the database and may be unable to do so again once half of it has run. Since the web
+application's database user may have write access to the journal, the entry is signed,
+and its contents are ignored unless the signature is valid.
 """
 
 import json
@@ -28,17 +28,20 @@ from syzygy.stages.ordering.split import get_graph_key, get_whole_key
 from syzygy.utils.output import format_migration
 
 _DIGEST_LENGTH = 32
-# This only looks like the name of a module. Databases have records that are signed with
-# it, so another value would keep an interrupted migration from being resumed.
+# This looks like a module path, but don't update it. Existing entries are signed with
+# it, so changing it would keep interrupted migrations from being resumed.
 _SALT = "syzygy.steps.resume.progress"
-# The keys under which an entry stores two of the attributes of Progress.
+# Two attributes of Progress are stored in the entry under different names.
 _STORED_KEYS = {"before_piece": "before_part", "piece_count": "part_count"}
 _TEMPORARY = "alter a temporary change"
 
 
 @dataclass(frozen=True)
 class ResumeTarget:
-    """What an entry is about. ``key`` is ``None`` for a temporary change."""
+    """The migration that an entry tracks, and whether it's being unapplied.
+
+    ``key`` is ``None`` if the entry tracks a temporary change instead.
+    """
 
     key: MigrationKey | None
     is_backward: bool = False
@@ -52,7 +55,7 @@ class ResumeTarget:
 
     @classmethod
     def from_name(cls, name: str) -> "ResumeTarget":
-        """Return the target that has this :attr:`name`."""
+        """Parse a :attr:`name` back into a target."""
         if name == _TEMPORARY:
             return cls(None)
         verb, _, label = name.partition(" ")
@@ -61,7 +64,7 @@ class ResumeTarget:
 
     @property
     def name(self) -> str:
-        """The ``column`` of the entry's key, such as "apply shop.0002_order"."""
+        """The name stored in ``EntryKey.column``, such as "apply shop.0002_order"."""
         if self.key is None:
             return _TEMPORARY
         verb = "unapply" if self.is_backward else "apply"
@@ -69,7 +72,7 @@ class ResumeTarget:
 
     @property
     def label(self) -> str:
-        """What ``--resume-at`` calls the target, such as "shop.0002_order"."""
+        """The name to pass to ``--resume-at``, such as "shop.0002_order"."""
         if self.key is None:
             return "temporary"
         return format_migration(get_whole_key(self.key))
@@ -83,7 +86,10 @@ class ResumeTarget:
 
 
 class Place(NamedTuple):
-    """An operation of the file, and one of its pieces, from 0. See ``outline.py``."""
+    """The zero-based index of an operation, and of a piece within that operation.
+
+    See ``outline.py`` for what pieces are.
+    """
 
     position: int
     piece: int = 0
@@ -91,79 +97,83 @@ class Place(NamedTuple):
 
 @dataclass(frozen=True)
 class Progress:
-    """How far a migration has run, and how it has left its tables."""
+    """How far a migration has gotten, and what its tables looked like at that point.
 
-    # The piece that is running, or is the next to run.
+    A *piece* is one of the operations that actually run in place of an operation in the
+    migration file. See ``outline.py``.
+    """
+
+    # The piece that's running now, or that runs next.
     place: Place = Place(0)  # noqa: RUF009 - it is immutable
-    # The number of operations in the file, and of pieces in the current one.
+    # The number of operations in the file, and of pieces in the current operation.
     operation_count: int = 0
     piece_count: int = 1
-    # The digests of the finished operations, and of the current one.
+    # ``digest`` covers the finished operations, and ``fingerprint`` the current one.
     digest: str = ""
     fingerprint: str = ""
-    # Their descriptions, because the file may be edited or missing. Each has a count of
-    # its repetitions, so that many RunSQL don't enlarge the entry.
+    # The descriptions of those operations, in case the file is edited or removed. They
+    # are (text, count) pairs so that a long series of RunSQL doesn't bloat the entry.
     descriptions: list[tuple[str, int]] = field(default_factory=list)
 
-    # Django's statements for the piece, and how many of them have run.
+    # Django's statements for the current piece, and how many of them have run.
     statements: list[str] = field(default_factory=list)
     done: int = 0
-    # While the next statement is under way: the definition of its table before it.
+    # While a statement is in flight, the definition its table had beforehand.
     lines: list[str] | None = None
-    # Whether the piece is code of the project that has sent a statement, or has ended.
+    # Whether the current piece is custom code that has sent a statement or finished.
     has_begun_code: bool = False
 
-    # The digest of each table that Django's statements have altered: as they have left
-    # it, before the current piece altered it, and before a finished piece did.
+    # Digests of the tables that Django's statements have altered, at three points: the
+    # latest, before the current piece altered them, and before any finished piece did.
     tables: dict[str, str] = field(default_factory=dict)
     before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
-    # A digest of each line that they have removed from the definition of a table.
+    # A digest of each line that those statements have removed from a table definition.
     removed: list[str] = field(default_factory=list)
 
-    # Whether a finished piece had an effect, was code of the project, or has dropped a
-    # column, a table or sync triggers.
+    # Whether any finished piece had an effect, ran custom code, or dropped a column, a
+    # table or sync triggers, respectively.
     has_effect: bool = False
     has_run_code: bool = False
     has_dropped: bool = False
-    # The first backfill or conversion that has finished, if no piece after it has had
-    # an effect. Clients may have written since, but it can run again.
+    # The first finished backfill or conversion, provided that no later piece has had an
+    # effect. Clients may have written since then, but it's safe to run it again.
     backfill: Place | None = None
-    # For a temporary change: the result of read_history() when it began.
+    # For a temporary change, the value of read_history() when the change started.
     history: str = ""
 
     @property
     def remaining(self) -> list[str]:
-        """The statements of the piece that haven't run, or are under way."""
+        """The current piece's statements that haven't run yet or are in flight."""
         return self.statements[self.done :]
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the next statement was sent, and may or may not have run."""
+        """Whether a statement has been sent but its outcome is unknown."""
         return self.lines is not None
 
     @property
     def has_begun_piece(self) -> bool:
-        """Whether Django's statements for the piece have had an effect."""
+        """Whether any of Django's statements for the current piece took effect."""
         if _drops_triggers(self.statements):
-            # No definition shows that.
+            # Triggers aren't part of a table's definition, so assume they're gone.
             return True
         earlier = self.tables | self.before_piece
         return earlier != self.tables
 
     @property
     def has_begun_operation(self) -> bool:
-        """Whether anything of the current operation has had an effect."""
+        """Whether any part of the current operation has taken effect."""
         return bool(self.place.piece) or self.has_begun_piece or self.has_begun_code
 
     @property
     def is_empty(self) -> bool:
-        """Whether the migration can run from its beginning, as in Django."""
+        """Whether nothing has taken effect, so the migration can simply start over."""
         return not (self.has_effect or self.has_begun_piece or self.has_begun_code)
 
     @property
     def has_begun_to_drop(self) -> bool:
-        """Whether a piece that drops a column, a table or sync triggers has begun."""
+        """Whether the migration has started dropping a column, table or trigger."""
         statements = self.statements
         return self.has_dropped or drops_data(statements) or _drops_triggers(statements)
 
@@ -172,8 +182,8 @@ class Progress:
     ) -> "Progress":
         """Return the progress after the next statement has run.
 
-        ``before`` is the earlier definition of its table, and ``after`` has the new
-        definition of each table that it alters.
+        ``before`` is the previous definition of the statement's table. ``after`` maps
+        each table that it altered to its new definition.
         """
         tables = dict(self.tables)
         removed = list(self.removed)
@@ -192,7 +202,7 @@ class Progress:
         )
 
     def after_piece(self) -> "Progress":
-        """Return the progress before the next piece, or before the next operation."""
+        """Return the progress advanced to the next piece or the next operation."""
         progress = self
         if self.statements or self.has_begun_code:
             is_code = self.has_begun_code or self.backfill is not None
@@ -216,9 +226,9 @@ class Progress:
 
 
 class ResumePoint:
-    """The entry of a target, which needn't exist yet.
+    """Loads and saves the journal entry for a target. The entry may not exist yet.
 
-    Unless the entry ``is_trusted``, its ``progress`` is empty.
+    If the entry can't be verified, ``is_trusted`` is false and ``progress`` is empty.
     """
 
     def __init__(self, journal: Journal, entry: Entry) -> None:
@@ -236,7 +246,7 @@ class ResumePoint:
     def new(
         cls, journal: Journal, target: ResumeTarget, owner: MigrationKey | None
     ) -> "ResumePoint":
-        """Return a resume point whose entry, once it is saved, belongs to ``owner``."""
+        """Return an unsaved resume point that belongs to the migration ``owner``."""
         key = EntryKey(EntryKind.UNFINISHED_STATEMENT, table="", column=target.name)
         return cls(journal, Entry(key, owner or ("", ""), {}, EntryStatus.DONE))
 
@@ -252,12 +262,13 @@ class ResumePoint:
                 stored["backfill"] = Place(*stored["backfill"])
             for name, key in _STORED_KEYS.items():
                 stored[name] = stored.pop(key)
-            # A later version of Syzygy may have stored more.
+            # Ignore any keys that were added by a later version of Syzygy.
             known = stored.keys() & {each.name for each in fields(Progress)}
             self.progress = Progress(**{name: stored[name] for name in known})
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
-        # With the name, the signature is valid for no other migration or direction.
+        # Include the name so that the signature can't be reused for another migration
+        # or for the other direction.
         digest = make_digest(self.entry.key.column, self.entry.owner, stored)
         # The suffix is the version of the entry's format.
         return f"{digest}.2"
@@ -270,7 +281,7 @@ class ResumePoint:
         }
 
     def save(self, progress: Progress) -> None:
-        """Record progress, and sign it."""
+        """Sign the progress and write it to the journal."""
         stored = asdict(progress)
         for name, key in _STORED_KEYS.items():
             stored[key] = stored.pop(name)
@@ -297,7 +308,7 @@ def find_unfinished(journal: Journal) -> list[ResumePoint]:
 
 
 def select_unfinished(journal: Journal, entries: Sequence[Entry]) -> list[ResumePoint]:
-    """Return the resume points among some entries of the journal."""
+    """Return the resume points among the given journal entries."""
     return [
         ResumePoint(journal, entry)
         for entry in entries
@@ -315,15 +326,16 @@ def _drops_triggers(statements: Sequence[str]) -> bool:
 
 
 def make_digest(*values: object) -> str:
-    """Return a digest of values that JSON can store."""
+    """Return a digest of JSON-serializable values."""
     text = json.dumps(values, sort_keys=True)
     return sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
 
 
 def read_history(journal: Journal) -> str:
-    """Return a digest that changes when a migration is recorded, or a rollout advances.
+    """Return a digest of the migration history and the latest deployment's status.
 
-    It distinguishes the last command's entry from a signed copy of an older entry.
+    It changes whenever a migration is recorded or a deployment advances. That tells the
+    last command's entry apart from a replayed older one, whose signature is also valid.
     """
     recorder = MigrationRecorder(journal.connection)
     records = None

@@ -1,4 +1,4 @@
-"""Continues a migration where it was interrupted, with its file as it is now."""
+"""Resume a migration where it left off, using the current version of its file."""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -26,9 +26,9 @@ from syzygy.utils.output import say
 
 
 class Resumption:
-    """Makes the step of a migration, or of a temporary change, resumable.
+    """Makes a migration or temporary change resumable after an interruption.
 
-    On a server that can roll back DDL, the methods do nothing.
+    It has no effect on databases that can roll back DDL.
     """
 
     def __init__(self, database: Database, alteration: Alteration) -> None:
@@ -41,7 +41,8 @@ class Resumption:
             is_backward=target.is_backward,
         )
         self.point = ResumePoint.new(database.journal, target, alteration.owner)
-        # A transaction of the caller protects a migration that only changes rows.
+        # A data-only migration doesn't need tracking if the caller has a transaction
+        # open, since it can be rolled back.
         has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
         is_protected = database.connection.in_atomic_block and not has_ddl
         self._is_needed = (
@@ -56,11 +57,12 @@ class Resumption:
     def steps(
         self, entries: Sequence[Entry], collect: Callable[[Migration], CollectedSQL]
     ) -> Steps:
-        """Find where the migration continues, and complete an operation that has begun.
+        """Work out where to resume, and complete any half-finished operation.
 
-        ``entries`` are those of the journal, and ``collect`` returns the SQL of a
-        variant of the adapted migration. Raises ``CommandError`` if there is no proof
-        of where it continues, or if it alters a table of another interrupted migration.
+        ``entries`` are the journal's entries, and ``collect`` returns the SQL for a
+        given version of the adapted migration. Raise ``CommandError`` if the place to
+        resume can't be verified, or if this migration alters a table that another
+        interrupted migration was working on.
         """
         if not self._is_needed:
             return
@@ -87,7 +89,7 @@ class Resumption:
             yield JournalUpdate(partial(point.save, point.progress.after_piece()))
 
     def get_remaining(self) -> Migration:
-        """Return the adapted migration without the SQL that has run, for the plan."""
+        """Return the part of the migration that has yet to run, for use in the plan."""
         if not self.is_resumed:
             return self.adapted
         return self.outline.replace_pieces(self.adapted, self._without_finished)
@@ -99,9 +101,10 @@ class Resumption:
 
     @contextmanager
     def tracking(self, bound: Migration) -> Iterator[Migration]:
-        """Provide a migration that skips what has run, and records its progress.
+        """Yield a migration that skips finished work and records its own progress.
 
-        ``bound`` is the adapted migration, with its states. Call :meth:`steps` first.
+        ``bound`` is the adapted migration as prepared by ``states.bind()``. Call
+        :meth:`steps` first.
         """
         if not self._is_needed:
             yield bound

@@ -1,8 +1,9 @@
-"""Runs the operations of a migration, and records the progress.
+"""Run a migration's operations while recording its progress in the journal.
 
-Django's operations are recorded before each statement. The project's code runs as it
-does in Django, and is recorded only before its first statement and at its end. Nothing
-is recorded while a user's SQL has a transaction or table locks of its own.
+For Django's operations, progress is saved before every statement. Custom code runs just
+as it would under Django, with progress saved only before its first statement and after
+it finishes. Nothing is saved while the user's SQL holds its own transaction or table
+locks.
 """
 
 from collections.abc import Callable, Iterator
@@ -34,15 +35,16 @@ from syzygy.migrate.steps.resume.progress import (
 )
 from syzygy.utils import internals
 
-# An operation's ``database_forwards`` or ``database_backwards``, with all arguments
-# except the schema editor.
+# An operation's ``database_forwards`` or ``database_backwards``, with every argument
+# bound except the schema editor.
 _Run: TypeAlias = Callable[[BaseDatabaseSchemaEditor], None]
 
 
 class Tracker:
-    """Runs the operations of one step. ``point`` has no statements left to complete.
+    """Runs one step's operations and records their progress.
 
-    Between two operations, ``point.progress`` may be ahead of the entry.
+    Any statements left over in ``point`` must have been completed first. Between
+    operations, ``point.progress`` may be ahead of what's saved in the journal.
     """
 
     def __init__(self, point: ResumePoint, outline: Outline) -> None:
@@ -53,11 +55,14 @@ class Tracker:
 
     @property
     def _may_save(self) -> bool:
-        """Whether the journal can be updated without disturbing a user's SQL."""
+        """Whether the journal can be updated without disturbing the user's SQL."""
         return not timeouts.is_in_own_transaction(self.connection)
 
     def track(self, place: Place, operation: Operation) -> Operation:
-        """Return a copy of an operation that is skipped if it has run, or recorded."""
+        """Return a copy of an operation that records its progress as it runs.
+
+        The copy does nothing if the operation already ran before the interruption.
+        """
 
         def run(
             method: Callable[..., None],
@@ -104,7 +109,7 @@ class Tracker:
             point.save(point.progress)
 
     def _run_untracked(self, run: _Run) -> None:
-        # Each operation has an editor of its own, which runs its deferred SQL.
+        # Give each operation its own editor so that its deferred SQL runs right away.
         with self.connection.schema_editor() as editor:
             run(editor)
 
@@ -114,7 +119,7 @@ class Tracker:
             history = read_history(self.point.journal)
             run_statements(self.point, Progress(statements=statements, history=history))
         elif statements:
-            # The catalog shows whether a single statement has run.
+            # No need to track a single statement. The catalog shows whether it ran.
             self._run_untracked(lambda editor: editor.execute(statements[0], None))
 
     def _collect_sql(self, run: _Run) -> list[str] | None:
@@ -126,27 +131,27 @@ class Tracker:
             ):
                 run(editor)
         except ProgrammingError:
-            # Before 6.1, Django looks for the join table of a renamed model by its new
-            # name.
+            # Before 6.1, Django looks up a renamed model's many-to-many table by its
+            # new name, which doesn't exist yet when the SQL is only being collected.
             if django.VERSION >= (6, 1) or self.point.target.key is None:
                 raise
             return None
         return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
 
     def _run_code(self, operation: Operation, run: _Run) -> None:
-        """Run code of the project, and record that it has begun before it sends SQL."""
+        """Run custom code, recording that it has started before it sends any SQL."""
         point = self.point
         has_drop = False
         if isinstance(operation, RunSQL):
             sql = operation.reverse_sql if self.outline.is_backward else operation.sql
-            # No record comes between the statements of a script.
+            # Progress isn't saved within a script, so check all of it for drops now.
             has_drop = drops_data(list(get_scripts(sql or "")))
         with self.connection.schema_editor() as editor:
             execute = partial(self._execute, editor.execute, has_drop=has_drop)
             editor.execute = execute  # type: ignore[method-assign]
             run(editor)
         if not isinstance(operation, RunSQL):
-            # Python may have written through the ORM.
+            # Python code may have written through the ORM, bypassing the editor.
             point.progress = replace(point.progress, has_begun_code=True)
         if point.progress.has_begun_code and self._may_save:
             point.progress = replace(point.progress, tables=point.read_digests())
@@ -159,14 +164,14 @@ class Tracker:
         *,
         has_drop: bool,
     ) -> None:
-        """Take the place of the schema editor's ``execute`` for the project's code."""
+        """Stand in for the schema editor's ``execute()`` while custom code runs."""
         point = self.point
         has_dropped = point.progress.has_dropped or has_drop or drops_data([str(sql)])
         begun = replace(point.progress, has_begun_code=True, has_dropped=has_dropped)
         if begun == point.progress or not self._may_save:
             point.progress = begun
         elif len(parse(str(sql), "mysql")) > 1:
-            # If one of these fails, the earlier ones have run.
+            # Keep this record even if the script fails, since part of it may have run.
             point.save(begun)
         else:
             with _attempting(point, begun):
@@ -193,9 +198,10 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Record ``progress`` for the statement in the block, unless the server rejects it.
+    """Save ``progress`` before a statement, and take it back if the statement fails.
 
-    A rejected statement counts as not run, even if its table changes later.
+    That way, a statement the server rejected is known not to have run, even if its
+    table changes later.
     """
     before = point.progress
     point.save(progress)
@@ -208,10 +214,10 @@ def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
 
 
 def run_statements(point: ResumePoint, progress: Progress) -> None:
-    """Run the remaining statements of ``progress``, and record it before each.
+    """Run the remaining statements in ``progress``, saving progress before each one.
 
-    The caller records the end, which is in ``point.progress``. Raises ``DatabaseError``
-    and ``LockNotGranted``.
+    The final progress is left in ``point.progress`` for the caller to save. This can
+    raise ``DatabaseError`` or ``LockNotGranted``.
     """
     while progress.remaining:
         try:
@@ -221,12 +227,13 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
             is_expected = is_duplicate or errors.is_caused_by_rows(error)
             if point.target.key is not None or not is_expected:
                 raise
-            # Existing rows violate the new definition of a temporary change. Skip this
-            # statement, but run the later ones, which restore what was dropped for it.
+            # This is a temporary change, and existing rows violate the new definition.
+            # Skip the statement but run the rest, which restore anything that was
+            # dropped to make way for it.
             point.progress = replace(progress, done=progress.done + 1)
             run_statements(point, point.progress)
-            # Ignore a duplicate: an earlier run may have restored one key of a join
-            # table.
+            # A duplicate foreign key isn't an error, since an earlier run may have
+            # restored one of a many-to-many table's two keys.
             if not is_duplicate:
                 raise
             return
