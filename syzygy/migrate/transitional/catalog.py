@@ -1,4 +1,4 @@
-"""Checks the temporary changes in the journal against the catalog of the database."""
+"""Check the journal's temporary changes against the actual database schema."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -29,9 +29,9 @@ from syzygy.migrate.transitional.translation import build_type
 
 
 def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefault:
-    """Read the temporary default of a field from the catalog.
+    """Read a field's temporary default from the database's catalog.
 
-    SQLite and MySQL have to repeat the default whenever they alter the column.
+    It's needed because SQLite and MySQL must restate the default to alter the column.
     """
     key = entry.key
     definition = entry.definition
@@ -40,7 +40,7 @@ def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefau
     if column is None or column.default is None or definition["is_null"]:
         return TemporaryValue(NULL, purpose)
     if column.is_sql:
-        # A percent sign is escaped twice: for the template, and for the parameters.
+        # Escape percent signs twice, for the Func template and for query parameters.
         template = column.default.replace("%", "%%%%")
         return TemporaryExpression(models.Func(template=template), purpose)
     return TemporaryValue(column.default, purpose)
@@ -49,10 +49,11 @@ def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefau
 def find_discrepancy(
     backend: Backend, entry: Entry, model: type[Model], element: ElementName
 ) -> str | None:
-    """Return how the catalog contradicts a temporary change, or ``None`` if it doesn't.
+    """Return how the database contradicts an entry, or ``None`` if they agree.
 
-    ``model`` is the declared model, and ``element`` names its relaxed field, constraint
-    or item of ``unique_together``. The result is a clause for an error message.
+    ``model`` is the declared model, and ``element`` is the name of the relaxed field,
+    constraint or ``unique_together`` item. The result is a clause to use in an error
+    message, such as "the column is NOT NULL".
     """
     key = entry.key
     if isinstance(element, tuple):
@@ -72,7 +73,7 @@ def find_discrepancy(
 def _has_constraint(
     backend: Backend, key: EntryKey, model: type[Model], names: Iterable[str]
 ) -> bool:
-    """Return whether a dropped constraint, or item of ``unique_together``, exists."""
+    """Return whether a supposedly dropped constraint or ``unique_together`` exists."""
     if key.kind is EntryKind.DROPPED_CONSTRAINT:
         table = _read_table(backend, model)
         return key.column in table.constraints
@@ -127,7 +128,7 @@ def _is_unique(backend: Backend, model: type[Model], names: Iterable[str]) -> bo
 
 
 def has_foreign_key(table: Table, column: str | None) -> bool:
-    """Return whether a column has a foreign key constraint of its own."""
+    """Return whether a column has a single-column foreign key constraint."""
     for constraint in table.constraints.values():
         if constraint["foreign_key"] and constraint["columns"] == [column]:
             return True
@@ -135,7 +136,7 @@ def has_foreign_key(table: Table, column: str | None) -> bool:
 
 
 def _compare_join_table(backend: Backend, field: Field) -> str | None:
-    """Return what contradicts that a many-to-many field has lost its foreign keys."""
+    """Return a discrepancy if a join table is missing or still has both its keys."""
     relation: Any = field.remote_field  # The stubs don't know the kind of relation.
     options = relation.through._meta
     if backend.catalog.read_column(options.db_table, options.pk.column) is None:
@@ -147,7 +148,7 @@ def _compare_join_table(backend: Backend, field: Field) -> str | None:
 
 
 def _is_narrower(backend: Backend, field: Field, definition: Definition) -> bool:
-    """Return whether a column is known not to have the widened type."""
+    """Return whether a column is definitely narrower than the journal says."""
     table = field.model._meta.db_table
     columns = backend.catalog.read_table(table).columns
     is_array = "base_field" in definition  # inspectdb doesn't recognize arrays.

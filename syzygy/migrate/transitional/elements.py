@@ -1,4 +1,8 @@
-"""Elements: the fields and constraints of a model, which can have temporary changes."""
+"""Helpers for *elements*, the parts of a model that can have temporary changes.
+
+An element is a field, a constraint, or an item of ``unique_together``. It's *relaxed*
+while it's less strict in the database than the model declares.
+"""
 
 from collections.abc import Collection
 from typing import NamedTuple, TypeAlias
@@ -18,7 +22,7 @@ from syzygy.utils.provenance import are_djangos
 
 # Identifies an element within its model. It is one of:
 # - the name of a field;
-# - a tuple that only has the name of a constraint;
+# - a one-item tuple with the name of a constraint;
 # - a tuple of field names, for an item of unique_together.
 ElementName: TypeAlias = str | tuple[str, ...]
 # A field, a constraint, or the field names in an item of unique_together.
@@ -29,7 +33,7 @@ class ElementKey(NamedTuple):
     """Identifies a field, a constraint or an item of ``unique_together``."""
 
     app_label: str
-    # In lower case.
+    # Always lowercase.
     model_name: str
     name: ElementName
 
@@ -45,13 +49,13 @@ class ElementKey(NamedTuple):
 
     @property
     def field_name(self) -> str:
-        """The name of the field. Raises ``TypeError`` for any other element."""
+        """The name of the field. Raises ``TypeError`` if the element isn't a field."""
         if not isinstance(self.name, str):
             raise TypeError(f"{self} isn't the key of a field.")
         return self.name
 
 
-# The value is None for a constraint or an item of unique_together that is dropped.
+# A value of None means that the constraint or unique_together item is dropped.
 Elements: TypeAlias = dict[ElementKey, Element | None]
 
 
@@ -85,7 +89,7 @@ def locate_constraints(
     keys: Collection[ElementKey],
     state: ProjectState,
 ) -> list[ElementKey]:
-    """Return those of the elements of a state that declare one of the constraints."""
+    """Return the ``keys`` whose elements declare one of ``constraints`` in a state."""
     located = []
     for model in sorted({key.model for key in keys}):
         for declared in find_constraints(model, state):
@@ -98,7 +102,7 @@ def locate_constraints(
 def keep_constraints(
     relaxed: Elements, constraints: Collection[Constraint], state: ProjectState
 ) -> Elements:
-    """Return the relaxed elements of a state, but with these constraints in effect."""
+    """Return a copy of ``relaxed`` in which ``constraints`` are still enforced."""
     elements = dict(relaxed)
     for key in locate_constraints(constraints, relaxed, state):
         element = relaxed[key]
@@ -110,12 +114,12 @@ def keep_constraints(
 
 
 def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Field:
-    """Return the field of an ``AlterField`` with the temporary changes that outlast it.
+    """Return an ``AlterField``'s field with the column's temporary changes reapplied.
 
-    ``declared`` is the field as the applied migrations declare it, ``actual`` is the
-    field with its temporary changes, and ``altered`` is the field of the operation. A
-    temporary change is kept if the operation doesn't change that property of the
-    column. The caller handles defaults.
+    ``declared`` is the field according to the applied migrations, ``actual`` is the
+    same field with its temporary changes, and ``altered`` is the operation's field. A
+    temporary change is kept as long as the operation doesn't change that property of
+    the column. Defaults are left to the caller.
     """
     field = altered
 
@@ -138,7 +142,7 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
 
 
 def combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
-    """Return the ``needed`` field with the temporary changes of the ``actual`` one."""
+    """Return ``needed`` with the temporary changes from ``actual`` added to it."""
     field = keep_temporary_changes(declared, actual, needed)
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
     needs_own_default = field.has_db_default() and get_purpose(field)
@@ -167,7 +171,7 @@ def get_element(state: ProjectState, key: ElementKey) -> Element | None:
 
 
 def get_state_field(state: ProjectState, key: ElementKey) -> Field:
-    """Return the field with a key. Raise ``KeyError`` if the state has none."""
+    """Return the field for a key. Raise ``KeyError`` if it isn't in the state."""
     model_state: ModelState = state.models[key.model]
     return model_state.fields[key.field_name]
 
@@ -175,7 +179,7 @@ def get_state_field(state: ProjectState, key: ElementKey) -> Field:
 def is_indexed_as_text(
     state: ProjectState, key: ElementKey, relaxed: Element | None
 ) -> bool:
-    """Return whether relaxing a field of ``state`` widens an indexed column to text."""
+    """Return whether relaxing a field would turn an indexed column into a text one."""
     if not isinstance(relaxed, TextField):
         return False
     declared = get_state_field(state, key)
@@ -184,14 +188,14 @@ def is_indexed_as_text(
     if has_db_index(declared):
         return True
     for index in state.models[key.model].options["indexes"]:
-        # An index with SQL of its own may be a FULLTEXT index, or one on a prefix.
+        # Skip indexes that override create_sql(). They may be FULLTEXT or prefix ones.
         if key.name in dict(index.fields_orders) and are_djangos(index, "create_sql"):
             return True
     return False
 
 
 def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:
-    """Return a field as ``elements`` has it, or ``declared`` if it isn't among them."""
+    """Return the relaxed field from ``elements``, falling back on ``declared``."""
     relaxed = elements.get(key)
     if isinstance(relaxed, Field):
         return relaxed
@@ -205,5 +209,5 @@ def get_unique_together(state: ProjectState, model: ModelKey) -> UniqueSets:
 
 
 def get_model_column(model: type[Model], name: str) -> str:
-    """Return the column of a concrete field of a model class."""
+    """Return the column name for one of a model class's concrete fields."""
     return get_column_name(get_field(model, name))

@@ -1,8 +1,8 @@
-"""Writes the temporary changes of a step to the journal, together with the step itself.
+"""Keep the journal's list of temporary changes in sync with the steps that make them.
 
-If the step is one transaction, the entries commit with the step. Otherwise they are
-first written as *intended* or *ending*, and after an interruption the catalog shows
-whether the statements have run.
+If a step runs in a single transaction, its entries are committed along with it.
+Otherwise, they're marked as *intended* or *ending* before the step runs. After an
+interruption, the database's catalog shows whether the statements actually ran.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -29,9 +29,9 @@ from syzygy.migrate.transitional.translation import (
 def select_local(
     connection: BaseDatabaseWrapper, changes: TemporaryChanges, state: ProjectState
 ) -> TemporaryChanges:
-    """Return the temporary changes of the models whose tables are in this database."""
+    """Filter out temporary changes to models that are routed to another database."""
     models = {change.model for change in changes.values()}
-    # A model may only exist in the database operations of SeparateDatabaseAndState.
+    # Skip models that exist only in SeparateDatabaseAndState's database operations.
     classes = get_models_by_key(state, models & state.models.keys())
     excluded = {
         model
@@ -44,17 +44,17 @@ def select_local(
 
 
 def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:
-    """Return the temporary changes, except those of models that move to another app.
+    """Filter out temporary changes to models that a migration moves to another app.
 
-    The migration deletes such a model from the state alone. The table keeps its
-    temporary changes meanwhile, so the journal must keep their entries.
+    Such a migration only deletes the model from the state. The table still has its
+    temporary changes, so the journal has to keep their entries.
     """
     moved = _find_moved_models(migration)
     return {key: change for key, change in changes.items() if change.model not in moved}
 
 
 def _find_moved_models(migration: Migration) -> set[ModelKey]:
-    """Return the models that a migration deletes from the state alone."""
+    """Return the models that a migration deletes from the state only."""
     moved = set()
     for operation in migration.operations:
         if not isinstance(operation, SeparateDatabaseAndState):
@@ -73,11 +73,11 @@ def with_origins(
     *,
     is_backward: bool,
 ) -> TemporaryChanges:
-    """Return the temporary changes ``after`` a step, with an ``origin`` if renamed.
+    """Return ``after`` with ``origin`` set on the temporary changes that were renamed.
 
-    When a table or a column is renamed, each of its temporary changes ends under one
-    name, and begins under the other. The step applies or reverts ``migration``, and
-    ``models`` is the state without that migration.
+    When a table or column is renamed, its temporary changes appear to end under one
+    name and start under another, and ``origin`` links the two. ``migration`` is being
+    applied or unapplied, and ``models`` is the state in which it isn't applied.
     """
     ending_keys = before.keys() - after.keys()
     new_keys = after.keys() - before.keys()
@@ -108,11 +108,11 @@ def recorded(
     owner: MigrationKey | None,
     outcome: EntryStatus = EntryStatus.DONE,
 ) -> Iterator[None]:
-    """Record a step that turns the temporary changes ``before`` into those ``after``.
+    """Update the journal for the step that runs inside the ``with`` block.
 
-    The step runs in the ``with`` block. ``owner`` is the migration that needs the new
-    temporary changes. Without an owner, no entry is added. ``outcome`` is the status of
-    the new and updated entries once the step has succeeded.
+    ``before`` and ``after`` are the temporary changes on either side of the step.
+    ``owner`` is the migration that needs the new ones. If it's ``None``, no entries are
+    added. New and updated entries get the status ``outcome`` once the step succeeds.
     """
     if before == after:
         yield
@@ -140,7 +140,7 @@ def recorded(
 
     for entry in updated:
         journal.save_entry(replace(entry, status=outcome))
-    # With one statement, because the step's transaction still holds its locks.
+    # Use a single statement, since the step's transaction is still holding its locks.
     journal.delete_entries(ending)
 
 
@@ -181,7 +181,7 @@ def _is_up_to_date(entry: Entry, change: TemporaryChange) -> bool:
 
 
 def _inherit(entry: Entry, change: TemporaryChange, ending: Sequence[Entry]) -> Entry:
-    """Return a new entry, with the owner and the age of the entry that it continues."""
+    """Return ``entry`` with its predecessor's owner and age, if it was just renamed."""
     for earlier in ending:
         if earlier.key == change.origin and earlier.definition == entry.definition:
             return replace(entry, owner=earlier.owner, since=earlier.since)

@@ -1,4 +1,4 @@
-"""The schema of a database: the declared models, and its temporary changes."""
+"""The database's actual schema: the declared models plus any temporary changes."""
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -39,7 +39,7 @@ from syzygy.migrate.transitional.translation import (
 
 # With these statuses, the statement of an entry may or may not have run.
 _UNCERTAIN = {EntryStatus.INTENDED, EntryStatus.ENDING}
-# The temporary changes with which a migration can add a column.
+# The kinds of temporary change that a newly added column can have.
 _OF_NEW_COLUMNS = {
     EntryKind.TEMPORARY_DEFAULT,
     EntryKind.DROPPED_NOT_NULL,
@@ -48,7 +48,7 @@ _OF_NEW_COLUMNS = {
 
 
 class AppOperation(NamedTuple):
-    """An operation that alters the transitional schema, with the label of its app."""
+    """An operation on the transitional schema, paired with its app label."""
 
     app_label: str
     operation: Operation
@@ -59,11 +59,12 @@ class TransitionalSchema:
 
     A new instance has no temporary changes until :meth:`read_journal` is called.
 
-    - ``models`` is the state as the applied migrations declare it.
-    - ``state`` is the state as the database has it.
-    - ``entries`` has each temporary change's journal entry, with its element's key.
-    - ``known_defaults`` has the temporary defaults that the running command has set, by
-      table and column. The other defaults are read from the catalog.
+    - ``models`` is the state according to the applied migrations.
+    - ``state`` is the actual state of the database, including temporary changes.
+    - ``entries`` pairs the key of each relaxed field or constraint (an *element*) with
+      the journal entry for its temporary change.
+    - ``known_defaults`` maps (table, column) to the temporary defaults set by the
+      current command. Any others are read from the catalog.
     """
 
     def __init__(
@@ -83,7 +84,7 @@ class TransitionalSchema:
     # Building the state from the journal.
 
     def read_journal(self) -> Self:
-        """Add the temporary changes in effect to ``state``, and return the schema."""
+        """Apply the active temporary changes to ``state``, and return ``self``."""
         for entry in self._read_entries():
             if self._is_in_effect(entry):
                 self._include(entry, place=entry.key)
@@ -91,7 +92,7 @@ class TransitionalSchema:
         return self
 
     def carry_back(self, migration: Migration, models: ProjectState) -> Self:
-        """Return the schema as it is going to be when a migration is reverted.
+        """Return the schema as it will be once a migration has been unapplied.
 
         ``models`` is the state before the migration.
         """
@@ -101,23 +102,22 @@ class TransitionalSchema:
         added = {info.added for info in infos}
         for key, entry in self.entries:
             if (key.model, key.name) in added:
-                continue  # An earlier column of the same name is another one.
+                continue  # Any earlier column with this name is a different column.
             place = find_earlier_place(entry.key, key, migration, before=models)
             earlier._include(entry, place)  # noqa: SLF001
         earlier._build_state()  # noqa: SLF001
         return earlier
 
     def _read_entries(self) -> list[Entry]:
-        """Return the journal's entries about the schema that both releases share."""
+        """Return the journal entries for temporary changes, ignoring other kinds."""
         entries = self.journal.get_entries()
         return [entry for entry in entries if entry.key.kind.is_transitional]
 
     def _include(self, entry: Entry, place: EntryKey) -> None:
-        """Add an entry to ``entries``, unless no model has an element for it.
+        """Add an entry to ``entries`` if its field or constraint is in ``models``.
 
-        ``place`` is the entry's key with the names that ``models`` has for the table
-        and the column. It differs from the entry's key if a rename is about to be
-        reverted.
+        ``place`` is the entry's key, using the table and column names from ``models``.
+        The two only differ when a rename is about to be unapplied.
         """
         if place.kind is EntryKind.SYNC_TRIGGER:
             return
@@ -130,11 +130,11 @@ class TransitionalSchema:
         self.assume(elements)
 
     def _find_element(self, place: EntryKey) -> ElementKey | None:
-        """Return the element of a temporary change, if the models declare it."""
+        """Return the key of the field or constraint at ``place``, if there is one."""
         return find_element(self.models, place)
 
     def _is_declared(self, entry: Entry) -> bool:
-        """Return whether the models have the element of an entry."""
+        """Return whether an entry's field or constraint is in ``models``."""
         return self._find_element(entry.key) is not None
 
     def _build_elements(self, entries: Iterable[tuple[ElementKey, Entry]]) -> Elements:
@@ -150,16 +150,16 @@ class TransitionalSchema:
     # Comparing the journal with the catalog.
 
     def _is_in_effect(self, entry: Entry) -> bool:
-        """Return whether the database has the temporary change of an entry.
+        """Return whether an entry's temporary change is actually in the database.
 
-        After an interruption, only the catalog can tell.
+        If its step was interrupted, the only way to know is to check the catalog.
         """
         if entry.status in _UNCERTAIN:
             return self._find_discrepancy(entry, self._render_models([entry])) is None
         return True
 
     def _render_models(self, entries: Iterable[Entry]) -> dict[ModelKey, type[Model]]:
-        """Return the classes of the declared models that these entries are about."""
+        """Return the model classes that these entries refer to."""
         keys = [self._find_element(entry.key) for entry in entries]
         return get_models_by_key(self.models, {key.model for key in keys if key})
 
@@ -168,7 +168,8 @@ class TransitionalSchema:
     ) -> str | None:
         """Return how the catalog contradicts an entry, or ``None`` if it doesn't."""
         if entry.key.kind is EntryKind.SYNC_TRIGGER:
-            # If a trigger is missing, the verification finds the rows that it missed.
+            # Don't check triggers. If one is missing, verifying the conversion will
+            # find the rows that it didn't sync.
             return None
         key = self._find_element(entry.key)
         if key is None:
@@ -177,16 +178,16 @@ class TransitionalSchema:
         return catalog.find_discrepancy(self.backend, entry, model, key.name)
 
     def _has_column(self, key: EntryKey) -> bool:
-        """Return whether the catalog has the column of an entry."""
+        """Return whether an entry's column exists in the database."""
         column = self.backend.catalog.read_column(key.table, key.column)
         return column is not None
 
     def find_discrepancies(
         self, pending: Collection[MigrationKey]
     ) -> list[tuple[Entry, str]]:
-        """Return the entries that the catalog contradicts, each with a clause on how.
+        """Return (entry, explanation) for each entry that doesn't match the database.
 
-        ``pending`` has the migrations that aren't applied.
+        ``pending`` holds the keys of the unapplied migrations.
         """
         entries = [
             entry for entry in self._read_entries() if entry.status is EntryStatus.DONE
@@ -195,7 +196,8 @@ class TransitionalSchema:
         discrepancies = []
         for entry in entries:
             discrepancy = self._find_discrepancy(entry, classes)
-            # No model has the column yet, if its migration was lost in a restore.
+            # If restoring a backup wiped out the migration that added the column, the
+            # column isn't in any model, so look for it directly.
             may_be_lost = entry.owner in pending and entry.key.kind in _OF_NEW_COLUMNS
             if may_be_lost and not self._has_column(entry.key):
                 discrepancy = "the column doesn't exist"
@@ -204,7 +206,7 @@ class TransitionalSchema:
         return discrepancies
 
     def settle_journal(self) -> None:
-        """Record which temporary changes of an interrupted step are in effect."""
+        """Confirm or delete the entries that an interrupted step left in doubt."""
         for entry in self._read_entries():
             if entry.status not in _UNCERTAIN:
                 continue
@@ -215,11 +217,11 @@ class TransitionalSchema:
                 self.journal.save_entry(confirmed)
 
     def forget_ended(self, is_own: Callable[[Entry], bool]) -> None:
-        """Delete the entries of temporary changes that have ended without a step.
+        """Delete the entries for temporary changes that went away on their own.
 
-        That happens with ``--fake``, and when a table or a sync trigger is dropped.
-        ``is_own`` returns whether the running command is responsible for an entry.
-        Other entries are kept, except for those of sync triggers.
+        This happens with ``--fake``, or when a table or sync trigger is dropped.
+        ``is_own`` returns whether the current command is responsible for an entry. Any
+        others are left alone, unless they're for sync triggers.
         """
         changes = self.changes
         for entry in self._read_entries():
@@ -240,7 +242,7 @@ class TransitionalSchema:
             return False
         if not self._has_column(key):
             return True
-        # If the models have the element, and it doesn't differ, the entry is stale.
+        # The entry is stale if the models declare its element and the database matches.
         return self._is_declared(entry)
 
     # Inspecting and changing the state.
@@ -262,10 +264,11 @@ class TransitionalSchema:
         return kinds == {EntryKind.TEMPORARY_DEFAULT}
 
     def find_unfilled(self) -> dict[ElementKey, Entry]:
-        """Return the fields that a conversion hasn't completely backfilled.
+        """Return the fields that a conversion hasn't finished backfilling.
 
-        Each comes with the entry of its sync triggers. These would take any value that
-        replaces a NULL for the write of a release, and overwrite the other side.
+        Each is mapped to the journal entry for its sync triggers. Replacing the NULLs
+        in such a field isn't safe: the triggers would mistake that for a write from a
+        release and overwrite the other side of the conversion.
         """
         if not self.entries:
             return {}
@@ -282,9 +285,10 @@ class TransitionalSchema:
         return unfilled
 
     def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
-        """Return the elements whose temporary changes end, as they are afterwards.
+        """Return the elements as they'll be once the selected temporary changes end.
 
-        A field from :meth:`find_unfilled` stays relaxed as long as its triggers stay.
+        Only elements with a change selected by ``is_ending`` are included. A field from
+        :meth:`find_unfilled` stays relaxed for as long as its triggers exist.
         """
         unfilled = self.find_unfilled()
         ending_keys = set()
@@ -303,10 +307,10 @@ class TransitionalSchema:
         return elements
 
     def _get_restoring_order(self, key: ElementKey) -> tuple[bool, str]:
-        """Return a sort key. A foreign key comes last, as its target must be unique."""
+        """Sort foreign keys last, since their targets have to be unique first."""
         declared = get_element(self.models, key)
         is_relation = isinstance(declared, Field) and declared.is_relation
-        # The keys are sorted as text, because a str and a tuple can't be compared.
+        # Compare keys as strings, since a name may be either a str or a tuple.
         return is_relation, str(key)
 
     def assume(self, elements: Elements) -> None:
@@ -319,8 +323,8 @@ class TransitionalSchema:
     def compare(self, elements: Elements) -> Iterator[AppOperation]:
         """Yield the operations that make the database match these elements.
 
-        An element is compared with ``state`` only when its turn comes, so the caller
-        may apply the operations meanwhile.
+        Each element is compared with ``state`` lazily, so the caller can apply the
+        operations while iterating.
         """
         for key, target in elements.items():
             for operation in self._compare_element(key, target):
@@ -347,7 +351,7 @@ class TransitionalSchema:
     def _toggle_unique_together(
         self, key: ElementKey, names: tuple[str, ...]
     ) -> Operation:
-        """Return the operation that removes a set of fields, or else adds it."""
+        """Return an operation that adds or removes a ``unique_together`` item."""
         unique_sets = get_unique_together(self.state, key.model)
         if names in unique_sets:
             unique_sets.remove(names)
@@ -364,7 +368,7 @@ def _get_field_operations(
     name = key.field_name
     becomes_nullable = target.null and not current.null
     if becomes_nullable and target.has_db_default():
-        # MySQL needs the column to be nullable before it gets the default.
+        # On MySQL, the column has to be nullable before its default is set.
         nullable = with_options(current, null=True)
         yield ops.AlterField(model_name, name, nullable)
     if not _is_same_column(current, target):
@@ -372,10 +376,10 @@ def _get_field_operations(
 
 
 def _is_same_column(field: Field, other: Field) -> bool:
-    """Return whether two fields agree in all that a temporary change can alter.
+    """Return whether two fields match in every way a temporary change can affect.
 
-    The journal records nothing else. Any other difference, such as the class of a
-    field, would be found again by each command.
+    Other differences, such as the field's class, are ignored. The journal doesn't
+    record them, so every command would detect them all over again.
     """
     if find_restrictions(field, other) or find_restrictions(other, field):
         return False
@@ -383,7 +387,7 @@ def _is_same_column(field: Field, other: Field) -> bool:
 
 
 def _identify_default(field: Field) -> object:
-    """Return a field's ``db_default``, without the value if it is temporary."""
+    """Return a field's ``db_default`` for comparison, ignoring temporary values."""
     purpose = get_purpose(field)
     if purpose is None:
         return field.db_default

@@ -1,4 +1,4 @@
-"""Fits the operations of a migration to the transitional schema."""
+"""Rewrite a migration's operations to account for the database's temporary changes."""
 
 from collections.abc import Sequence
 from copy import copy
@@ -21,13 +21,13 @@ from syzygy.utils.provenance import only_runs_nested
 
 
 class Adapter:
-    """Adapts one migration that is about to be applied or reverted.
+    """Adapts a migration that's about to be applied or unapplied.
 
-    ``context`` has the states before the migration. The adapter advances its own copies
-    of them. After :meth:`adapt`, ``destructive_operations`` describes the operations
-    that lose data, and ``piece_counts`` has the number of operations that run in place
-    of each one. The database operations of a ``SeparateDatabaseAndState`` count one by
-    one.
+    ``context`` holds the states before the migration, and the adapter works on its own
+    copies of them. After :meth:`adapt`, ``destructive_operations`` describes the
+    operations that lose data, and ``piece_counts`` gives the number of operations that
+    replace each original one. Each database operation in a ``SeparateDatabaseAndState``
+    is counted separately.
     """
 
     def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
@@ -39,8 +39,8 @@ class Adapter:
         self.is_backward = is_backward
         self.piece_counts: list[int] = []
         self.destructive_operations: list[str] = []
-        # The temporary changes from the database operations of a
-        # SeparateDatabaseAndState. The states don't show them.
+        # Temporary changes made by the database operations in a
+        # SeparateDatabaseAndState, which don't show up in the states.
         self._database_only: TemporaryChanges = {}
 
     @property
@@ -73,7 +73,8 @@ class Adapter:
                     self.destructive_operations.append(operation.describe())
                 strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
-                # A strategy uses SeparateDatabaseAndState only to change the state.
+                # Strategies only use SeparateDatabaseAndState for state-only changes,
+                # so don't count those.
                 pieces = [each for each in replacements if not only_runs_nested(each)]
                 self.piece_counts.append(len(pieces))
 
@@ -86,7 +87,7 @@ class Adapter:
     def _get_replacements(
         self, strategy: Strategy, context: StrategyContext
     ) -> list[Operation]:
-        """Return the operations that run in place of the operation of a strategy."""
+        """Return the operations to run in place of ``strategy.operation``."""
         model = model_key(strategy.operation, strategy.app_label)
         if model is not None and model not in context.actual.models:
             return [strategy.operation]
@@ -99,7 +100,7 @@ class Adapter:
     def _adapt_separate(
         self, operation: SeparateDatabaseAndState, app_label: str
     ) -> list[Operation]:
-        """Adapt the database operations, and note their temporary changes."""
+        """Adapt the nested database operations and track their temporary changes."""
         if not only_runs_nested(operation):
             self.piece_counts.append(1)
         # As in Django, the database operations have a state of their own.

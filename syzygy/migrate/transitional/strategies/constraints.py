@@ -1,7 +1,7 @@
-"""``AddConstraint``, ``RemoveConstraint`` and ``AlterUniqueTogether``.
+"""Strategies for ``AddConstraint``, ``RemoveConstraint`` and ``AlterUniqueTogether``.
 
-The transitional schema only has the constraints that both releases declare, and those
-that ``migrate/planning/replaced_constraints.py`` keeps.
+During a rollout, the database only enforces the constraints that both releases declare,
+plus any that ``migrate/planning/replaced_constraints.py`` decides to keep.
 """
 
 from django.db.migrations import operations as ops
@@ -57,23 +57,23 @@ class RemoveConstraintStrategy(Strategy):
         return [self.operation]
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Don't restore a dropped constraint yet.
+        """Leave the constraint out if a temporary change has dropped it.
 
-        It is restored last, if no row violates it.
+        It's restored at the very end, provided that no rows violate it.
         """
         return self.contract(context)
 
 
 class AlterUniqueTogetherStrategy(Strategy):
-    """Drops removed sets of fields before the rollout, and adds new sets after it."""
+    """Drops ``unique_together`` items before the rollout and adds new ones after."""
 
     operation: ops.AlterUniqueTogether
 
     def relax(self, context: RelaxContext) -> Elements:
-        """Drop the sets of fields that the operation removes.
+        """Drop the ``unique_together`` items that the operation removes.
 
-        A declared set that the operation lists is kept, even if an earlier operation
-        removed it.
+        An existing item that the operation still lists is kept, even if an earlier
+        operation removed it.
         """
         kept = self.operation.option_value or ()
         elements: Elements = {}
@@ -86,14 +86,14 @@ class AlterUniqueTogetherStrategy(Strategy):
         return elements
 
     def contract(self, context: StrategyContext) -> list[Operation]:
-        """Alter the sets, except for those that a temporary change has dropped."""
+        """Apply the operation, leaving out items that are temporarily dropped."""
         declared = get_unique_together(context.declared, self.model)
         actual = get_unique_together(context.actual, self.model)
         dropped = declared - actual
         return [self._without(dropped)]
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Revert the sets, except for those that a temporary change has dropped."""
+        """Unapply the operation, leaving out items that are temporarily dropped."""
         dropped = set()
         for key in context.dropped:
             if key.model == self.model and isinstance(key.name, tuple):
@@ -101,7 +101,7 @@ class AlterUniqueTogetherStrategy(Strategy):
         return [self._without(dropped)]
 
     def _without(self, dropped: UniqueSets) -> Operation:
-        """Return the operation without these sets of fields."""
+        """Return the operation without the given ``unique_together`` items."""
         operation = self.operation
         declared = get_unique_sets(operation.option_value)
         if declared.isdisjoint(dropped):

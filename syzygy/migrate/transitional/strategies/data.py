@@ -1,4 +1,4 @@
-"""Data migrations: ``RunSQL`` and ``RunPython``. They run as they are written."""
+"""Support for ``RunSQL`` and ``RunPython``, which always run as written."""
 
 from collections.abc import Iterable
 from copy import copy
@@ -26,11 +26,11 @@ class RunSQLStrategy(Strategy):
     operation: ops.RunSQL
 
     def contract(self, context: StrategyContext) -> list[Operation]:
-        """Run the SQL, and forget the temporary defaults that it replaces.
+        """Run the SQL, and stop tracking any temporary defaults that it replaces.
 
-        Otherwise the defaults that the SQL sets would be dropped after the rollout. The
-        catalog can't show the replacement, because the SQL usually sets the same value
-        that the column already has.
+        Otherwise, the defaults it sets would be dropped after the rollout. This can't
+        be detected from the catalog, because the SQL usually sets the same value that
+        the column already has.
         """
         operations: list[Operation] = [self.operation]
         removals = self._get_default_removals(context)
@@ -66,16 +66,16 @@ class RunSQLStrategy(Strategy):
 
 
 def _to_lower_case(table: str, column: str) -> tuple[str, str]:
-    """Return the names of a column for comparison, because SQL may ignore case."""
+    """Lowercase a table and column name for comparison, since SQL may ignore case."""
     return table.lower(), column.lower()
 
 
 def with_historical_models(migration: Migration, state: ProjectState) -> Migration:
-    """Return a copy of a migration whose ``RunPython`` gets the models of a state.
+    """Return a copy of a migration whose ``RunPython`` code gets models from ``state``.
 
-    ``state`` is the state before the migration in Django's order. With the state of the
-    database, a data migration would see temporary defaults, and would cascade a
-    deletion along a foreign key whose removal is only postponed.
+    ``state`` is the state before the migration, in Django's usual order. Given the
+    database's actual state instead, a data migration would see temporary defaults, and
+    its deletes would cascade through foreign keys whose removal is merely postponed.
     """
     adapted = copy(migration)
     app_label = migration.app_label
@@ -84,14 +84,15 @@ def with_historical_models(migration: Migration, state: ProjectState) -> Migrati
 
 
 def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> None:
-    """Remove the fields from ``historical`` whose columns ``current`` no longer has.
+    """Remove fields from ``historical`` if their columns are gone from ``current``.
 
-    ``current`` also has the migrations that have overtaken. What they have added stays
-    unknown, as to the old release. So code that merges duplicates fails on a new
-    foreign key, instead of deleting the rows that the new release has attached.
+    ``current`` includes later migrations that were applied out of order. Anything they
+    added stays hidden, just as it is from the old release. That way, code that merges
+    duplicates fails on a new foreign key instead of deleting the related rows that the
+    new release has created.
     """
     for key in historical.models.keys() & current.models.keys():
-        # Columns are compared, because a renamed field keeps its column.
+        # Compare columns rather than names, since a renamed field keeps its column.
         columns = {get_column(*item) for item in current.models[key].fields.items()}
         fields = historical.models[key].fields
         for name, field in list(fields.items()):
