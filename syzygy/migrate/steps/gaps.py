@@ -28,7 +28,7 @@ def find_nonatomic(database: Database, alteration: Alteration) -> list[Replaceme
     if database.connection.vendor != "mysql" or not database.is_in_use:
         return []
     replacements = find_replacements([alteration.migration], lambda: alteration.state)
-    return [each for each in replacements if not each.adds_first]
+    return [replacement for replacement in replacements if not replacement.adds_first]
 
 
 @contextmanager

@@ -263,7 +263,7 @@ class ResumePoint:
             for name, key in _STORED_KEYS.items():
                 stored[name] = stored.pop(key)
             # Ignore any keys that were added by a later version of Syzygy.
-            known = stored.keys() & {each.name for each in fields(Progress)}
+            known = stored.keys() & {attribute.name for attribute in fields(Progress)}
             self.progress = Progress(**{name: stored[name] for name in known})
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:

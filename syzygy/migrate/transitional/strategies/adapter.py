@@ -75,7 +75,7 @@ class Adapter:
                 replacements = self._get_replacements(strategy, context)
                 # Strategies only use SeparateDatabaseAndState for state-only changes,
                 # so don't count those.
-                pieces = [each for each in replacements if not only_runs_nested(each)]
+                pieces = [op for op in replacements if not only_runs_nested(op)]
                 self.piece_counts.append(len(pieces))
 
             operation.state_forwards(app_label, context.declared)
