@@ -69,7 +69,7 @@ def _describe_replacement(
     app_label = migration.app_label
     earlier = [name for label, name in migration.dependencies if label == app_label]
     command = f"migrate {app_label} {min(earlier, default='zero')}{options}"
-    edits = [get_paragraphs(each.advice)[:1] for each in [*similar, verdict]]
+    edits = [get_paragraphs(other.advice)[:1] for other in [*similar, verdict]]
     steps: Prose = (
         f'If your own database has applied it, run "{command}".',
         _DELETE_FILES,

@@ -90,7 +90,7 @@ def _needs_new_file(
         return True
     infos = analyze(migration.operations, migration.app_label)
     *earlier, last = [infos[position] for position in file]
-    added = {each.added for each in infos}
+    added = {info.added for info in infos}
 
     def is_slow(info: OperationInfo) -> bool:
         model = info.model
@@ -128,11 +128,11 @@ def creates_target(earlier: OperationInfo, later: OperationInfo) -> bool:
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:
     """Return whether ``later`` operations may replace a constraint ``file`` removes."""
     removing, adding = set(), set()
-    for position, each in enumerate(analyze(migration.operations, "")):
-        if position in file and isinstance(each.operation, _CONSTRAINT_REMOVALS):
-            removing.add(each.model)
-        elif position in later and isinstance(each.operation, _CONSTRAINT_ADDITIONS):
-            adding.add(each.model)
+    for position, info in enumerate(analyze(migration.operations, "")):
+        if position in file and isinstance(info.operation, _CONSTRAINT_REMOVALS):
+            removing.add(info.model)
+        elif position in later and isinstance(info.operation, _CONSTRAINT_ADDITIONS):
+            adding.add(info.model)
     return bool(removing & adding)
 
 

@@ -90,7 +90,7 @@ class Replacement:
         if list(adding.dependencies) != [get_graph_key(removing)]:
             return False
         # The file must only add constraints. Any removal in it would run too early.
-        if not all(type(each) is ops.AddConstraint for each in adding.operations):
+        if not all(type(op) is ops.AddConstraint for op in adding.operations):
             return False
         return may_overtake(adding, removing)
 
@@ -153,7 +153,7 @@ def find_replacements(
     existing: list[Constraint] = []
     for model in old_state.models:
         existing += find_constraints(model, old_state)
-    return [each for each in replacements if _matters(each, replacements, existing)]
+    return [pair for pair in replacements if _matters(pair, replacements, existing)]
 
 
 def _pair_changes(
@@ -171,9 +171,9 @@ def _pair_changes(
                 removal = ConstraintChange(old, migration, position)
                 removals.append(removal)
                 additions = [
-                    each
-                    for each in additions
-                    if not old.has_identity_of(each.constraint)
+                    change
+                    for change in additions
+                    if not old.has_identity_of(change.constraint)
                 ]
                 for addition in additions:
                     if old.overlaps(addition.constraint):
@@ -253,14 +253,14 @@ def _read_changes(
         if not has_table(state.models[model].options):
             continue
         constraints = find_constraints(model, state)
-        before = [each for each in constraints if _is_superseded(each, nested)]
+        before = [old for old in constraints if _is_superseded(old, nested)]
         after = [
             read_constraint(declaration, model, state)
             for declaration in get_declarations(nested)
         ]
         # Skip duplicates, since database and state operations can repeat each other.
-        removed += [each for each in before if each not in after + removed]
-        added += [each for each in after if each not in before + added]
+        removed += [old for old in before if old not in after + removed]
+        added += [new for new in after if new not in before + added]
     return removed, added
 
 
