@@ -78,30 +78,30 @@ def _wrap_line(line: str, width: int, hanging: int) -> Iterator[str]:
 def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
     """Group diagnostics that share the same first line and the same "help:" text."""
     causes: dict[object, list[Diagnostic]] = {}
-    for each in diagnostics:
-        causes.setdefault((each.label, each.title, each.help), []).append(each)
+    for item in diagnostics:
+        causes.setdefault((item.label, item.title, item.help), []).append(item)
     return list(causes.values())
 
 
 def count_diagnostics(diagnostics: Iterable[Diagnostic], level: Level) -> int:
     """Count the diagnostics at ``level``, treating those printed together as one."""
-    return len(group_by_cause(each for each in diagnostics if each.level is level))
+    return len(group_by_cause(item for item in diagnostics if item.level is level))
 
 
 def diagnostics_as_json(diagnostics: Iterable[Diagnostic]) -> list[dict[str, object]]:
     """Return a JSON-serializable dictionary for each distinct diagnostic."""
     return [
         {
-            "level": each.level.value,
-            "code": each.code or None,
-            "message": each.title,
-            "location": each.location or None,
-            "operation": each.operation or None,
-            "reason": join_prose(each.reason) or None,
-            "help": join_prose(each.help) or None,
-            "notes": [join_prose(note) for note in each.notes],
+            "level": diagnostic.level.value,
+            "code": diagnostic.code or None,
+            "message": diagnostic.title,
+            "location": diagnostic.location or None,
+            "operation": diagnostic.operation or None,
+            "reason": join_prose(diagnostic.reason) or None,
+            "help": join_prose(diagnostic.help) or None,
+            "notes": [join_prose(note) for note in diagnostic.notes],
         }
-        for each in dict.fromkeys(diagnostics)
+        for diagnostic in dict.fromkeys(diagnostics)
     ]
 
 
@@ -159,12 +159,12 @@ class _Printer:
         """
         reasons = [get_paragraphs(diagnostic.reason) for diagnostic in related]
         common = tuple(
-            each for each in reasons[0] if all(each in other for other in reasons)
+            para for para in reasons[0] if all(para in other for other in reasons)
         )
         own_reasons: dict[str, dict[tuple[Paragraph, ...], None]] = {}
         for diagnostic, paragraphs in zip(related, reasons, strict=True):
-            own = tuple(each for each in paragraphs if each not in common)
-            own_reasons.setdefault(diagnostic.place, {})[own] = None
+            specific = tuple(para for para in paragraphs if para not in common)
+            own_reasons.setdefault(diagnostic.place, {})[specific] = None
         places_by_reason: dict[tuple[Paragraph, ...], list[str]] = {}
         for place, distinct in own_reasons.items():
             reason = get_paragraphs(tuple(distinct))

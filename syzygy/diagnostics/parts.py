@@ -47,7 +47,7 @@ def get_paragraphs(prose: Prose) -> tuple[Paragraph, ...]:
         return (prose,)
     if isinstance(prose, str):
         return (Paragraph(prose),) if prose else ()
-    return tuple(each for part in prose for each in get_paragraphs(part))
+    return tuple(paragraph for part in prose for paragraph in get_paragraphs(part))
 
 
 def introduce(sentence: str, prose: Prose) -> Prose:

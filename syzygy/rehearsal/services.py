@@ -73,7 +73,7 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
 def _find_instances(cls: type) -> list[object]:
     # Django doesn't keep track of these instances, so ask the garbage collector. Avoid
     # isinstance(), which would evaluate lazy objects.
-    return [each for each in gc.get_objects() if cls in type(each).__mro__]
+    return [obj for obj in gc.get_objects() if cls in type(obj).__mro__]
 
 
 def _override_storages(folder: str) -> override_settings:
