@@ -38,7 +38,7 @@ _OFFSETS = re.compile(r"'[+-][\d:]+',\s*'[+-][\d:]+'\s*\)")
 
 
 def get_stored_sql(connection: BaseDatabaseWrapper, value: str, field: Field) -> str:
-    """Return SQL that converts ``value`` the way a field's column would store it."""
+    """Return SQL that converts ``value`` the way a field's column stores it."""
     column_type = _get_type(connection, field)
     for pattern, template in _CASTS.items():
         if match := re.fullmatch(pattern, column_type):
