@@ -1,6 +1,6 @@
-"""What the text of SQL tells without a database.
+"""Work out what SQL does from its text alone, without a database.
 
-Begin with ``text.py``, which finds the strings, statements and tables in a script.
-``actions.py``, ``locks.py`` and ``transactions.py`` match regular expressions against
-the result.
+Start with ``text.py``, which splits a script into statements and finds its strings and
+tables. ``actions.py``, ``locks.py``, and ``transactions.py`` then match regular
+expressions against those statements.
 """

@@ -1,9 +1,9 @@
-"""Which transactions and table locks a user's SQL has of its own.
+"""Detect SQL that manages its own transactions or table locks.
 
-Syzygy must neither wrap such SQL in a transaction, nor repeat what it has committed.
+Syzygy mustn't wrap such SQL in a transaction or retry work that it already committed.
 
-The facts are from "Transaction Management" in the chapter on PL/pgSQL of PostgreSQL's
-manual, and from "Transactional and Locking Statements" in MySQL's manual.
+The rules are based on "Transaction Management" in the PL/pgSQL chapter of PostgreSQL's
+manual and "Transactional and Locking Statements" in MySQL's.
 """
 
 from collections.abc import Mapping, Sequence
@@ -16,7 +16,7 @@ from syzygy.analysis.sql.text import SQL, ParsedStatement, parse, split
 
 
 class Scope(Enum):
-    """A state of a session that lasts from one statement to a later one."""
+    """Session state that one statement starts and a later statement ends."""
 
     TRANSACTION = auto()
     # The others exist only on MySQL and MariaDB.
@@ -26,15 +26,15 @@ class Scope(Enum):
 
 @dataclass(frozen=True)
 class TransactionControl:
-    """What SQL that is sent in one piece does to the transactions of its session."""
+    """How the SQL in a single ``execute()`` call affects the session's transactions."""
 
     # The scopes that any of its statements opens.
     opens: frozenset[Scope] = frozenset()
-    # The scopes that it closes, and doesn't open again.
+    # The scopes that it closes and doesn't reopen.
     closes: frozenset[Scope] = frozenset()
-    # Whether it may commit part of its work, and then fail.
+    # Whether it may commit part of its work and then fail.
     commits_midway: bool = False
-    # Whether it ends a transaction that was open before it.
+    # Whether it would end a transaction that was already open.
     ends_transaction: bool = False
 
     @property
@@ -44,7 +44,7 @@ class TransactionControl:
 
 
 class _Patterns(NamedTuple):
-    """The statements that open a scope, and those that close it."""
+    """Regular expressions for the statements that open and close a scope."""
 
     opening: str
     closing: str
@@ -73,7 +73,7 @@ _MYSQL_SCOPES = {
         closing=_SET_AUTOCOMMIT,
     ),
 }
-# A procedure that the block calls may commit, too.
+# CALL is included because a procedure called from a DO block may also commit.
 _COMMITS_IN_BLOCK = r"(?<!\bON )\b(COMMIT|ROLLBACK|CALL)\b"
 _SETS_ISOLATION_LEVEL = (
     r"^(SET TRANSACTION|BEGIN|START TRANSACTION)\b.*\bISOLATION LEVEL "
@@ -85,10 +85,10 @@ _DEFINES_ROUTINE = r"^CREATE\b[^(]*\b(TRIGGER|PROCEDURE|FUNCTION|EVENT)\b"
 def get_control(
     sql: str, vendor: str, *, in_transaction: bool = False
 ) -> TransactionControl:
-    """Return what the text of one ``cursor.execute()`` does to transactions.
+    """Return how the SQL in one ``cursor.execute()`` call affects transactions.
 
-    ``in_transaction`` tells that a transaction is open, in which PostgreSQL doesn't let
-    a DO block or a procedure commit.
+    Pass ``in_transaction=True`` if a transaction is already open. PostgreSQL doesn't
+    let a DO block or a procedure commit in that case.
     """
     if is_single_query(sql):
         return TransactionControl()
@@ -97,7 +97,7 @@ def get_control(
         if _defines_one_routine(statements):
             return TransactionControl()
         control = _follow_scopes(statements, _MYSQL_SCOPES)
-        # Each statement may commit by itself.
+        # On MySQL, each statement may commit on its own.
         return replace(control, commits_midway=len(statements) > 1)
     statements = split(sql, vendor)
     if len(statements) == 1 and not in_transaction and _may_commit(statements[0]):
@@ -106,9 +106,10 @@ def get_control(
 
 
 def _defines_one_routine(statements: Sequence[ParsedStatement]) -> bool:
-    """Return whether the semicolons lie in a body that ``parse()`` has split.
+    """Return whether the statements are really one routine that ``parse()`` split up.
 
-    That is the body of an event, or a body such as IF ... END IF, without BEGIN.
+    This happens with the body of an event, or with a body that has no BEGIN, such as
+    IF ... END IF.
     """
     if not statements:
         return False
@@ -140,7 +141,7 @@ def _follow_scopes(
 
 
 def _may_commit(statement: ParsedStatement) -> bool:
-    """Return whether a statement of PostgreSQL runs code that may commit."""
+    """Return whether a PostgreSQL statement runs code that may commit."""
     if statement.search(r"^CALL\b"):
         return True
     if not statement.search(r"^DO\b"):
@@ -153,7 +154,7 @@ def _may_commit(statement: ParsedStatement) -> bool:
 
 
 def find_isolation_level(sql: SQL) -> str:
-    """Return the level that the first statement of a PostgreSQL script sets, or ""."""
+    """Return the isolation level a PostgreSQL script's first statement sets, or ""."""
     statements = parse(sql, "postgresql")
     if not statements:
         return ""
