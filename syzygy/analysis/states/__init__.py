@@ -1,32 +1,32 @@
-"""Decides which models an operation sees, and renders them before it runs.
+"""Render just the models that each operation needs, before the migration starts.
 
-After each operation, Django renders its model again, and the models that are connected
-to it by any chain of relations. In a large project that is most of the time of
-``migrate``, and it happens while the tables of earlier operations are locked.
+After each operation, Django re-renders the affected model and every model connected to
+it by a chain of relations. In a large project, this accounts for most of the time
+``migrate`` takes, and it happens while earlier operations are holding table locks.
 
-Here, the whole state is advanced without rendering. Each of Django's schema operations
-gets a *reduced state* with:
+Syzygy advances the full project state without rendering it. Each of Django's schema
+operations is given a *reduced state* instead, which contains:
 
-- its own model, and the bases of that model;
-- an *outline* of each model that these refer to: no other fields than its keys;
-- if the operation changes a key or the model's name, the models that refer to it.
+- The operation's model and its bases.
+- An *outline* of each model that those refer to. An outline has only its key fields.
+- The models that refer to the operation's model, if it's renamed or a key is changed.
 
-That is all that Django's operations and schema editors read, which
-``tests/django_suite/`` confirms. Reduced states only save time: other code gets the
-whole state, and so does any operation in case of doubt.
+Django's operations and schema editors don't read anything else, as
+``tests/django_suite/`` confirms. Reduced states are purely an optimization: all other
+code gets the full state, and so does any operation that might need more.
 
-Begin with ``binding.py``, which gives each operation of a migration its states.
+Start with ``binding.py``, which attaches states to each operation in a migration.
 
 ``fallback.py``
-    Whether other code than Django's may read a model.
+    Detects non-Django code that might read models missing from a reduced state.
 ``reduced.py``
-    Which models an operation needs, and how they are rendered.
+    Finds the models that an operation needs and renders them.
 ``rendering.py``
-    Renders whole states, and reuses the classes of the models that haven't changed.
+    Renders full states, reusing the classes of models that haven't changed.
 ``state.py``
-    The state that is advanced without rendering.
+    Defines the project state that is advanced without rendering.
 ``references.py``
-    Which models and fields a model refers to.
+    Finds the models and fields that a model refers to.
 """
 
 from syzygy.analysis.states.binding import (

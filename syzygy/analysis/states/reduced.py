@@ -1,4 +1,7 @@
-"""Finds the models that one of Django's operations needs, and renders only those."""
+"""Find the models that one of Django's operations needs, and render only those.
+
+The package docstring explains reduced states and outlines.
+"""
 
 import inspect
 from collections.abc import Iterable, Iterator
@@ -31,12 +34,12 @@ from syzygy.analysis.states.references import (
 from syzygy.analysis.states.state import Models, State, copy_models
 from syzygy.utils import internals
 
-# The note on an error for which a reduced state may be responsible.
+# A note added to errors that a reduced state may have caused.
 WAY_OUT = (
     "Syzygy has rendered only some of the models here. If the error doesn't occur "
     "without Syzygy, set MIGRATION_REDUCED_STATES = False."
 )
-# What rendering raises if code misses a model or a field.
+# Exceptions that rendering can raise when code expects a missing model or field.
 _ERRORS_OF_RENDERING = (
     AssertionError,
     AttributeError,
@@ -48,20 +51,20 @@ _ERRORS_OF_RENDERING = (
     TypeError,
     ValueError,
 )
-# These options name fields, which an outline may not have.
+# Meta options that refer to fields, which an outline may not have.
 _OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 
 
 class CannotReduce(Exception):
-    """The whole state has to take the place of a reduced state."""
+    """A reduced state isn't safe here, so the full state must be used instead."""
 
 
 def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
-    """Return the class of a model, for a router or to read its fields and options.
+    """Return a model class for passing to a router or inspecting fields and options.
 
-    The class may miss reverse relations, and its related models may be outlines. So use
-    ``state.apps`` for queries, whose ordering or manager may follow any relation.
-    Raises ``LookupError`` if the state has no such model.
+    The class may be missing reverse relations, and its related models may have only
+    their key fields. Use ``state.apps`` for queries, since the ordering or the manager
+    may follow any relation. Raises ``LookupError`` if the state has no such model.
     """
     return _render_at_least(state, {key}).get_model(*key)
 
@@ -69,7 +72,7 @@ def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
 def get_models_by_key(
     state: ProjectState, keys: set[ModelKey]
 ) -> dict[ModelKey, type[Model]]:
-    """Return what :func:`get_model` returns for each key, with only one rendering."""
+    """Like :func:`get_model`, but render several models at once and map them by key."""
     if not keys:
         return {}
     apps = _render_at_least(state, keys)
@@ -77,9 +80,9 @@ def get_models_by_key(
 
 
 def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model]]:
-    """Return those of the models that exist, and their automatic join tables.
+    """Return the classes of the given models and their auto-created join tables.
 
-    The classes are like those of :func:`get_model`. Swapped models are left out.
+    Missing and swapped models are skipped. The caveats of :func:`get_model` apply.
     """
     existing = state.models.keys() & keys
     if not existing:
@@ -87,7 +90,8 @@ def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model
     models = []
     apps = _render_at_least(state, existing)
     for model in apps.get_models(include_auto_created=True):
-        # For a join table, this is the model of the field. A migration may set True.
+        # On a join table, auto_created is the model that has the many-to-many field.
+        # A migration may also just set it to True.
         creator: object = model._meta.auto_created
         owner: Any = creator if isinstance(creator, ModelBase) else model
         if (owner._meta.app_label, owner._meta.model_name) in existing:
@@ -99,7 +103,7 @@ def _render_at_least(state: ProjectState, keys: set[ModelKey]) -> StateApps:
     if fallback.may_reduce_states():
         with suppress(CannotReduce):
             return reduce_state(state, keys).apps
-    # The state keeps these classes for the next call.
+    # The state caches these classes for the next call.
     with suppress(ValueError):
         return state.apps
     incomplete = copy_models(state)
@@ -107,13 +111,13 @@ def _render_at_least(state: ProjectState, keys: set[ModelKey]) -> StateApps:
     return incomplete.apps
 
 
-# Which models one of Django's operations needs.
+# Finding the models that an operation needs.
 
 
 def find_needed_models(
     operation: Operation, app_label: str, state: ProjectState
 ) -> set[ModelKey]:
-    """Return the models whose tables an operation may alter. ``state`` precedes it."""
+    """Return the models whose tables an operation may alter, given the prior state."""
     key = get_own_key(operation, app_label)
     keys = {key, *_find_custom_referrers(state, key)}
     if isinstance(operation, ops.RenameModel):
@@ -127,7 +131,7 @@ def find_needed_models(
 
 
 def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
-    """Return the models with a custom relation that may add a field to a model."""
+    """Return the models whose custom relations may add a field to the given model."""
     relations = [
         (referrer, field)
         for referrer, model in state.models.items()
@@ -147,28 +151,30 @@ def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
 
 
 class _ReducedApps(StateApps):
-    """The classes of a reduced state."""
+    """The app registry of a reduced state."""
 
-    # Registering a model clears the cache of this method, which all registries share.
-    # Each relation would then search the installed models again when it is cloned.
+    # Give this method a separate cache. Registering a model clears the one that all
+    # registries share, so every relation would have to search the installed models
+    # again when it's cloned.
     get_swappable_settings_name = cache(
         inspect.unwrap(StateApps.get_swappable_settings_name)
     )
 
 
 def reduce_state(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
-    """Return a rendered state with those of the models that exist, and outlines.
+    """Return a rendered state with just the given models and the outlines they need.
 
-    Raises ``CannotReduce`` if code of the project has missed a model or a field, or may
-    miss one later. The whole state then shows whether the error is a real one.
+    Keys that aren't in ``state`` are ignored. Raises ``CannotReduce`` if the project's
+    code failed to find a model or field, or might later. Retrying with the full state
+    then shows whether the error is real.
     """
     existing = [key for key in state.models if key in keys]
     models = _collect_models(state, existing)
     if fallback.has_custom_column(_get_used_fields(state, existing, models)):
         raise CannotReduce
     reduced = ProjectState({key: state.models[key].clone() for key in existing})
-    # The constructor would reject a relation whose model is missing. Django only does
-    # that at the beginning and at the end of a command.
+    # Start with an empty registry, because the constructor rejects relations to missing
+    # models. Django only checks for those at the start and end of a command.
     reduced.apps = _ReducedApps([], {})
     try:
         reduced.apps.render_multiple(models)
@@ -186,7 +192,7 @@ def reduce_state(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
 def _get_used_fields(
     state: ProjectState, keys: list[ModelKey], models: list[ModelState]
 ) -> Iterator[Field]:
-    """Yield the fields for whose columns a schema editor may ask."""
+    """Yield the fields whose column definitions a schema editor may need."""
     for model in _with_bases(state, keys).values():
         yield from get_fields(model)
     referenced_names = find_referenced_names(models)
@@ -195,15 +201,15 @@ def _get_used_fields(
 
 
 def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelState]:
-    """Return these models, and as much of other models as their classes need."""
+    """Return the given models, plus as much of the others as rendering them takes."""
     whole_models = _collect_whole_models(state, keys)
     referenced_names = find_referenced_names(whole_models.values())
     while True:
         models = _with_outlines(state, whole_models, referenced_names)
-        # The key of an outline may in turn name a field of another outline.
+        # An outline's key may in turn refer to a field on another outline.
         all_names = find_referenced_names(models.values())
         if all_names == referenced_names:
-            # Django pairs the reverse relations of two states by their order.
+            # Sort, because Django matches up two states' reverse relations by position.
             return [models[key] for key in sorted(models)]
         referenced_names = all_names
 
@@ -211,7 +217,7 @@ def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelStat
 def _with_outlines(
     state: ProjectState, whole_models: Models, referenced_names: set[str]
 ) -> Models:
-    """Return these models, and the outlines without which they can't be rendered."""
+    """Return the given models, plus the outlines needed to render them."""
     models = dict(whole_models)
     pending = [key for model in models.values() for key in get_targets(model)]
     while pending:
@@ -224,7 +230,7 @@ def _with_outlines(
 
 
 def _collect_whole_models(state: ProjectState, keys: list[ModelKey]) -> Models:
-    """Return these models and their bases, and what their custom fields may read."""
+    """Return the given models, their bases, and models their custom fields may read."""
     models = _with_bases(state, keys)
     targets: list[ModelKey] = []
     for model in models.values():
@@ -249,14 +255,14 @@ def _with_bases(state: ProjectState, keys: list[ModelKey]) -> Models:
 
 
 def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
-    """Return the target of a relation. It may be deleted, or have no migrations."""
+    """Return a model's state, even if it was deleted or its app has no migrations."""
     model_state: ModelState | None = state.models.get(key)
     if model_state:
         return model_state
     app_label, model_name = key
     if app_label in state.real_apps:
         model = global_apps.all_models[app_label].get(model_name)
-        # This is how Django's own states have the models of such an app.
+        # This is how Django's own states represent the models of unmigrated apps.
         return ModelState.from_model(model, exclude_rels=True) if model else None
     if isinstance(state, State):
         return state.deleted_models.get(key)
@@ -264,13 +270,17 @@ def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
 
 
 def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
-    """Return a model whose only fields are its keys, unless custom code builds it."""
-    # A custom relation is concerned with its target, and most models may have one.
+    """Return a copy of a model with only its key fields.
+
+    If custom code is involved in building the model, return it unchanged.
+    """
+    # Ignore custom relations. They only deal with their target, and a project may have
+    # one on most of its models.
     columns = [field for field in get_fields(model) if not field.is_relation]
     if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
         return model
     if model.options.get("auto_created"):
-        # Django creates and drops the table of such a through model with its field.
+        # Django creates and drops this through model's table along with its field.
         return model
     keys = list(_get_keys(model, referenced_names).items())
     options = {

@@ -1,4 +1,4 @@
-"""Which models and fields an operation or a model refers to. Nothing is rendered."""
+"""Find the models and fields an operation or model refers to, without rendering."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, TypeAlias
@@ -10,7 +10,7 @@ from django.db.migrations.state import ModelState, ProjectState
 from django.db.migrations.utils import resolve_relation
 from django.db.models import Field
 
-# The app label, and the model's name in lower case.
+# The app label and the lowercase model name.
 ModelKey: TypeAlias = tuple[str, str]
 
 
@@ -38,9 +38,10 @@ def get_own_key(operation: Any, app_label: str) -> ModelKey:
 def affects_referrers(
     operation: Operation, app_label: str, state: ProjectState
 ) -> bool:
-    """Return whether an operation renames a model, or alters a field that is a key.
+    """Return whether an operation renames a model or alters one of its key fields.
 
-    It then also alters the tables that refer to the model. ``state`` precedes it.
+    If so, it also alters the tables that refer to the model. ``state`` is the state
+    before the operation.
     """
     if isinstance(operation, ops.AlterField):
         fields = [(operation.name, operation.field)]
@@ -85,7 +86,10 @@ def find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
 
 
 def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
-    """Return whether a relation to a model may end at the key of another model."""
+    """Return whether a relation to this model may lead on to another model's key.
+
+    This happens with inheritance, or when the model's own key is a relation.
+    """
     if any(get_bases(model)):
         return True
     return any(
@@ -95,17 +99,20 @@ def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
 
 
 def is_key(name: str, field: Field, referenced_names: set[str]) -> bool:
-    """Return whether a relation may use a field. See :func:`find_referenced_names`."""
+    """Return whether a relation may depend on a field, as it does on a primary key.
+
+    ``referenced_names`` comes from :func:`find_referenced_names`.
+    """
     if field.primary_key or getattr(field.remote_field, "parent_link", False):
         return True
-    # to_field may also have the attname of a foreign key.
+    # to_field may also use a foreign key's attname, such as "author_id".
     return name in referenced_names or f"{name}_id" in referenced_names
 
 
 def find_referenced_names(models: Iterable[ModelState]) -> set[str]:
-    """Return the names that any ``to_field`` or composite primary key has.
+    """Return the field names used in any ``to_field`` or composite primary key.
 
-    The result doesn't tell the models apart, so it may include too many fields.
+    Names from all models are pooled, so the result may match unrelated fields.
     """
     names: set[str] = set()
     for model in models:
@@ -116,13 +123,13 @@ def find_referenced_names(models: Iterable[ModelState]) -> set[str]:
 
 
 def get_referenced_names(field: Field) -> set[str]:
-    """Return the fields that a relation or a composite primary key names."""
+    """Return the field names that a relation or composite primary key refers to."""
     names = {
         *getattr(field, "field_names", ()),
         *getattr(field, "from_fields", ()),
         *getattr(field, "to_fields", ()),
     }
-    # These two stand for the primary key, and for the foreign key itself.
+    # None stands for the primary key, and "self" for the foreign key itself.
     return names - {None, "self"}
 
 
@@ -135,7 +142,7 @@ def get_targets(model: ModelState) -> Iterator[ModelKey]:
 
 
 def get_fields(model: ModelState) -> Iterator[Field]:
-    """Yield the fields of a model, and those that it gets from an abstract class."""
+    """Yield a model's fields, including those inherited from an abstract class."""
     yield from model.fields.values()
     for base in model.bases:
         options = getattr(base, "_meta", None)
@@ -145,7 +152,7 @@ def get_fields(model: ModelState) -> Iterator[Field]:
 
 
 def get_bases(model: ModelState) -> Iterator[ModelKey]:
-    """Yield the models of the state that a model inherits from directly."""
+    """Yield a model's direct bases that are themselves models in the state."""
     for base in model.bases:
         if isinstance(base, str):
             yield resolve_relation(base, model.app_label, model.name_lower)

@@ -1,4 +1,4 @@
-"""The whole state, which is advanced without rendering its models."""
+"""A full project state that can be advanced without rendering its models."""
 
 from collections.abc import Collection
 from contextlib import suppress
@@ -19,7 +19,7 @@ from syzygy.utils.provenance import are_djangos, is_djangos
 
 Models: TypeAlias = dict[ModelKey, ModelState]
 
-# The attributes of a state that Django and Syzygy set. Any other is a third party's.
+# The ProjectState attributes that Django and Syzygy set. Any others are third-party.
 _OWN_ATTRIBUTES = {
     "_relations",
     "apps",
@@ -29,7 +29,7 @@ _OWN_ATTRIBUTES = {
     "models",
     "real_apps",
 }
-# The same for the state of a model.
+# The same, for ModelState.
 _OWN_MODEL_ATTRIBUTES = {
     "app_label",
     "bases",
@@ -42,29 +42,31 @@ _OWN_MODEL_ATTRIBUTES = {
 
 
 class State(ProjectState):
-    """A state that may be advanced long before any of its models is rendered.
+    """A project state that may be advanced long before its models are rendered.
 
-    Django's ``migrate`` keeps its state rendered, so what an operation sees there also
-    depends on the earlier operations of the command. These attributes record that:
+    Django's ``migrate`` keeps its state rendered, so the classes an operation sees
+    depend on the operations that ran before it. These attributes record enough history
+    to reproduce that:
 
     ``is_delayed``
-        Whether Django would have left outdated classes. From then on, it renders new
-        classes for each ``RunPython``.
+        Whether Django would have left some classes stale. From then on, it renders
+        fresh classes for each ``RunPython``.
     ``deleted_models``
-        The models that operations have deleted or renamed. Only a later operation may
-        remove a reference to such a model. Until then, Django uses its last class.
+        The models that have been deleted or renamed. A reference to one may not be
+        removed until a later operation, and Django keeps using its last class until
+        then.
     ``former_targets``
-        For each model, those of its targets that were deleted and created again, as
-        they were before. Django uses their classes until it renders the model again.
+        For each model, the old versions of any related models that were deleted and
+        then recreated. Django uses their classes until it re-renders the model.
     """
 
-    # Copies of a state share these dictionaries, so they are replaced, never modified.
+    # Copies of a state share these dictionaries, so replace them instead of mutating.
     deleted_models: Models = {}
     former_targets: dict[ModelKey, Models] = {}
 
     @cached_property
     def apps(self) -> StateApps:
-        """The classes of all models. Raises ``ValueError`` if a target is missing."""
+        """The app registry. Raises ``ValueError`` if a relation's target is missing."""
         deleted = self._find_deleted_targets()
         complete = copy(self)
         complete.models = self.models | deleted
@@ -73,7 +75,7 @@ class State(ProjectState):
         return apps
 
     def render_leniently(self) -> None:
-        """Set ``apps``, even if only a later operation creates a relation's target."""
+        """Set ``apps``, even if a relation's target hasn't been created yet."""
         with suppress(ValueError):
             self.apps  # noqa: B018
             return
@@ -97,17 +99,18 @@ class State(ProjectState):
         return deleted
 
     def forget_history(self) -> None:
-        """Make this the state with which Django begins a command."""
+        """Reset the rendering history, as if Django were starting a new command."""
         self.is_delayed = False
         self.former_targets = {}
 
     def clone(self) -> Self:
-        """Return a copy of the same class, with the attributes of third-party apps."""
+        """Return a copy of the same class, keeping any third-party attributes."""
         clone = copy(self)
         vars(clone).update(_copy_extras(self, _OWN_ATTRIBUTES))
         djangos_clone = vars(super().clone())
         if is_djangos(super().clone):
-            # Django's method gives a third party's attribute its initial value at best.
+            # At best, Django's clone() resets third-party attributes to their initial
+            # values, so keep the copies made above.
             for name in djangos_clone.keys() - _OWN_ATTRIBUTES:
                 del djangos_clone[name]
         vars(clone).update(djangos_clone)
@@ -116,7 +119,10 @@ class State(ProjectState):
         return clone
 
     def fork(self, keys: Collection[ModelKey]) -> Self:
-        """Return a copy in which only these models may be changed. It is unrendered."""
+        """Return a copy that shares all models except ``keys`` with this state.
+
+        Only those models may be changed in the copy, which is unrendered.
+        """
         fork = copy(self)
         fork.models = dict(self.models)
         for key in self.models.keys() & keys:
@@ -124,7 +130,7 @@ class State(ProjectState):
             _keep_extras(self.models[key], fork.models[key])
         return fork
 
-    # What operations call.
+    # Methods that operations call.
 
     def add_model(self, model_state: ModelState) -> None:
         """Add a model."""
@@ -155,10 +161,10 @@ class State(ProjectState):
         super().remove_model(app_label, model_name)
 
     def rename_field(self, *args: Any, **options: Any) -> None:
-        """Rename a field, in this state alone.
+        """Rename a field without affecting any other state.
 
-        Django modifies the fields that name it, although earlier states and the
-        migration files share these objects.
+        Django updates fields that refer to the old name in place, but those objects are
+        shared with earlier states and the migration files, so copy them first.
         """
         for model in self.models.values():
             for name, field in model.fields.items():
@@ -174,19 +180,19 @@ class State(ProjectState):
         if is_resolved or is_patched or not self.is_delayed:
             super().alter_field(*args, **options)
         else:
-            # Django would search all models for references to the field, only to decide
-            # which of them to render again.
+            # add_field() has the same effect here. alter_field() would search every
+            # model for references to the field just to decide which ones to re-render.
             self.add_field(*args, **options)
 
     def reload_model(
         self, app_label: str, model_name: str, delay: bool = False
     ) -> None:
-        """Render a model again if the state is rendered, and note that in any case."""
+        """Record that a model was reloaded, and re-render it if it's rendered."""
         self._note_reload([(app_label, model_name)], delay=delay)
         super().reload_model(app_label, model_name, delay)
 
     def reload_models(self, models: Any, delay: bool = True) -> None:
-        """Do the same as :meth:`reload_model` for several models."""
+        """Like :meth:`reload_model`, but for several models."""
         keys = list(models)
         self._note_reload(keys, delay=delay)
         super().reload_models(keys, delay)
@@ -208,17 +214,17 @@ def _unregister(apps: StateApps, models: Models) -> None:
 
 
 def _keep_extras(model: ModelState, clone: ModelState) -> None:
-    """Give a clone the attributes of third-party apps that it has lost."""
+    """Copy over any third-party attributes that were lost in cloning a model state."""
     if not _OWN_MODEL_ATTRIBUTES.issuperset(vars(model)):
         cloned_names = _OWN_MODEL_ATTRIBUTES.union(vars(clone))
         vars(clone).update(_copy_extras(model, cloned_names))
 
 
 def _copy_extras(original: object, own_names: Collection[str]) -> dict[str, Any]:
-    """Return copies of the other attributes of an object.
+    """Return deep copies of an object's attributes, except for ``own_names``.
 
-    Operations modify such a value in place, and Syzygy advances several copies of a
-    state past the same operation.
+    They can't be shared, because operations modify them in place and Syzygy applies the
+    same operation to several copies of a state.
     """
     extras = {}
     for name, value in vars(original).items():
@@ -232,7 +238,7 @@ def _copy_extras(original: object, own_names: Collection[str]) -> dict[str, Any]
 
 
 def copy_models(state: ProjectState) -> State:
-    """Return an unrendered copy of a state. Operations change it quickly."""
+    """Return an unrendered copy of a state, which operations can update quickly."""
     unrendered = State()
     vars(unrendered).update(vars(state))
     vars(unrendered).pop("apps", None)
@@ -240,5 +246,5 @@ def copy_models(state: ProjectState) -> State:
 
 
 def advance(state: ProjectState, migration: Migration) -> ProjectState:
-    """Return the state after a migration, unrendered. ``state`` stays as it is."""
+    """Return the unrendered state after a migration, leaving ``state`` unchanged."""
     return migration.mutate_state(copy_models(state), preserve=False)
