@@ -1,12 +1,16 @@
-"""Facts about operations, fields and graphs, without a database.
+"""Inspect migration operations, fields, and graphs without touching the database.
 
-Begin with ``operation_info.py``, which says what one operation does.
-``table_changes.py`` says what it does to a table. ``code_text.py`` reads its code, and
-``dynamic_code.py`` says whether that is enough. ``fields.py``, ``column_types.py``,
-``constraints.py`` and ``restrictions.py`` look up and compare what a model declares,
-and ``field_copies.py`` varies a field. ``columns.py`` names the columns and tables of a
-state. ``lineage.py`` follows a field through renames, and ``graph.py`` looks up
-migrations. ``usage.py`` distinguishes what the models use from what the tables have.
+Start with ``operation_info.py``, which describes what a single operation does.
 
-``sql/`` reads the text of SQL, and ``states/`` decides which models an operation sees.
+- ``table_changes.py`` works out how an operation changes a table.
+- ``code_text.py`` collects the names and strings in an operation's code, and
+  ``dynamic_code.py`` detects code that may use fields without naming them.
+- ``fields.py``, ``column_types.py``, ``constraints.py``, and ``restrictions.py`` look
+  up and compare the fields and constraints that models declare.
+- ``field_copies.py`` copies a field with different options.
+- ``columns.py`` lists the tables and columns in a project state.
+- ``lineage.py`` tracks fields and models across renames.
+- ``graph.py`` looks up migrations in the migration graph.
+- ``usage.py`` tracks where the models and the actual tables differ.
+- ``sql/`` parses SQL, and ``states/`` renders the models that each operation needs.
 """

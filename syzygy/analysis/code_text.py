@@ -1,6 +1,7 @@
-"""The names and the strings in Python code, and in the helpers that it uses.
+"""Collect the names and strings used by a Python function and its helpers.
 
-Nothing is run. Names and strings come from the compiled code, which needs no source.
+This is how Syzygy tells which models and fields a ``RunPython`` mentions without
+running it. Names and strings are read from code objects, so no source is needed.
 """
 
 import ast
@@ -20,10 +21,10 @@ from django.db.models import Model, Q
 from django.db.models.base import ModelBase
 from django.db.models.expressions import Combinable
 
-# These aren't the fields "order" and "group".
+# Don't mistake ORDER BY and GROUP BY for fields named "order" and "group".
 _CLAUSES = re.compile(r"\b(?:ORDER|GROUP)\s+BY\b", re.IGNORECASE)
 _LIBRARIES = {"django", "syzygy", *sys.stdlib_module_names}
-# The functions with which Python code can run SQL, or drop or rename something.
+# Functions that let Python code run SQL, or drop or rename part of the schema.
 _CHANGING_SCHEMA = {
     "alter_db_table",
     "alter_field",
@@ -37,35 +38,36 @@ _CHANGING_SCHEMA = {
 
 @dataclass
 class CodeText:
-    """The text of some Python code or SQL."""
+    """The names, strings, and words found in some Python code or SQL."""
 
-    # The attributes and the global names in its Python code.
+    # Attribute names and global names used by the Python code.
     names: set[str] = field(default_factory=set)
-    # Its strings and SQL statements, in lower case.
+    # String values and SQL statements, in lowercase.
     strings: set[str] = field(default_factory=set)
-    # The names, and the words of the strings and of lookups, in lower case.
+    # Every name and every word in a string, in lowercase. A lookup such as
+    # "author__name" also adds "author" and "name".
     words: set[str] = field(default_factory=set)
-    # Its Python functions and their helpers.
+    # The Python functions that were read, including helpers.
     functions: list[FunctionType] = field(default_factory=list)
-    # Whether it uses an imported model class, whose methods aren't part of the text.
+    # Whether the code uses an imported model class. Model methods aren't read.
     uses_model_class: bool = False
 
     def add_string(self, text: str) -> None:
-        """Add a string of Python code, or an SQL statement."""
+        """Add a Python string or an SQL statement, along with the words in it."""
         self.strings.add(text.lower())
         for word in re.findall(r"\w+", _CLAUSES.sub(" ", text).lower()):
             self.words.update([word, *word.split("__")])
         self.words.discard("")
 
     def add_names(self, names: Iterable[str]) -> None:
-        """Add attributes or global names."""
+        """Add attribute names or global names."""
         for name in names:
             self.names.add(name)
             self.words.add(name.lower())
 
 
 def read_names(function: object) -> set[str]:
-    """Return the name of a callable, and the names that it and its helpers use."""
+    """Return a callable's name, plus every name that it and its helpers use."""
     text = CodeText()
     CodeReader(text).read(function)
     if isinstance(function, partial):
@@ -74,39 +76,39 @@ def read_names(function: object) -> set[str]:
 
 
 def may_change_schema(function: object) -> bool:
-    """Return whether the code of a ``RunPython`` runs SQL, or uses a schema editor."""
+    """Return whether a ``RunPython`` function may run SQL or edit the schema."""
     return not _CHANGING_SCHEMA.isdisjoint(read_names(function))
 
 
 def read_words(operation: Operation) -> set[str]:
-    """Return the words in the arguments of an operation, in lower case.
+    """Return the lowercase words in an operation's arguments.
 
-    That includes its SQL and its code, in both directions.
+    This covers its SQL and Python code, both forward and reverse.
     """
     return read_arguments(operation).words
 
 
 def read_arguments(operation: Operation) -> CodeText:
-    """Return the text of all arguments of an operation."""
+    """Return the names and strings found in all of an operation's arguments."""
     text = CodeText()
     CodeReader(text).read([*vars(operation).values()])
     return text
 
 
 class CodeReader:
-    """Adds to a text the functions it reads, and the helpers and constants they use.
+    """Fill a :class:`CodeText` from functions and the helpers and constants they use.
 
-    Without ``reads_objects``, it leaves out the classes and instances that they use.
+    If ``reads_objects`` is false, the classes and instances they use are skipped.
     """
 
     def __init__(self, text: CodeText, *, reads_objects: bool = True) -> None:
         self.text = text
         self.reads_objects = reads_objects
-        # By id(). The values are kept, so that no id is used again.
+        # Keyed by id(). Holding on to the values prevents an id from being reused.
         self._seen: dict[int, object] = {}
 
     def read(self, value: object) -> None:
-        """Add the text of a function, or of any other value, unless it is added."""
+        """Add the text of a function or any other value, unless it was already read."""
         if id(value) in self._seen:
             return
         self._seen[id(value)] = value
@@ -137,8 +139,9 @@ class CodeReader:
         return _get_attributes(value) if self.reads_objects else []
 
     def _read_function(self, function: FunctionType) -> Iterator[object]:
-        """Add the names in a function, and yield the values that it uses."""
-        # A decorator, even one of Django's, has the function in its closure.
+        """Record the names in a function and yield the values it uses."""
+        # Read the closure even for library code. If this is a decorator's wrapper (even
+        # one of Django's), that's where the decorated function is.
         yield from _get_closure(function)
         if is_library(function.__module__):
             return
@@ -158,9 +161,9 @@ class CodeReader:
 
 
 def read_nodes(function: FunctionType) -> list[ast.AST]:
-    """Return all nodes of a function's syntax tree, or none if it has no source.
+    """Return a function's AST nodes, or an empty list if its source is unavailable.
 
-    Two lambdas on one line can't be told apart, so each gets the nodes of both.
+    Two lambdas on the same line can't be told apart, so both get the nodes of both.
     """
     code = function.__code__
     linecache.checkcache(code.co_filename)
@@ -170,15 +173,16 @@ def read_nodes(function: FunctionType) -> list[ast.AST]:
     return sorted(nodes, key=lambda node: getattr(node, "lineno", 0))
 
 
-# A router is read for each migration. The key is the text, so no entry gets stale.
+# Cached because a database router's source is read once per migration. The source text
+# is the key, so entries can't go stale.
 @lru_cache(maxsize=16)
 def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
-    """Return the functions of a module, by their name and their first line."""
+    """Return a module's function definitions, keyed by name and first line number."""
     try:
-        # The import has issued these warnings already.
+        # These warnings were already shown when the module was imported.
         with warnings.catch_warnings(action="ignore", category=SyntaxWarning):
             module = ast.parse(source)
-    except SyntaxError:  # The file has changed since the import.
+    except SyntaxError:  # The file has changed since it was imported.
         return {}
     definitions: dict[tuple[str, int], list[ast.AST]] = defaultdict(list)
     for node in ast.walk(module):
@@ -191,13 +195,13 @@ def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
 
 
 def get_names(functions: Iterable[FunctionType]) -> set[str]:
-    """Return the attributes and the global names in functions."""
+    """Return the attribute names and global names that the functions use."""
     codes = [code for each in functions for code in get_code_objects(each.__code__)]
     return {name for code in codes for name in code.co_names}
 
 
 def get_code_objects(code: CodeType) -> Iterator[CodeType]:
-    """Yield the code object of a function, and those of its nested functions."""
+    """Yield a code object, followed by those of any nested functions."""
     yield code
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
@@ -205,7 +209,7 @@ def get_code_objects(code: CodeType) -> Iterator[CodeType]:
 
 
 def _get_settings(code: CodeType) -> Iterator[str]:
-    """Yield the texts of the settings that code names, such as ``AUTH_USER_MODEL``."""
+    """Yield the value of each string setting the code names (e.g. AUTH_USER_MODEL)."""
     for name in [*code.co_names, *code.co_consts]:
         if isinstance(name, str) and name.isupper():
             value = getattr(settings, name, None)
@@ -217,12 +221,15 @@ def _get_closure(function: FunctionType) -> Iterator[object]:
     for cell in function.__closure__ or ():
         try:
             yield cell.cell_contents
-        except ValueError:  # The variable has no value.
+        except ValueError:  # The variable is unbound.
             continue
 
 
 def _get_attributes(value: object) -> list[object]:
-    """Return the attributes of a helper class, or of its instance. A model is none."""
+    """Return the attribute values of a helper class or instance.
+
+    Models, operations, and library classes don't count as helpers.
+    """
     cls = value if isinstance(value, type) else type(value)
     if is_library(cls.__module__) or issubclass(cls, Model | Operation):
         return []
@@ -235,6 +242,6 @@ def _get_attributes(value: object) -> list[object]:
 
 
 def is_library(module_name: str | None) -> bool:
-    """Return whether a module is Python's, Django's or Syzygy's."""
+    """Return whether a module belongs to the standard library, Django, or Syzygy."""
     package, _, _ = str(module_name).partition(".")
     return package in _LIBRARIES

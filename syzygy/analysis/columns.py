@@ -1,4 +1,4 @@
-"""The columns and tables that the models of a state have in the database."""
+"""List the database tables and columns behind the models in a project state."""
 
 from collections.abc import Iterable
 from typing import NamedTuple, TypeAlias
@@ -19,7 +19,7 @@ class ColumnOrTable(NamedTuple):
     column: str = ""
 
     def describe(self) -> str:
-        """Return "table.column", or the name of the table."""
+        """Return "table.column", or just the table name if there's no column."""
         if not self.column:
             return self.table
         return f"{self.table}.{self.column}"
@@ -29,7 +29,7 @@ Names: TypeAlias = set[ColumnOrTable]
 
 
 def describe_names(names: Iterable[ColumnOrTable]) -> str:
-    """Return tables and columns in alphabetical order, separated by commas."""
+    """Return the names as a sorted, comma-separated list."""
     descriptions = sorted(name.describe() for name in names)
     return ", ".join(descriptions)
 
@@ -37,7 +37,7 @@ def describe_names(names: Iterable[ColumnOrTable]) -> str:
 def find_columns(
     state: ProjectState, keys: Iterable[ModelKey]
 ) -> dict[ColumnOrTable, Field]:
-    """Return the field of each column of these models and their join tables."""
+    """Map each column of the given models and their join tables to its field."""
     columns = {}
     for model in get_models(state, keys):
         options = model._meta
@@ -50,7 +50,7 @@ def find_columns(
 
 
 def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
-    """Return the tables and the columns that the SQL of a migration drops."""
+    """Return the tables and columns that a migration's SQL drops."""
     return {
         ColumnOrTable(drop.table, drop.column)
         for info in _describe_sql(migration, is_backward=is_backward)
@@ -59,7 +59,7 @@ def find_sql_drops(migration: Migration, *, is_backward: bool = False) -> Names:
 
 
 def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
-    """Return the tables, views and columns that the SQL of a migration adds."""
+    """Return the tables, views, and columns that a migration's SQL adds."""
     return {
         ColumnOrTable(addition.name, addition.column)
         for info in _describe_sql(migration, is_backward=is_backward)
@@ -75,7 +75,7 @@ def _describe_sql(migration: Migration, *, is_backward: bool) -> list[OperationI
 
 
 def find_tables_and_columns(state: ProjectState) -> Names:
-    """Return the tables and the columns of the models."""
+    """Return the tables and columns of every managed model in a state."""
     columns = set(find_columns(state, state.models))
     tables = {ColumnOrTable(column.table) for column in columns}
     return columns | tables
@@ -84,7 +84,10 @@ def find_tables_and_columns(state: ProjectState) -> Names:
 def get_name(
     state: ProjectState, model: ModelKey, field_name: str
 ) -> ColumnOrTable | None:
-    """Return the column of a field, or a column of its join table. Renders no model."""
+    """Return a field's column, without rendering any models.
+
+    For a many-to-many field, return the ``id`` column of its automatic join table.
+    """
     field = find_field(state, *model, field_name)
     if field is None:
         return None
@@ -96,7 +99,7 @@ def get_name(
 
 
 def find_declared_columns(state: ProjectState) -> Names:
-    """Return the columns of all models, also of unmanaged ones. Renders no model."""
+    """Return the columns of all models, even unmanaged ones, without rendering them."""
     names = set()
     for model, model_state in state.models.items():
         for field_name in model_state.fields:

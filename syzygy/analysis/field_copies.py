@@ -1,4 +1,4 @@
-"""Copy a field with other options, even if its constructor would reject them."""
+"""Copy a field with different options, even if its constructor would reject them."""
 
 from collections.abc import Sequence
 from copy import deepcopy
@@ -8,7 +8,7 @@ from django.db.models import Field, Model
 
 from syzygy.utils import internals
 
-# The options of a field that affect its column, apart from the column's type.
+# Field options that affect the column but aren't part of its type.
 _OPTIONS_BESIDE_TYPE = (
     "blank",
     "db_collation",
@@ -29,20 +29,20 @@ class _WithOptions(Field):
     unbound: "_WithOptions | None" = None
 
     def clone(self) -> "_WithOptions":
-        """Return an unbound copy.
+        """Return a copy that isn't attached to a model.
 
-        Django's method calls the constructor, which may lose options.
+        Django's ``clone()`` calls the constructor, which may lose options.
         """
         copy = deepcopy(self.unbound or self)
-        # In a state, Django caches the label of the related model, and not its class.
+        # On a field in a model state, the cached related_model is a label, not a class.
         vars(copy).pop("related_model", None)
         copy.creation_counter = Field().creation_counter
         return copy
 
     def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
-        """Include the options that the class omits.
+        """Include the options that the field's own ``deconstruct()`` leaves out.
 
-        Otherwise Django sees no change to apply.
+        Otherwise, Django wouldn't notice that they changed.
         """
         name, path, args, options = super().deconstruct()
         if self.one_to_one and not self.unique:
@@ -55,7 +55,10 @@ class _WithOptions(Field):
     def contribute_to_class(
         self, cls: type[Model], name: str, *args: Any, **kwargs: Any
     ) -> None:
-        """Add the field to a model, replacing a namesake that another field added."""
+        """Add the field to a model, replacing any existing field with the same name.
+
+        There can be one if another field added it to the model.
+        """
         if self.unbound is None:
             self.unbound = deepcopy(self)
         internals.remove_model_field(cls, name)
@@ -63,9 +66,9 @@ class _WithOptions(Field):
 
 
 def with_options(field: Field, **options: object) -> Field:
-    """Return a copy of a field with other options.
+    """Return a copy of a field with the given options changed.
 
-    This also works for options that the constructor of the field rejects.
+    This works even for options that the field's constructor rejects.
     """
     copy = field.clone()
     if not isinstance(field, _WithOptions):
@@ -81,15 +84,15 @@ def with_options(field: Field, **options: object) -> Field:
 
 
 def with_type(field: Field, other: Field) -> Field:
-    """Return a field with the options of ``field``, and the type of ``other``."""
+    """Return a field with the options of ``field`` and the type of ``other``."""
     options = {name: getattr(field, name, None) for name in _OPTIONS_BESIDE_TYPE}
     return with_options(other, **options)
 
 
 def _make_subclass(field_class: type[Field]) -> type[Field]:
-    """Return a subclass of a field class that has the mixin :class:`_WithOptions`."""
+    """Return a subclass of ``field_class`` with :class:`_WithOptions` mixed in."""
     bases = (_WithOptions, field_class)
-    # Keep the import path of the class, which Django compares to detect a new type.
+    # Keep the original import path. Django compares it to detect a change of type.
     attributes = {
         "__module__": field_class.__module__,
         "__qualname__": field_class.__qualname__,
@@ -98,7 +101,7 @@ def _make_subclass(field_class: type[Field]) -> type[Field]:
 
 
 def get_class(field: Field) -> type:
-    """Return the class that a field had before :func:`with_options`."""
+    """Return a field's original class, which :func:`with_options` may have replaced."""
     if isinstance(field, _WithOptions):
         _, original_class = type(field).__bases__
         return original_class
@@ -106,9 +109,9 @@ def get_class(field: Field) -> type:
 
 
 def restore_classes(model: type[Model]) -> None:
-    """Give the fields of a model the classes that they had before :func:`with_options`.
+    """Restore the original class of any field that :func:`with_options` created.
 
-    Django's expressions compare the classes of fields.
+    This matters because Django's expressions compare field classes.
     """
     for field in model._meta.local_concrete_fields:
         field.__class__ = get_class(field)

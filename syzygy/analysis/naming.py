@@ -1,4 +1,4 @@
-"""Names an operation so that a reader can find it in its file."""
+"""Describe an operation so that users can find it in its migration file."""
 
 import re
 
@@ -12,9 +12,10 @@ _COMMENT = re.compile(r"--[^\n]*|/\*.*?\*/", re.DOTALL)
 
 
 def name_operation(operation: Operation) -> str:
-    """Return Django's description, unless that is the same for the whole class.
+    """Return an operation's description, replacing Django's if it's too generic.
 
-    Examples are ``RunPython(fill_pages)`` and ``RunSQL("UPDATE shop_book SET a ...")``.
+    Django describes every ``RunPython`` or ``RunSQL`` the same way, so those become,
+    for example, ``RunPython(fill_pages)`` or ``RunSQL("UPDATE shop_book SET a ...")``.
     """
     cls = type(operation)
     if isinstance(operation, RunPython) and cls.describe is RunPython.describe:
@@ -32,7 +33,7 @@ def name_operation(operation: Operation) -> str:
 
 def _get_first_words(operation: RunSQL) -> str:
     sql = _COMMENT.sub(" ", "\n".join(get_scripts(operation.sql)))
-    # A literal may be a secret, which doesn't belong in a log.
+    # Stop at the first string literal, which may be a secret that shouldn't be logged.
     before_literal, _, _ = sql.partition("'")
     words = before_literal.split()[:_FIRST_WORDS]
     if words != sql.split():

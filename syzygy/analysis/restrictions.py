@@ -1,9 +1,9 @@
-"""Restrictions that one migration of a rollout adds, and a later one lifts.
+"""Find restrictions that are added and then lifted again within one deployment.
 
-Neither release has such a restriction, so both may write rows that violate it. There is
-no moment at which the operation that adds it can run safely.
-:mod:`~syzygy.stages.schedule` skips the operation if it only adds a constraint, and
-refuses the rollout otherwise.
+For example, one migration makes a column NOT NULL and a later one makes it nullable
+again. Neither release has the restriction, so both may write rows that violate it, and
+there's no safe time to add it. :mod:`~syzygy.stages.schedule` skips the operation if it
+only adds a constraint, and rejects the deployment otherwise.
 """
 
 from collections import defaultdict
@@ -27,7 +27,7 @@ UniqueSets: TypeAlias = set[tuple[str, ...]]
 
 
 class Restriction(Enum):
-    """A way in which a column accepts fewer writes than it did before."""
+    """A way in which a column can become stricter about the writes it accepts."""
 
     NOT_NULL = auto()
     UNIQUE = auto()
@@ -53,21 +53,21 @@ def find_restrictions(old: Field, new: Field) -> set[Restriction]:
 
 
 def get_unique_sets(unique_together: UniqueSets | None) -> UniqueSets:
-    """Return the entries of a value of ``unique_together``, which may be ``None``."""
+    """Normalize a ``unique_together`` value, which may be ``None``, to a set."""
     return set(normalize_together(unique_together or ()))
 
 
-# The operations that have altered a field, and the restrictions that each has added.
+# Maps each operation that altered a field to the restrictions it added.
 _FieldHistory: TypeAlias = dict[OperationInfo, set[Restriction]]
-# The operations that have altered a unique_together, and the entries that each added.
+# Maps each operation that altered unique_together to the entries it added.
 _UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
 
 
 @dataclass(frozen=True)
 class Reversal:
-    """The operation that lifts a restriction which an earlier operation has added.
+    """An operation that lifts a restriction added by an earlier one.
 
-    ``is_complete`` is true if it lifts all restrictions of the earlier operation.
+    ``is_complete`` is true if it lifts every restriction the earlier operation added.
     """
 
     lifting: OperationInfo
@@ -75,11 +75,12 @@ class Reversal:
 
 
 class RestrictionLog:
-    """Follows the operations of a rollout, in the order in which Django applies them.
+    """Track the restrictions that a deployment's operations add and lift.
 
-    ``reversals`` maps each operation whose restriction the new release doesn't have to
-    the :class:`Reversal` that lifts it. ``reinstated`` maps each ``AlterField`` that
-    brings back a lifted restriction to the operation that has lifted it.
+    Operations are recorded in the order Django applies them. If an operation adds a
+    restriction that the new release doesn't have, ``reversals`` maps it to the
+    :class:`Reversal` that lifts the restriction. If an ``AlterField`` brings back a
+    lifted restriction, ``reinstated`` maps it to the operation that lifted it.
     """
 
     def __init__(self) -> None:
@@ -88,7 +89,7 @@ class RestrictionLog:
         self._lifted: dict[Life, _FieldHistory] = defaultdict(dict)
         self._fields: dict[Life, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[Life, _UniqueHistory] = defaultdict(dict)
-        # The operation that has added each constraint, by its model and its name.
+        # The operation that added each constraint, keyed by model and constraint name.
         self._constraints: dict[tuple[Life, str], OperationInfo] = {}
 
     def record(
@@ -100,7 +101,8 @@ class RestrictionLog:
     ) -> None:
         """Record an operation on a model.
 
-        ``state`` is the state before it, and ``lineage`` has just recorded it.
+        ``state`` is the state before the operation, which must be the last one that
+        ``lineage`` recorded.
         """
         operation = info.operation
         model_life = lineage.find(FieldOrModel(model))
@@ -126,7 +128,7 @@ class RestrictionLog:
     def _record_reversal(
         self, earlier: OperationInfo, lifting: OperationInfo, *, is_complete: bool
     ) -> None:
-        """Record that a restriction of ``earlier`` is lifted, unless one already is."""
+        """Record that ``lifting`` reverses ``earlier``. The first reversal wins."""
         if earlier not in self.reversals:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
@@ -136,15 +138,15 @@ class RestrictionLog:
         new_field = _get_field(altering)
         history = self._fields[life]
         for earlier, added in history.items():
-            # The restrictions that the earlier field has, and the new field doesn't.
+            # Restrictions that the earlier definition has but the new one doesn't.
             absent = find_restrictions(old=new_field, new=_get_field(earlier))
             lifted = added & absent
             if lifted:
                 is_complete = lifted == added
                 self._record_reversal(earlier, altering, is_complete=is_complete)
             else:
-                # The new release has the restriction, even if another operation had
-                # lifted it.
+                # The restriction is in force in the new release, even if an operation
+                # in between lifted it.
                 self.reversals.pop(earlier, None)
 
         if old_field is None:
@@ -153,8 +155,8 @@ class RestrictionLog:
         for earlier, lifted in self._lifted[life].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
-        # Unique fields are a matter of replaced_constraints.py. A default rejects no
-        # value.
+        # replaced_constraints.py handles unique fields, and removing a default doesn't
+        # make the column reject any value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][altering] = lifted - ignored
@@ -162,14 +164,15 @@ class RestrictionLog:
     def _remove_field(self, removal: OperationInfo, life: Life) -> None:
         history = self._fields.pop(life, {})
         for earlier, added in history.items():
-            # The new release omits the column, and its default fits into any type.
+            # The new release omits the column from its INSERTs, which may violate any
+            # restriction except a smaller type, since the default fits any type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
                 self._record_reversal(earlier, removal, is_complete=False)
 
     def _delete_model(self, deletion: OperationInfo) -> None:
-        # The new release doesn't write to the table, but it deletes rows that the table
-        # refers to.
+        # The new release doesn't write to this table, so only foreign keys matter: it
+        # still deletes rows that the table refers to.
         for life, history in self._fields.items():
             if life.removal is not deletion:
                 continue
