@@ -1,7 +1,8 @@
-"""What most folders build on. Nothing here judges or runs a migration.
+"""Helpers used throughout Syzygy. Nothing here checks or runs migrations.
 
-``internals.py`` has the uses of Django's private API. ``provenance.py`` tells whose
-code an operation runs. ``memo.py`` keeps results from one tenant to the next.
-
-``output.py`` prints during a step, and ``error_messages.py`` replaces tracebacks.
+- ``internals.py`` wraps Django's private APIs.
+- ``provenance.py`` works out whether code belongs to Django, Syzygy, or the project.
+- ``memo.py`` caches results from one tenant to the next.
+- ``output.py`` prints messages and progress while a step is running.
+- ``error_messages.py`` replaces tracebacks with short messages.
 """

@@ -1,8 +1,8 @@
-"""Keeps what follows from the migration files alone, while many tenants are migrated.
+"""Cache results that depend only on the migration files while migrating many tenants.
 
-Outside of :func:`remembering` nothing is kept, because tests change the files between
-commands. All tenants get the same objects, so a caller must copy what it is going to
-modify.
+Nothing is cached outside a :func:`remembering` block, because tests change the files
+between commands. Every tenant gets the same objects, so copy a result before modifying
+it.
 """
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -14,7 +14,7 @@ from django.db.migrations import Migration
 
 T = TypeVar("T")
 
-# Limits the memory if the tenants are in many different states.
+# Caps memory use when the tenants are in many different states.
 _CAPACITY = 50
 
 _results: ContextVar[dict[Hashable, object] | None] = ContextVar(
@@ -24,7 +24,7 @@ _results: ContextVar[dict[Hashable, object] | None] = ContextVar(
 
 @contextmanager
 def remembering() -> Iterator[None]:
-    """Make :func:`recall` keep its results during the block. Forks inherit them."""
+    """Enable the :func:`recall` cache within the block. Forked processes inherit it."""
     token = _results.set({})
     try:
         yield
@@ -33,10 +33,9 @@ def remembering() -> Iterator[None]:
 
 
 def recall(key: Hashable, compute: Callable[[], T]) -> T:
-    """Return the result of ``compute``, or of an earlier call with an equal key.
+    """Return the cached result for ``key``, calling ``compute`` if there isn't one.
 
-    The key has to cover everything that the result depends on. Errors aren't
-    remembered.
+    The key must cover everything that the result depends on. Exceptions aren't cached.
     """
     results = _results.get()
     if results is None:
@@ -49,8 +48,9 @@ def recall(key: Hashable, compute: Callable[[], T]) -> T:
 
 
 def identify(migrations: Iterable[Migration]) -> Hashable:
-    """Return a key for migrations.
+    """Return a cache key for a sequence of migrations.
 
-    The name isn't enough, because a migration may be split, or may skip an operation.
+    The key includes their operations, because a migration keeps its name when it's
+    split or when one of its operations is skipped.
     """
     return tuple((str(migration), *migration.operations) for migration in migrations)
