@@ -1,8 +1,8 @@
-"""The API of Syzygy 1.x, in one package. Version 3.0 removes the deprecated names.
+"""Backward compatibility for Syzygy 1.x. The deprecated names will be removed in 3.0.
 
-The modules that had these names get their ``__getattr__`` from :func:`make_getattr`.
-The modules that are still in use hide their ``__getattr__`` from type checkers, which
-would otherwise accept any attribute.
+Each module that used to define one of these names now serves it through a module-level
+``__getattr__`` from :func:`make_getattr`. Modules that are still in use hide that
+function from type checkers, which would otherwise accept any attribute.
 """
 
 import warnings
@@ -10,7 +10,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import Any
 
-# The import paths of 1.x, and the module of this package that defines each name.
+# Maps each 1.x import path to the module in this package that now defines the name.
 _SOURCES = {
     "syzygy.autodetector.STAGE_SPLIT": "plan",
     "syzygy.compat.field_db_default_supported": "operations",
@@ -35,7 +35,7 @@ _SOURCES = {
     "syzygy.quorum.poll_quorum": "quorum",
     "syzygy.quorum.sever_quorum": "quorum",
 }
-# Existing migration files use these, and can't be changed, so they cause no warning.
+# These don't trigger a warning, since they're used by migrations that can't be changed.
 _USED_IN_MIGRATIONS = {"AddField", "PostAddField", "PreRemoveField"}
 
 

@@ -1,6 +1,7 @@
-"""The operations of Syzygy 1.x.
+"""The migration operations from Syzygy 1.x.
 
-Migration files import them from ``syzygy.operations``, so that is their ``__module__``.
+Migration files import them from ``syzygy.operations``, so their ``__module__`` is set
+to match.
 """
 
 from functools import cached_property
@@ -11,12 +12,15 @@ from django.db.models import Field
 
 from syzygy.constants import Stage
 
-# Whether Django knows ``db_default``: all versions that Syzygy supports do.
+# Always true, since every supported version of Django has db_default.
 field_db_default_supported = True
 
 
 class AddField(operations.AddField):
-    """Add a field that the old release may omit, until :class:`PostAddField` runs."""
+    """Add a field that the old release can omit, until :class:`PostAddField` runs.
+
+    Until then, the column is nullable or has a database default.
+    """
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY
@@ -29,13 +33,13 @@ class AddField(operations.AddField):
 
     @cached_property
     def migration_name_fragment(self) -> str:
-        """The same as Django's property, but it can be assigned."""
+        """Like Django's property, but assignable."""
         return super().migration_name_fragment
 
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
-        """Optimize the operation as Django's ``AddField``.
+        """Optimize this operation as if it were Django's ``AddField``.
 
-        When migrations are squashed, Django's operation replaces this one.
+        Squashing migrations replaces it with Django's operation.
         """
         plain = operations.AddField(
             model_name=self.model_name,
@@ -54,12 +58,12 @@ class PostAddField(operations.AlterField):
 
     @cached_property
     def migration_name_fragment(self) -> str:
-        """The name of a migration that does nothing else."""
+        """The name suggested for a migration that has only this operation."""
         return f"drop_db_default_{self.model_name_lower}_{self.name_lower}"
 
 
 class PreRemoveField(operations.AlterField):
-    """Relax a field, so that the new release can insert and delete rows without it."""
+    """Relax a field so that the new release can insert and delete rows without it."""
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY
@@ -69,13 +73,13 @@ class PreRemoveField(operations.AlterField):
     ) -> None:
         relaxed = _relaxed(field)
         if field.many_to_one or field.one_to_one:
-            # Such a field is a ForeignKey.
+            # Both kinds of relation are ForeignKey instances.
             relaxed.db_constraint = False  # type: ignore[attr-defined]
         super().__init__(model_name, name, relaxed, preserve_default)
 
     @cached_property
     def migration_name_fragment(self) -> str:
-        """The name of a migration that does nothing else."""
+        """The name suggested for a migration that has only this operation."""
         suffix = f"{self.model_name_lower}_{self.name_lower}"
         if self.field.has_db_default():
             return f"set_db_default_{suffix}"

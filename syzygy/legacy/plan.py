@@ -1,9 +1,8 @@
-"""The functions of ``syzygy.plan`` in Syzygy 1.x.
+"""The functions that ``syzygy.plan`` provided in Syzygy 1.x.
 
-These functions determine stages only from the operations and migrations that are passed
-to them. They read neither migration files nor a database. They raise
-:class:`AmbiguousStage` if no stage is safe, and :class:`AmbiguousPlan` if no order of
-the migrations is safe.
+They determine stages purely from the operations and migrations passed to them, without
+reading migration files or the database. They raise :class:`AmbiguousStage` if no stage
+is safe and :class:`AmbiguousPlan` if the migrations can't be put in a safe order.
 """
 
 from collections.abc import Iterable
@@ -47,8 +46,8 @@ def must_post_deploy_migration(
 ) -> bool | None:
     """Return whether a migration has to run after the rollout.
 
-    With ``backward``, the answer is for reverting the migration. Return ``None`` if the
-    migration changes nothing in the database.
+    If ``backward`` is true, the answer applies to unapplying the migration. Return
+    ``None`` if the migration doesn't change the database.
     """
     stage = get_migration_stage(migration)
     if stage is None:
@@ -67,9 +66,9 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Keep two behaviors of 1.x. Clearing "first_part" prevents a migration from
+        # Preserve two 1.x behaviors. Clearing first_part prevents a migration from
         # being split across the stages. Clearing the verdict's code hides data
-        # migrations from make_schedule(), which may otherwise revert them before the
+        # migrations from make_schedule(), which might otherwise unapply them before the
         # rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first_part=[], verdict=verdict))
@@ -82,7 +81,7 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
 
 def _make_graph(migrations: Iterable[Migration]) -> MigrationGraph:
-    """Return a graph of migrations, each with its dependencies on the earlier ones."""
+    """Return a graph of the migrations, keeping only dependencies on earlier ones."""
     graph = MigrationGraph()
     for migration in migrations:
         key = (migration.app_label, migration.name)
@@ -96,7 +95,7 @@ def _make_graph(migrations: Iterable[Migration]) -> MigrationGraph:
 def partition_operations(
     operations: Iterable[Operation], app_label: str
 ) -> tuple[list[Operation], list[Operation]]:
-    """Return the pre-deploy operations, and the post-deploy operations."""
+    """Split operations into a pre-deploy list and a post-deploy list."""
     migration = _make_migration(operations, app_label)
     judged_operations = _judge_alone(migration).operations
     pre_deploy_positions = find_first_part(judged_operations)

@@ -1,4 +1,4 @@
-"""The quorum API of Syzygy 1.x, whose callers, the parties, wait for each other.
+"""The quorum API from Syzygy 1.x, which lets several callers wait for each other.
 
 ``migrate --quorum`` doesn't use this API.
 """
@@ -24,7 +24,7 @@ def _get_backend() -> QuorumBase:
         raise ImproperlyConfigured(
             "Set MIGRATION_QUORUM_BACKEND, for example to a CacheQuorum."
         )
-    # A project's backend needs the methods of QuorumBase, but needn't inherit them.
+    # A custom backend must implement QuorumBase's methods but doesn't have to subclass.
     return cast("QuorumBase", backend)
 
 
@@ -34,18 +34,18 @@ def _forget_backend(**kwargs: object) -> None:
 
 
 def join_quorum(namespace: str, quorum: int) -> bool:
-    """Join the quorum of a namespace, and return whether this party completes it."""
+    """Join a namespace's quorum and return whether this caller completed it."""
     return _get_backend().join(namespace, quorum)
 
 
 def poll_quorum(namespace: str, quorum: int) -> bool:
-    """Return whether the quorum is complete.
+    """Return whether the quorum has been reached.
 
-    Raises ``QuorumDissolved`` if it was severed.
+    Raises ``QuorumDissolved`` if :func:`sever_quorum` was called.
     """
     return _get_backend().poll(namespace, quorum)
 
 
 def sever_quorum(namespace: str, quorum: int) -> None:
-    """Dissolve the quorum, even for the parties that haven't joined yet."""
+    """Dissolve the quorum, even for callers that haven't joined yet."""
     _get_backend().sever(namespace, quorum)
