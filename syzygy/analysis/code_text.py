@@ -196,7 +196,7 @@ def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
 
 def get_names(functions: Iterable[FunctionType]) -> set[str]:
     """Return the attribute names and global names that the functions use."""
-    codes = [code for each in functions for code in get_code_objects(each.__code__)]
+    codes = [code for func in functions for code in get_code_objects(func.__code__)]
     return {name for code in codes for name in code.co_names}
 
 
