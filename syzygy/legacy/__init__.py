@@ -48,7 +48,7 @@ def make_getattr(module_name: str) -> Callable[[str], Any]:
             raise AttributeError(f"module {module_name!r} has no attribute {name!r}")
         if name not in _USED_IN_MIGRATIONS:
             message = (
-                f"Syzygy 3.0 removes {name}. "
+                f"{name} will be removed in Syzygy 3.0. "
                 'See "Upgrading from 1.x" in the documentation.'
             )
             warnings.warn(message, DeprecationWarning, stacklevel=2)

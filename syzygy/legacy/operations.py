@@ -98,7 +98,7 @@ def get_pre_remove_field_operation(
     Raises ``ValueError`` for a field with ``db_default``.
     """
     if field.has_db_default():
-        raise ValueError(f'"{name}" has a db_default, so it can be removed as it is.')
+        raise ValueError(f'"{name}" has a db_default, so it can be removed directly.')
     return PreRemoveField(model_name, name, field, preserve_default)
 
 

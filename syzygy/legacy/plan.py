@@ -104,10 +104,10 @@ def partition_operations(
         raise AmbiguousStage(
             migration,
             reason=(
-                "The operations can't be divided into a pre-deploy and a post-deploy "
-                "stage."
+                "These operations can't be split into pre-deploy and post-deploy "
+                "stages."
             ),
-            fix="Deploy them in two rollouts.",
+            fix="Spread them across two deployments.",
         )
 
     pre_deploy = []

@@ -22,7 +22,7 @@ def _get_backend() -> QuorumBase:
     backend = conf.get_quorum_backend()
     if backend is None:
         raise ImproperlyConfigured(
-            "Set MIGRATION_QUORUM_BACKEND, for example to a CacheQuorum."
+            "Set MIGRATION_QUORUM_BACKEND to a quorum backend, such as CacheQuorum."
         )
     # A custom backend must implement QuorumBase's methods but doesn't have to subclass.
     return cast("QuorumBase", backend)

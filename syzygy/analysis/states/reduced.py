@@ -36,7 +36,7 @@ from syzygy.utils import internals
 
 # A note added to errors that a reduced state may have caused.
 WAY_OUT = (
-    "Syzygy has rendered only some of the models here. If the error doesn't occur "
+    "Syzygy rendered only some of the models here. If this error doesn't occur "
     "without Syzygy, set MIGRATION_REDUCED_STATES = False."
 )
 # Exceptions that rendering can raise when code expects a missing model or field.
