@@ -36,8 +36,8 @@ def find_shortcomings(
     except DatabaseError as error:
         yield ReadinessWarning(
             code="syzygy.W013",
-            message=f"The server can't be examined: {get_reason(error)}",
-            hint="Run this check where the database can be reached.",
+            message=f"Couldn't check the database server: {get_reason(error)}",
+            hint="Run this check from a machine that can reach the database.",
         )
 
 
@@ -49,15 +49,15 @@ def _examine_statistics(
         yield ReadinessWarning(
             code="syzygy.W009",
             message=(
-                'This login can\'t read any query statistics, so "migrate" drops a '
-                "column without waiting until no client uses it."
+                'This database user can\'t read query statistics, so "migrate" will '
+                "drop columns without waiting for clients to stop using them."
             ),
             hint=_format_hint(remedies),
         )
     for cause, remedies in backend.statistics.find_omissions(models):
         yield ReadinessWarning(
             code="syzygy.W010",
-            message=f'{cause} So "migrate" may drop a column that a client still uses.',
+            message=f'{cause} As a result, "migrate" may drop a column still in use.',
             hint=_format_hint(remedies),
         )
 
@@ -70,12 +70,12 @@ def _examine_triggers(
         remedies += backend.triggers.advise(model._meta.db_table)
     if not remedies:
         return
-    loss = '"migrate --pre-deploy" refuses a ConvertFields'
+    loss = '"migrate --pre-deploy" will refuse to run ConvertFields'
     if backend.features.builds_online:
-        loss += ", and a column's type can't be changed online"
+        loss += " and column types can't be changed online"
     yield ReadinessWarning(
         code="syzygy.W011",
-        message=f"This login may not create triggers, so {loss}.",
+        message=f"This database user can't create triggers, so {loss}.",
         hint=_format_hint(remedies),
     )
 
@@ -87,8 +87,8 @@ def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
     yield ReadinessWarning(
         code="syzygy.W012",
         message=(
-            "This login may not try statements on a scratch table. So the plan has to "
-            "estimate their locks, and a conversion isn't tried before it begins."
+            "This database user can't test statements on a scratch table, so the plan "
+            "has to estimate their locks and conversions aren't tested in advance."
         ),
         hint=_format_hint(remedies),
     )
@@ -100,5 +100,5 @@ def _format_hint(remedies: Iterable[Remedy]) -> str:
     lines = [remedy.instruction for remedy in distinct if remedy.instruction]
     statements = [f"{remedy.sql};" for remedy in distinct if remedy.sql]
     if statements:
-        lines += ["Let an administrator run this in the database:", *statements]
+        lines += ["Ask an administrator to run this in the database:", *statements]
     return "\n".join(lines)

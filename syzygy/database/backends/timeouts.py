@@ -463,7 +463,7 @@ class LockTimeouts:
             return
         one_line = " ".join(str(sql).split())
         excerpt = one_line[:150]
-        message = f"This statement is slow, and may block other queries: {excerpt}"
+        message = f"This statement is slow and may block other queries: {excerpt}"
         # The timer's thread needs this thread's context variables for its output.
         context = copy_context()
         timer = Timer(self.timeout + _SLOW_AFTER, context.run, args=[say, message])
@@ -623,7 +623,7 @@ class LockTimeouts:
     def _investigate(self, timeout: OperationalError) -> Blocker:
         """Find out what's blocking the statement, and cancel it if it's autovacuum."""
         if errors.get_code(timeout) in errors.DEADLOCK:
-            return Blocker("The server has detected a deadlock with another session.")
+            return Blocker("The server detected a deadlock with another session.")
         if self.own_transactions.is_open:
             # Don't slip a query in between the statements of the user's transaction.
             return Blocker("Another session holds it.")
@@ -636,7 +636,7 @@ class LockTimeouts:
             if errors.is_cancellation(error):
                 raise
             reason = errors.get_reason(error)
-            return Blocker(f"The session that holds the lock is unknown: {reason}")
+            return Blocker(f"Couldn't tell which session holds the lock: {reason}")
         return replace(blocker, description=" ".join(blocker.description.split()))
 
 
@@ -644,27 +644,25 @@ def _describe_stop(migration: RunningMigration) -> str:
     """Explain why a migration wasn't retried, what state it's in, and what to do."""
     if migration.has_committed:
         return (
-            f"{migration.name} isn't retried, because its SQL has transactions of its "
-            "own. What the SQL has committed stays, and the rest was rolled back.\n"
-            "You can run the command again, which may repeat what was committed. To "
-            "avoid this error, move the statement that has waited to a migration of "
-            "its own, without BEGIN and COMMIT."
+            f"{migration.name} wasn't retried because its SQL manages its own "
+            "transactions. Anything it committed remains; the rest was rolled back.\n"
+            "You can rerun the command, but that may repeat the committed work. To "
+            "avoid this error, move the blocked statement to a migration of its "
+            "own, without BEGIN and COMMIT."
         )
     if migration.is_atomic:
         outcome = (
-            "All its changes to this database were rolled back. Any other effects of "
-            "the code remain."
+            "All its changes to this database were rolled back, but any other effects "
+            "of the code remain."
         )
     else:
-        outcome = (
-            "Only the statement or the transaction that has failed was rolled back."
-        )
+        outcome = "Only the failed statement or transaction was rolled back."
     return (
-        f"{migration.name} isn't retried, because its Python code has run "
+        f"{migration.name} wasn't retried because its Python code has run "
         f"({migration.started_code}). {outcome}\n"
-        "You can run the command again, which may run the code again. To avoid this "
-        "error, split the migration, so that the code has a migration of its own, and "
-        f"changes few rows in each transaction.\n{RISK_WITHOUT_LOCK}"
+        "You can rerun the command, but that may run the code again. To avoid this "
+        "error, move the code to a migration of its own and have it change only a "
+        f"few rows per transaction.\n{RISK_WITHOUT_LOCK}"
     )
 
 

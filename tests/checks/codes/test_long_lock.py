@@ -395,7 +395,7 @@ def compare_with_step(finding: str, step: Step | None) -> str:
 def may_run_online(finding: str) -> bool:
     """Return whether a finding names a condition that can spare this server a lock."""
     _, _, condition = finding.partition("That depends on ")
-    if condition.startswith("the character set"):
+    if condition.startswith("the column's character set"):
         return True
     if not getattr(connection, "mysql_is_mariadb", False):
         return False

@@ -107,9 +107,9 @@ def test_statement_is_retried_when_the_holder_ends_but_not_before(
             output = migrate()
         if is_recorded:
             assert f"Process {get_id(holder)} holds a lock on shop_book" in output
-            assert "candidates" not in output
+            assert "open transactions" not in output
         else:
-            _, candidates = output.split("are only candidates")
+            _, candidates = output.split("one of these open transactions")
             assert f"process {get_id(bystander)} " in candidates
             assert holding == LOCK_TABLES or f"process {get_id(holder)} " in candidates
             assert "holds a lock on" not in output
@@ -194,14 +194,14 @@ def test_table_of_the_same_name_in_another_database_is_ignored() -> None:
             assert f"Process {get_id(holder)} holds" in give_up()
         execute(DISABLE)
         with client(*REPORT) as holder:
-            assert f"candidates: process {get_id(holder)} " in give_up()
+            assert f"transactions: process {get_id(holder)} " in give_up()
 
 
 def test_session_that_holds_the_target_of_a_new_key_is_found(books: Books) -> None:
     fields = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
     books.correct(m.CreateModel("Review", fields))
     with client("BEGIN", "UPDATE shop_book SET title = 'b'") as holder:
-        expected = "candidates: process" if is_mariadb() else "lock. Process"
+        expected = "transactions: process" if is_mariadb() else "lock. Process"
         assert f"{expected} {get_id(holder)} " in give_up()
 
 
@@ -211,5 +211,5 @@ def test_command_goes_on_without_the_privileges(books: Books) -> None:
             sleep=lambda seconds: holder.execute("COMMIT"), monotonic=time.monotonic
         )
         with patch("syzygy.database.backends.timeouts.time", clock):
-            assert "The session that holds the lock is unknown. See" in migrate()
+            assert "Couldn't tell which session holds the lock. See" in migrate()
     assert applied() == ["0001", "0002"]

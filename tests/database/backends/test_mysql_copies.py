@@ -147,20 +147,20 @@ RECIPES = {
     ),
     "json": AvoidableCopy(
         add_x(models.JSONField(default=dict)),
-        "with a default that is an expression",
-        "Then migrate backfills the existing rows",
+        "with an SQL expression as its default",
+        "Existing rows will then be backfilled",
         [add_x(models.JSONField(null=True)), alter_x(models.JSONField(default=dict))],
     ),
     "text": AvoidableCopy(
         add_x(models.TextField(db_default="none")),
-        "with a default that is an expression",
+        "with an SQL expression as its default",
         "Use default instead of db_default. Add the field with null=True",
         [add_x(models.TextField(null=True)), alter_x(models.TextField(default="none"))],
     ),
     "expression": AvoidableCopy(
         add_x(models.FloatField(db_default=Value(1.0) + 1)),
-        "with a default that is an expression",
-        "Then migrate backfills the existing rows",
+        "with an SQL expression as its default",
+        "Existing rows will then be backfilled",
         [
             add_x(models.FloatField(null=True)),
             alter_x(models.FloatField(db_default=Value(1.0) + 1)),
@@ -168,7 +168,7 @@ RECIPES = {
     ),
     "nullable-expression": AvoidableCopy(
         add_x(models.FloatField(null=True, db_default=Value(1.0) + 1)),
-        "with a default that is an expression",
+        "with an SQL expression as its default",
         "In a third migration, run a Backfill on the existing rows",
         [
             add_x(models.FloatField(null=True)),
@@ -179,7 +179,7 @@ RECIPES = {
     "foreign-key": AvoidableCopy(
         add_x(relation(default=1)),
         "to check the foreign key x",
-        "run a Backfill on it in a second migration",
+        "Backfill it in a second migration",
         [add_x(relation(null=True)), Backfill("Book", "x", value=Value(1))],
         is_only_for_mysql=False,
     ),
@@ -192,7 +192,7 @@ RECIPES = {
     ),
     "index-on-expression": AvoidableCopy(
         m.AddIndex("Book", models.Index(Lower("title"), name="lower")),
-        "to build lower on an expression",
+        "to build the expression index lower",
         "Add the expression as a GeneratedField",
         [
             add_x(lower_title(db_persist=False)),
@@ -264,7 +264,7 @@ def test_new_column_name_avoids_the_copy_for_a_new_type(
             AlterField("Book", "x", new, Stage.PRE_DEPLOY),
             comment="# syzygy: ignore[alter-type]",
         )
-    advice = 'add db_column="x_new" to the field, and run makemigrations again'
+    advice = 'add db_column="x_new" to the field, and rerun makemigrations'
     if advised:
         assert ("or a BigIntegerField" in migrate("--plan")) != copies_online()
     assert_advice_everywhere("the server copies the table to", advice)
@@ -304,7 +304,7 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
     operation = alter_x(relation(null=True, default=1))
     books.add(operation)
     assert_advice_everywhere(
-        "foreign key x, which Django adds again", "in the state_operations"
+        "foreign key x, which Django re-adds", "in the state_operations"
     )
     delete_last_migration(books)
     books.add(m.SeparateDatabaseAndState(state_operations=[operation]))
@@ -323,7 +323,7 @@ def test_each_cause_in_a_migration_has_its_own_advice(
     assert_advice_everywhere("to change the type of x", 'db_column="x_new"')
     assert_advice_everywhere(
         "to validate the check constraint positive",
-        "No change to the migration avoids the copy. Set allow_long_locks = True",
+        "Changing the migration won't avoid the copy. Set allow_long_locks = True",
     )
     delete_last_migration(books)
     books.add(*operations, allow_long_locks=True)

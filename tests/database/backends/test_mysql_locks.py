@@ -64,7 +64,7 @@ COPIES: dict[str, TableChange] = {
         "a", "b", IntegerField(primary_key=True), IntegerField()
     ),
     "add the check": AlteredColumn("a", "b", POSITIVE, POSITIVE, is_renamed=True),
-    "which Django adds": AlteredColumn("a", "b", RELATION, RELATION, is_renamed=True),
+    "Django re-adds": AlteredColumn("a", "b", RELATION, RELATION, is_renamed=True),
     "no maximum length": AlteredColumn("a", "b", TextField(), TextField(unique=True)),
     "foreign key b": AlteredColumn("a", "b", RELATION, refer("shop.Book", null=True)),
     "check its foreign keys": CheckedJoinTable("a"),

@@ -141,7 +141,7 @@ def test_named_parameters(books: Books) -> None:
 def test_script_that_has_committed_is_not_retried(books: Books, atomic: bool) -> None:
     script = f"BEGIN; {NOTE}; COMMIT; BEGIN; {ALTER}; COMMIT"
     add_each(books, [script], atomic=atomic)
-    with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+    with client(*READER), pytest.raises(CommandError, match="wasn't retried"):
         migrate()
     assert query("SELECT count(*) FROM notes") == [(1,)]
     assert applied() == ["0001"]
@@ -160,7 +160,7 @@ def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> 
     )
     if atomic and VENDOR == "postgresql" and IS_PSYCOPG2:
         # It begins no other transaction after the COMMIT, so nothing can be retried.
-        with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+        with client(*READER), pytest.raises(CommandError, match="wasn't retried"):
             migrate()
     else:
         migrate_behind_a_reader()
@@ -198,7 +198,7 @@ def test_block_that_commits(books: Books, commit: str) -> None:
     )
     block = f"DO $$ BEGIN {NOTE}; {commit}; {ALTER}; END $$"
     books.add(m.RunSQL(block), atomic=False)
-    with client(*READER), pytest.raises(CommandError, match="isn't retried"):
+    with client(*READER), pytest.raises(CommandError, match="wasn't retried"):
         migrate()
     assert query("SELECT count(*) FROM notes") == [(1,)]
     migrate()

@@ -361,7 +361,7 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
         output.timer.join()
     text = output.getvalue()
     assert text.count("Waiting for a lock.") == 1
-    assert ("only candidates: process " if is_mariadb() else "lock. Process ") in text
+    assert ("transactions: process " if is_mariadb() else "lock. Process ") in text
     assert "Applying shop.0002_line..." in text
     connection.close()
     assert schema() == schema_of_django()

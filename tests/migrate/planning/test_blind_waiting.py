@@ -109,13 +109,13 @@ def test_full_table_of_digests_is_named_in_the_same_warning(project: Project) ->
     for number in range(DIGESTS):
         execute(f"SELECT 1 AS name_{number}")
     [warning] = find_blind_spots()
-    assert "the table of digests is full" in warning
+    assert "the digest table is full" in warning
     assert "performance_schema_digests_size" in warning
     assert CUT_OFF in warning
     messages = run_checks(
         tags=["database"], include_deployment_checks=True, databases=["default"]
     )
-    assert any("table of digests is full" in message.msg for message in messages)
+    assert any("digest table is full" in message.msg for message in messages)
 
 
 def test_with_longer_digests_the_wait_sees_the_column(

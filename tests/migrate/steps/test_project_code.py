@@ -143,7 +143,7 @@ def test_command_stops_rather_than_wait_with_a_locked_table(
     books.add(m.CreateModel("Shelf", [ID]))
     migrate()
     books.add(locking, CODE, ADD_STOCK)
-    with pytest.raises(CommandError, match=r"(?s)code has run.*rolled back.*split"):
+    with pytest.raises(CommandError, match=r"(?s)code has run.*rolled back.*move"):
         migrate_behind_a_report()
     assert runs == ["mail"]
     assert applied() == ["0001", "0002"]

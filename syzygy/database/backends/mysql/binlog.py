@@ -11,7 +11,7 @@ from django.db import NotSupportedError
 from syzygy.database.backends.base import FilePosition, LogPosition, Replication
 from syzygy.database.backends.mysql import server
 
-_NO_REPLICA = "it doesn't replay a binary log, so its lag is unknown"
+_NO_REPLICA = "it isn't replaying a binary log, so its lag is unknown"
 
 
 class MySQLReplication(Replication):
@@ -23,7 +23,7 @@ class MySQLReplication(Replication):
 
     def read_log_position(self) -> LogPosition:
         if not self.backend.query_value("SELECT @@log_bin"):
-            raise NotSupportedError("the server has no binary log")
+            raise NotSupportedError("the server doesn't have a binary log")
         if server.is_mariadb(self.connection):
             return str(self.backend.query_value("SELECT @@global.gtid_binlog_pos"))
         if self.backend.query_value("SELECT @@global.gtid_mode") == "ON":

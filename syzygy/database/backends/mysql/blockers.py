@@ -189,11 +189,11 @@ def _describe_holder(locks: set[_Activity]) -> str:
 
 
 def _describe_candidates(transactions: list[_Activity]) -> str:
-    unknown = "The session that holds the lock is unknown."
+    unknown = "Couldn't tell which session holds the lock."
     if not transactions:
         return f'{unknown} See "A lock isn\'t available" in the documentation.'
     candidates = ", ".join(
         f"process {txn.process} ({txn.seconds} seconds, in {txn.place})"
         for txn in transactions[:_LISTED_CANDIDATES]
     )
-    return f"{unknown} These open transactions are only candidates: {candidates}."
+    return f"{unknown} It may be one of these open transactions: {candidates}."

@@ -68,14 +68,14 @@ class MySQLStatistics(Statistics):
     def find_blind_spots(self, seconds: int) -> Iterator[BlindSpot]:
         if self.backend.query_rows(_FIND_OVERFLOW, seconds):
             yield BlindSpot(
-                cause="the table of digests is full",
+                cause="the digest table is full",
                 remedy="start the server with a larger performance_schema_digests_size",
             )
         max_length = self._read_max_length()
         for query, _ in self.backend.query_rows(_FIND_QUERIES, seconds, "^."):
             if _is_cut_off(query, max_length):
                 yield BlindSpot(
-                    cause="the digest of a running query is cut off",
+                    cause="the digest of a running query is truncated",
                     remedy=(
                         "start the server with max_digest_length and "
                         f"performance_schema_max_digest_length both above {max_length}"
@@ -88,8 +88,8 @@ class MySQLStatistics(Statistics):
         if not is_enabled:
             yield Remedy(
                 instruction=(
-                    "Start the server with performance_schema = ON, and without a "
-                    "limit of 0 for the number or the length of digests."
+                    "Start the server with performance_schema = ON, and make sure "
+                    "neither the number nor the length of digests is limited to 0."
                 )
             )
         try:
@@ -119,13 +119,13 @@ class MySQLStatistics(Statistics):
             )
             yield StatisticsGap(
                 f"The Performance Schema keeps only {max_length} bytes of a query, "
-                f"which cuts off those for {', '.join(cut_off)}.",
+                f"which truncates the queries for {', '.join(cut_off)}.",
                 [Remedy(instruction=instruction)],
             )
         if self._is_full():
             advice = "Start the server with a larger performance_schema_digests_size."
             yield StatisticsGap(
-                "The Performance Schema's table of digests is full.",
+                "The Performance Schema's digest table is full.",
                 [Remedy(instruction=advice)],
             )
 

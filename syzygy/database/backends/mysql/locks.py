@@ -15,9 +15,9 @@ ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
 
 _POSSIBLE_COPY = Obstacle(
-    cause="the server may copy the table for its SQL",
+    cause="the server may copy the table to run this SQL",
     remedy=predictions.ACCEPT_COPY,
-    depends_on="the definition of the table, and on the server",
+    depends_on="the table's definition and the server",
 )
 
 _ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
@@ -66,7 +66,7 @@ def _analyze_alter_table(
     try:
         result = prober.probe(statement, forecast)
     except errors.CannotProbe as error:
-        assumption = f"the statement can't be tried on an empty copy: {error}"
+        assumption = f"the statement can't be tested on an empty copy: {error}"
         if probe_fallback.runs_online(prober.backend, statement, forecast):
             work = _estimate_work_in_place(statement.sql)
             return Access(statement.table, ONLINE, work, assumption)
@@ -131,7 +131,7 @@ def _estimate(statement: Statement) -> Access:
     """Guess a statement's effect from its SQL. Errors are harmless on a small table."""
     sql = statement.sql
     if online.matches(sql, _MAY_COPY_TABLE):
-        return _assume_copy(statement, "statements are tried only for large tables")
+        return _assume_copy(statement, "statements are only tested for large tables")
     if online.matches(sql, _ADDS_INDEX):
         return Access(statement.table, ONLINE, _estimate_work_in_place(sql))
     return Access(statement.table, METADATA_LOCK)

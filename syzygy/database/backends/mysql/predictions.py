@@ -45,19 +45,19 @@ from syzygy.database.backends.statements import Obstacle
 from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
-    "Set allow_long_locks = True in the migration, and deploy it while few clients "
-    'write to the table. See "When the server has to copy" in the documentation.'
+    "Set allow_long_locks = True in the migration and deploy it when few clients are "
+    'writing to the table. See "When the server has to copy" in the documentation.'
 )
-_NO_ONLINE_WAY = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
+_NO_ONLINE_WAY = f"Changing the migration won't avoid the copy. {ACCEPT_COPY}"
 
 # Values for Obstacle.depends_on. Each completes the sentence "That depends on ...".
-_VERSION = "the version of the server: MariaDB 11.2 and later may copy it online"
-_PRODUCT = "the server: MariaDB usually needs no copy for this"
-CHARACTER_SET = "the character set of the column, and on the server"
+_VERSION = "the server version: MariaDB 11.2 and later may copy it online"
+_PRODUCT = "the server: MariaDB can usually do this without a copy"
+CHARACTER_SET = "the column's character set and the server"
 
 _USE_VALIDATOR = (
     "Use an IntegerField or a BigIntegerField with validators=[MinValueValidator(0)], "
-    "which has no check constraint."
+    "which doesn't need a check constraint."
 )
 # The maximum bytes per character in latin1, utf8mb3 and utf8mb4.
 _BYTES_PER_CHARACTER = (1, 3, 4)
@@ -100,7 +100,7 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     name = change.name
     field = change.field
     if getattr(field, "db_persist", False):
-        remedy: Prose = "Set db_persist=False. Such a column can still have an index."
+        remedy: Prose = "Set db_persist=False. The column can still be indexed."
         yield _copy(f"to compute the stored generated column {name}", remedy)
     if field.generated:
         return
@@ -108,8 +108,8 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
         yield _copy(f"to add the primary key {name}", _NO_ONLINE_WAY)
     if has_constraint(field) and not is_empty_relation(field):
         remedy = (
-            "Add the field with null=True and no default, and run a Backfill on it in "
-            "a second migration. Keep null=True: Django adds the foreign key again "
+            "Add the field with null=True and no default, then Backfill it in a "
+            "second migration. Keep null=True, because Django re-adds the foreign key "
             "whenever the field is altered."
         )
         yield _copy(f"to check the foreign key {name}", remedy)
@@ -120,13 +120,13 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
             remedy = remedy, _advise_on_default(field)
         yield _copy(f"to add the check that {name} isn't negative", remedy, _PRODUCT)
     if has_default_expression:
-        purpose = f"to add {name} with a default that is an expression in SQL"
+        purpose = f"to add {name} with an SQL expression as its default"
         yield _copy(purpose, _advise_on_default(field), _PRODUCT)
     # The statement also adds an index, so it can't use ALGORITHM=INSTANT. If the table
     # has an expression index, that index's hidden column rules out INPLACE on MySQL
     # too.
     if change.has_index_on_expression and (field.unique or has_constraint(field)):
-        purpose = f"to add {name} with its index, beside an index on an expression"
+        purpose = f"to add {name} and its index alongside an existing expression index"
         yield _copy(purpose, ACCEPT_COPY, _PRODUCT)
 
 
@@ -162,7 +162,7 @@ def _advise_on_default(field: Field) -> str:
         advice = f"Use default instead of db_default. {advice}"
     if field.null:
         return f"{advice} In a third migration, run a Backfill on the existing rows."
-    return f"{advice} Then migrate backfills the existing rows in batches."
+    return f"{advice} Existing rows will then be backfilled in batches."
 
 
 # Altered columns.
@@ -179,16 +179,14 @@ def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
     if not has_same_type(old, new):
         yield from _judge_new_type(change)
     if get_collation(old) != get_collation(new):
-        depends_on = (
-            "the character set and the indexes of the column, and on the server"
-        )
+        depends_on = "the column's character set and indexes, and on the server"
         yield _copy(f"to change the collation of {name}", _NO_ONLINE_WAY, depends_on)
     if change.is_renamed and has_check(new):
-        purpose = f"to add the check of {name} again"
-        yield _copy(purpose, "Keep the name of the column with db_column.", _PRODUCT)
+        purpose = f"to re-add the check constraint on {name}"
+        yield _copy(purpose, "Use db_column to keep the column's name.", _PRODUCT)
     if new.unique and not old.unique and get_internal_type(new) in _LARGE_OBJECTS:
         yield _copy(
-            f"to make {name}, which has no maximum length, unique", _NO_ONLINE_WAY
+            f"to make {name} unique, as it has no maximum length", _NO_ONLINE_WAY
         )
 
 
@@ -197,12 +195,12 @@ def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
 
     Django drops and re-adds the constraint for almost any change to the field.
     """
-    purpose = f"to check the foreign key {change.name}, which Django adds again"
+    purpose = f"to check the foreign key {change.name}, which Django re-adds"
     differences = change.altered_options
     if not has_constraint(change.old):
         yield _copy(f"to check the foreign key {change.name}", _NO_ONLINE_WAY)
     elif change.is_renamed:
-        yield _copy(purpose, "Keep the name of the column with db_column.")
+        yield _copy(purpose, "Use db_column to keep the column's name.")
     elif differences == {"default"}:
         remedy = (
             "The default isn't stored in the database, so put the operation in the "
@@ -225,7 +223,7 @@ def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
         can_grow_in_place(old_length * size, new_length * size)
         for size in _BYTES_PER_CHARACTER
     ):
-        purpose = f"to let {name} have more than {_MAX_SHORT_VARCHAR} bytes"
+        purpose = f"to let {name} hold more than {_MAX_SHORT_VARCHAR} bytes"
         yield _copy(purpose, remedy, CHARACTER_SET)
 
 
@@ -248,14 +246,14 @@ def _advise_on_type(change: AlteredColumn) -> Prose:
         return _NO_ONLINE_WAY
     if change.is_referenced or _has_db_default(old) or _has_db_default(new):
         return (
-            "makemigrations can't convert a field that has a db_default, or that an "
-            f"index, a constraint or a foreign key refers to. {ACCEPT_COPY}"
+            "makemigrations can't convert a field that has a db_default or is used by "
+            f"an index, constraint or foreign key. {ACCEPT_COPY}"
         )
     remedy = (
         f'Delete the migration, add db_column="{change.name}_new" to the field, and '
-        "run makemigrations again. Then migrate converts the values to the new column "
-        "in batches. During the rollout, each value has to fit both columns.",
-        "If the field isn't deployed yet, give it its final type in its AddField.",
+        "rerun makemigrations. The values will then be converted to the new column "
+        "in batches. During the rollout, every value has to fit in both columns.",
+        "If the field hasn't been deployed yet, use the final type in its AddField.",
     )
     if has_check(new):
         return f"{_USE_VALIDATOR} If the type still changes:", remedy
@@ -276,7 +274,7 @@ def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacl
     if is_index_on_expression(definition) and not is_skipped:
         remedy = (
             "Add the expression as a GeneratedField with db_persist=False, and put the "
-            "index or the constraint on that field."
+            "index or constraint on that field."
         )
-        cause = f"MySQL blocks writes to build {definition.name} on an expression"
-        yield Obstacle(cause, remedy, "the server: MariaDB gets no such index")
+        cause = f"MySQL blocks writes to build the expression index {definition.name}"
+        yield Obstacle(cause, remedy, "the server: the index isn't created on MariaDB")

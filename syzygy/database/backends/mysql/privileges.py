@@ -23,8 +23,8 @@ _DISTRUSTS_TRIGGERS = "SELECT @@log_bin AND NOT @@log_bin_trust_function_creator
 TRUST = Remedy(
     "SET GLOBAL log_bin_trust_function_creators = 1",
     instruction=(
-        "The server writes a binary log, so add log_bin_trust_function_creators = 1 to "
-        "its configuration."
+        "Binary logging is enabled, so add log_bin_trust_function_creators = 1 to the "
+        "server's configuration."
     ),
 )
 

@@ -115,7 +115,7 @@ class Prober:
         # An administrator's account can write even to a read-only replica, so check
         # first to avoid doing that by accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
-            raise errors.CannotProbe("the server or the session is read-only")
+            raise errors.CannotProbe("the server or session is read-only")
         missing = privileges.find_missing(self.backend, COPY, PRIVILEGES)
         if missing:
             needed = f"the privileges {', '.join(missing)} on {COPY}"
@@ -191,7 +191,7 @@ def _redirect(sql: str) -> str:
     """Rewrite a statement to alter the copy instead of the real table."""
     [statement] = parse(_replace_foreign_key(sql), "mysql")
     if not statement.table:
-        raise errors.CannotProbe("the table of the statement isn't recognized")
+        raise errors.CannotProbe("the statement's table couldn't be identified")
     without_names = _NAME_OF_CHECK.sub("", statement.masked)
     sql_on_copy = replace(statement, masked=without_names).replace_table(COPY)
     # Parsing strips comments, so put back the marker that online.session_for() needs.

@@ -70,9 +70,7 @@ class SQLiteTriggers(Triggers):
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
     resolves_bare_columns = True
-    conversion_warning = (
-        "No client can write to the database while SQLite copies {table}."
-    )
+    conversion_warning = "All database writes are blocked while SQLite copies {table}."
 
     def find_on(self, table: str) -> list[str]:
         return list(self.read_code(table))

@@ -130,7 +130,7 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
         raise make_error(
             "irregular-lock-file",
             f"The lock file {path} isn't a regular file.",
-            "Find out who created it, remove it, and run the command again.",
+            "Find out who created it, remove it, and rerun the command.",
         )
     # Guard against a symlink or pipe created since the check above. Windows doesn't
     # have either flag.
