@@ -198,7 +198,7 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` before a statement, and take it back if the statement fails.
+    """Save ``progress`` before a statement, restoring the old value on failure.
 
     That way, a statement the server rejected is known not to have run, even if its
     table changes later.
