@@ -151,7 +151,10 @@ def is_cancellation(error: BaseException) -> bool:
 
 
 def is_interruption(error: Error) -> bool:
-    """Return whether a failure is transient, so the statement may succeed later."""
+    """Return whether a failure is transient, so the statement may succeed later.
+
+    This is meant for errors from a database server, not from SQLite.
+    """
     code = get_code(error)
     if code is None:
         # The driver reports a lost connection without a code.

@@ -72,7 +72,7 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 
 
 def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
-    """Yield the reasons for a copy. The first one's remedy also covers the others."""
+    """Yield the reasons for a copy. The first one's remedy also covers others."""
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)
     elif isinstance(change, AlteredColumn):
