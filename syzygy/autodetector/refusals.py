@@ -25,5 +25,5 @@ def diagnose_unsafe(
 
 def refuse_changes(errors: Iterable[Diagnostic]) -> Refused:
     """Return the exception that aborts ``makemigrations`` with the given errors."""
-    summary = "No migration was written. After a fix, run makemigrations again."
+    summary = "No migrations were written. Fix the error and rerun makemigrations."
     return Refused(summary, errors)

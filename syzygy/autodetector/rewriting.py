@@ -53,7 +53,7 @@ def refuse_optimization(original: Migration, optimized: Migration) -> None:
     if loss:
         error = make_error(
             "lossy-optimization",
-            f"Can't optimize {original}. No file was changed.",
+            f"Can't optimize {original}. No files were changed.",
             "Leave the migration as it is, or edit it by hand.",
             reason=loss,
         )
@@ -85,7 +85,7 @@ def refuse_updates(
         if problem:
             error = make_error(
                 "unsafe-update",
-                f"Can't update {original}. No file was changed.",
+                f"Can't update {original}. No files were changed.",
                 "Run makemigrations without --update.",
                 reason=problem,
             )
@@ -100,14 +100,14 @@ def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
 
 def _find_partial_application(loader: Loader, key: MigrationKey) -> str | None:
     if get_first_part_key(key) in loader.applied_migrations:
-        return "Its first part is applied."
+        return "Its pre-deploy part has already been applied."
     return None
 
 
 def _find_setting(original: Migration) -> str | None:
     for setting, app_label, name in conf.get_named_migrations():
         if (app_label, name) == get_graph_key(original):
-            return f"{setting} names it, and the updated file gets another name."
+            return f"{setting} refers to it by name, and updating would rename it."
     return None
 
 
@@ -126,7 +126,7 @@ def _find_missing_dependency(
         if app_label not in updated_apps or name == "__first__":
             continue
         if (app_label, name) not in existing:
-            return f"It would depend on {app_label}, which is updated as well."
+            return f"It would depend on {app_label}, which is also being updated."
     return None
 
 
@@ -136,7 +136,7 @@ def _find_loss(original: Migration, rewritten: Migration) -> str | None:
     ``allow_long_locks`` counts too, since it could end up covering other operations.
     """
     if getattr(original, "allow_long_locks", False):
-        return "It has allow_long_locks, which was meant for its present operations."
+        return "It sets allow_long_locks, which was meant for its current operations."
     if find_ignored_codes(read_lines(original.__module__)):
         return 'Its "syzygy: ignore" comments would be lost.'
     try:
@@ -146,7 +146,7 @@ def _find_loss(original: Migration, rewritten: Migration) -> str | None:
     # Django notices when the new file would import a function from the old one, but not
     # when it refers to the function by a dotted path, as a Backfill does.
     if f"'{original.__module__}." in text:
-        return "A function that the file defines would be lost."
+        return "A function defined in the file would be lost."
     return _find_lost_stage(original, rewritten)
 
 
@@ -192,10 +192,10 @@ def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str |
             if is_moved and not find_declared(updated.migration):
                 return f'"{name}" would become {verdict.required_stage}.'
         elif not verdict.safe:
-            return f"{name}: no stage is safe. {verdict.reason}"
+            return f'"{name}" isn\'t safe in either stage. {verdict.reason}'
         elif declared and verdict.required_stage not in {None, declared}:
             required = verdict.required_stage
-            return f'It declares the stage {declared}, but "{name}" is {required}.'
+            return f'Its declared stage is {declared}, but "{name}" is {required}.'
     return None
 
 

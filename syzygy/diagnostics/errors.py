@@ -83,4 +83,4 @@ def make_error(
 
 def make_refusal(diagnostic: Diagnostic, outcome: str = "") -> DiagnosedError:
     """Return an error that rejects the migration named in ``diagnostic.location``."""
-    return DiagnosedError(f"{diagnostic.location} is refused.", [diagnostic], outcome)
+    return DiagnosedError(f"{diagnostic.location} was rejected.", [diagnostic], outcome)

@@ -11,7 +11,7 @@ from syzygy.rehearsal.run import Rehearsal, count_problems
 def as_text(rehearsal: Rehearsal, layout: Layout = PLAIN) -> str:
     """Return a text report with the log, errors, notes, and a count of problems."""
     if not rehearsal.log and not rehearsal.findings:
-        return "There is nothing to rehearse: no migration is pending."
+        return "There are no pending migrations to rehearse."
     lines = []
     if rehearsal.log:
         lines.append("Rehearsal:")
@@ -23,7 +23,7 @@ def as_text(rehearsal: Rehearsal, layout: Layout = PLAIN) -> str:
     warning_count = count_diagnostics(rehearsal.notes, Level.WARNING)
     problems = count_problems(len(rehearsal.findings), warning_count).capitalize()
     if rehearsal.has_stopped:
-        lines.append(f"{problems} found. The rest of the deployment was not rehearsed.")
+        lines.append(f"{problems} found. The rest of the deployment wasn't rehearsed.")
     elif any(note.name == NOT_TESTED for note in rehearsal.notes):
         lines.append(f"{problems} found in the models that were tested.")
     else:

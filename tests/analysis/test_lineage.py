@@ -293,7 +293,7 @@ def test_rename_between_a_new_field_and_its_conversion_is_refused(
     deploy(books)
     renaming = RENAMINGS[kind]
     write_around(books, renaming, [add("null=True")], [CONVERT])
-    assert "under its final name, after any rename of the model" in refusal()
+    assert "under its final name, and only after any model rename" in refusal()
 
     rename_model = RENAME_MODEL if renaming.model == "tome" else ""
     advised = renaming._replace(operations=[rename_model])

@@ -80,7 +80,7 @@ def test_migration_that_is_not_deployed_is_replaced(
     else:
         message = refuse(books, models)
 
-    _, _, steps = message.partition("replace the migration that adds it")
+    _, _, steps = message.partition("replace the migration that added it")
     revert, update = re.findall(r'run "(.+?)"', steps)[:2]
     migrate(*revert.replace("NAME", "0001_initial").split()[1:])
     if files == "last":
@@ -100,8 +100,8 @@ def test_migration_that_is_not_deployed_is_replaced(
 @pytest.mark.parametrize(
     ("added", "removed", "advice"),
     [
-        ({"Book.name": char(default="")}, "Book.code", "name is a new field, put code"),
-        ({"Label.word": char()}, "Tag", "Label is a new model, put Tag back"),
+        ({"Book.name": char(default="")}, "Book.code", "a new field, restore code"),
+        ({"Label.word": char()}, "Tag", "Label is really a new model, restore Tag"),
     ],
 )
 def test_what_only_looks_like_a_rename_takes_two_runs(

@@ -52,7 +52,7 @@ def test_cast_without_a_meaning_is_neither_advised_nor_written(
     books: Books, old: models.Field, new: models.Field, db_column: str | None
 ) -> None:
     books.deploy(a=old)
-    with pytest.raises(CommandError, match="No cast between the two") as refusal:
+    with pytest.raises(CommandError, match="Casting between these two") as refusal:
         change_type(new, db_column)
     assert "db_column" not in str(refusal.value)
 
@@ -107,7 +107,7 @@ def test_type_is_changed_in_another_rollout_than_unique(
     books: Books, is_unique: bool, db_column: str | None
 ) -> None:
     books.deploy("'', 1", a=models.IntegerField(unique=is_unique))
-    with pytest.raises(CommandError, match="the option unique in another"):
+    with pytest.raises(CommandError, match="the unique option in another"):
         change_type(char(unique=not is_unique), db_column)
     change_type(char(unique=is_unique))
     roll_out()
@@ -137,9 +137,9 @@ def test_flag_becomes_a_choice_by_the_advised_conversion(books: Books) -> None:
         (models.DateTimeField(), models.DateField(), "the time of day"),
         (models.DateField(), models.DateTimeField(), ""),
         (models.FloatField(), money(8, 2), "decimal places"),
-        (money(22, 18), models.FloatField(), "the digits after the first 15"),
+        (money(22, 18), models.FloatField(), "any digits after the first 15"),
         (money(8, 2), models.FloatField(), ""),
-        (char(), models.IntegerField(), "the spelling"),
+        (char(), models.IntegerField(), "formatting"),
         (models.IntegerField(), char(), ""),
         (models.IntegerField(), models.BooleanField(), "the difference"),
         (models.BooleanField(), models.IntegerField(), ""),
@@ -150,7 +150,7 @@ def test_dropped_detail_is_named(
 ) -> None:
     books.deploy(a=old)
     output = change_type(new)
-    assert (f"drop {detail}" in output) == bool(detail)
+    assert (f"conversion may lose {detail}" in output) == bool(detail)
     assert ("midnight in UTC" in output) == isinstance(old, models.DateField)
 
 

@@ -209,8 +209,8 @@ def test_the_files_are_plain_and_in_order(
     project: Project, develop: Callable[..., str]
 ) -> None:
     said = develop(SIZE, {"Product.size": None, "Product.name": blank_char()})
-    assert "shop.0002_product_name  pre-deploy: before the rollout" in said
-    assert "shop.0003_remove_product_size  post-deploy: after the rollout" in said
+    assert "pre-deploy   shop.0002_product_name" in said
+    assert "post-deploy  shop.0003_remove_product_size" in said
     later = project.path("shop", "0003_remove_product_size").read_text()
     assert '("shop", "0002_product_name")' in later.replace("'", '"')
     assert "syzygy" not in later + project.path("shop", "0002_product_name").read_text()
@@ -278,7 +278,7 @@ def test_a_constraint_keeps_a_field_from_getting_another_column(
     """Django would leave it on the column that goes."""
     fields = {"Product.size": IntegerField(unique=True), "Product.name": blank_char()}
     with pytest.raises(
-        CommandError, match="An index, a constraint or another field refers to"
+        CommandError, match="an index, a constraint, or another field refers to"
     ):
         develop(
             {**fields, **reference},
@@ -391,7 +391,7 @@ def test_question_about_a_rename_says_which_release_fails(
     with pytest.raises(CommandError):
         develop({"Product.name": blank_char()}, TITLE, interactive=True)
     assert len(asked) == 3
-    assert "The old release fails on shop_product until that release stops" in asked[1]
+    assert "The old release fails on shop_product until it's shut down" in asked[1]
     assert 'The new release fails on shop_product until "migrate"' in asked[2]
 
 
@@ -399,7 +399,7 @@ def test_question_about_a_rename_excepts_a_field_that_is_not_deployed(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def choose(self: object, text: str, choices: list[str]) -> int:
-        assert "If the field isn't deployed yet, neither release fails." in choices[1]
+        assert "hasn't been deployed yet, neither release will fail." in choices[1]
         return 2
 
     deployed = changed(ProjectState(), SIZE)

@@ -142,7 +142,7 @@ def test_update_merges_changes_of_one_stage(
     [
         (ADD, "", {"Book.n": None}, "after the rollout"),
         (REMOVE, "", {"Book.new": TEXT}, "before the rollout"),
-        (UPDATE, POST, {"Book.new": TEXT}, "declares the stage post-deploy"),
+        (UPDATE, POST, {"Book.new": TEXT}, "declared stage is post-deploy"),
         (UPDATE, "stage = 'pre_deploy'", {"Book.n": None}, "is post-deploy"),
         (UPDATE, "", UNIQUE, "would become"),
         (UPDATE, "stage = 'later'", ORDERING, "later"),
@@ -195,7 +195,7 @@ def test_fallback_does_not_let_an_update_mix_the_stages(
 @pytest.mark.parametrize("attributes", ["", "stage = Stage.PRE_DEPLOY"])
 def test_update_refuses_an_unsafe_change(books: Books, attributes: str) -> None:
     write(books, 2, ADD, attributes)
-    with pytest.raises(CommandError, match="no stage is safe"):
+    with pytest.raises(CommandError, match=r"no stage is safe|safe in either"):
         make_for_both_apps(
             get_models({"Book.n": None, "Book.renamed": NUMBER}), "--update"
         )
@@ -221,7 +221,7 @@ def test_update_does_not_rename_a_file_that_a_setting_names(
 def test_update_refuses_a_migration_that_is_applied_in_part(books: Books) -> None:
     write(books, 2, f"{ADD}, {CONVERT}, {REMOVE}")
     migrate("--pre-deploy")
-    with pytest.raises(CommandError, match="first part"):
+    with pytest.raises(CommandError, match="pre-deploy part"):
         make_for_both_apps(get_models(ORDERING), "--update")
 
 
@@ -443,12 +443,12 @@ def test_following_the_hint_for_a_rename_ends_the_error(books: Books) -> None:
     with pytest.raises(SystemCheckError) as error:
         check_files()
     hint = str(error.value)
-    [db_column] = re.findall(r'add db_column="(\w+)" to pages', hint)
+    [db_column] = re.findall(r'adding db_column="(\w+)" to pages', hint)
     models = get_models({"Book.pages": IntegerField(null=True, db_column=db_column)})
 
-    [command] = re.findall(r'applied it, run "(migrate .*?)"', hint)
+    [command] = re.findall(r'applied it locally, run "(migrate .*?)"', hint)
     run_and_reload(*command.split())
-    assert "Delete its file, and those that depend on it" in hint
+    assert "Delete the migration and any that depend on it" in hint
     books.project.path("shop", "0002_step").unlink()
     books.project.path("shop", "0003_step").unlink()
     make_for_both_apps(models)

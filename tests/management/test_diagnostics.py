@@ -25,7 +25,7 @@ from tests.support.sources import check_migrations, refusal, write
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
 UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
 AT_80_COLUMNS = """\
-error[rename-field]: Renaming a field breaks one of the releases.
+error[rename-field]: Renaming this field would break one of the two releases.
   --> FILE:8: Rename field title on book to name
     The old release queries the column "title", and the new release would query
     "name".
@@ -110,7 +110,7 @@ def test_other_formats_have_the_headline_and_ignore_the_terminal(
     write(shop, 2, RENAME)
     screen = print_to(Screen(), "check_migrations", "--force-color", "--format", name)
     assert screen == check_migrations("--format", name)
-    assert "Renaming a field breaks one of the releases." in screen
+    assert "Renaming this field would break one of the two releases." in screen
 
 
 def test_colors_can_be_forced_into_a_log(shop: Books) -> None:

@@ -161,7 +161,7 @@ def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None
     assert "The rows are generated" in call_rehearse()
 
     write(books, 2, RUN, "# syzygy: ignore[rehearsal]", NEEDS_ADDRESS)
-    assert "No problems found. The rest of the deployment was not" in call_rehearse()
+    assert "No problems found. The rest of the deployment wasn't" in call_rehearse()
 
     write(books, 2, RUN, head=NEEDS_ADDRESS)
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
@@ -177,7 +177,7 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     *_, failure, omitted, outcome = call_rehearse().splitlines()
     assert "Not tested: shop.0002_step" in read_warnings(failure)
     assert '--pre-deploy" on, and with them press.0001_own, shop.0002_step' in omitted
-    assert outcome == "1 warning found. The rest of the deployment was not rehearsed."
+    assert outcome == "1 warning found. The rest of the deployment wasn't rehearsed."
 
     write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')
     assert find_diagnostics(call_rehearse(), "error", "rehearsal")
@@ -212,7 +212,7 @@ def test_prevented_deletion_is_found_among_many_relations(
     )
     migrate()
     books.add(m.AddField("Shelf", "book", key))
-    assert "The old release can't delete rows of shop.Book" in call_rehearse()
+    assert "The old release can't delete shop.Book rows" in call_rehearse()
 
 
 @pytest.mark.parametrize("is_deployed", [False, True])
@@ -228,7 +228,7 @@ def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> N
     report = call_rehearse()
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
-    assert ("can't delete rows of shop.Book" in report) is not is_deployed
+    assert ("can't delete shop.Book rows" in report) is not is_deployed
 
 
 def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> None:

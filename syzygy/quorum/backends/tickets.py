@@ -53,11 +53,11 @@ class QuorumBase:
         last_ticket = self._get_last_ticket(namespace, quorum)
         if self._is_severed(namespace, last_ticket):
             self.sever(namespace, quorum)
-            raise QuorumDissolved("Another party of the quorum failed or left.")
+            raise QuorumDissolved("Another member of the quorum failed or left.")
         issued_tickets = self.read(namespace, "joined")
         has_joined = namespace in self._latest_groups
         if issued_tickets is None and has_joined:
-            raise QuorumDissolved("The cache has lost the state of the quorum.")
+            raise QuorumDissolved("The quorum's state is no longer in the cache.")
         return (issued_tickets or 0) >= last_ticket
 
     def sever(self, namespace: str, quorum: int) -> None:

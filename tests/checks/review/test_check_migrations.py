@@ -771,7 +771,7 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
     reason = (
-        'The old release queries the column "name", and the new release would query '
+        'The old release queries the column "name", but the new one would query '
         '"title".'
     )
 
@@ -779,10 +779,10 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
         return run_review("--all", "--format", name, status=1)
 
     start = (
-        f"::error file={path},line=8,title=rename-field%3A Renaming a field breaks one "
-        "of the releases.::Rename field name on product to title"
+        f"::error file={path},line=8,title=rename-field%3A Renaming this field would "
+        "break one of the two releases.::Rename field name on product to title"
     )
-    assert report("github").startswith(f"{start}: {reason}%0AKeep the name")
+    assert report("github").startswith(f"{start}: {reason}%0AKeep the current name")
     (issue,) = json.loads(report("gitlab"))
     assert issue["location"] == {"path": path, "lines": {"begin": 8}}
 
@@ -864,7 +864,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
     [
         (
             'RenameField("product", "name", "title", Stage.PRE_DEPLOY)',
-            "The old release fails on shop_product until that release stops.",
+            "The old release fails on shop_product until it's shut down.",
         ),
         (
             'RenameField("product", "name", "title", Stage.POST_DEPLOY)',
@@ -872,7 +872,7 @@ def test_each_code_has_an_explanation_in_plain_text() -> None:
         ),
         (
             'RenameModel("Product", "Item", Stage.PRE_DEPLOY)',
-            "The old release fails on shop_product until that release stops.",
+            "The old release fails on shop_product until it's shut down.",
         ),
         ('RenameModel("Brand", "Label", Stage.PRE_DEPLOY)', None),  # It has db_table.
         (

@@ -80,7 +80,7 @@ def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
         call_command("makemigrations", "shop", interactive=False, stdout=written)
     for output in [written.getvalue(), *plan_and_run()]:
         assert output.count("stay broken for good") == 1
-    assert re.search(r"When they run:\n  shop\.0002\w+  in either", written.getvalue())
+    assert re.search(r"When they run:\n  either +shop\.0002", written.getvalue())
 
 
 @pytest.mark.parametrize("is_dropped", [True, False])

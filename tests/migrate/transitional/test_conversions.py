@@ -535,7 +535,7 @@ def test_invalid_conversion_is_refused_before_anything_changes(
             False,
             "source must be a field",
         ),
-        (IntegerField(null=True), True, "also adds the column source"),
+        (IntegerField(null=True), True, "column source is added in the same"),
     ],
     ids=["relation", "generated", "unknown-to-the-old-release"],
 )

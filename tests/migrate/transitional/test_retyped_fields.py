@@ -138,7 +138,7 @@ def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
 ) -> None:
     add_and_retype(books, FloatField(default=3))
     message = refusal()
-    assert "This rollout also adds the column a," in message
+    assert "The column a is added in the same deployment," in message
     if way == "one-file":
         migrate()  # On the developer's own database.
         migrate("shop", "0001")
@@ -406,7 +406,7 @@ def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
 def test_text_becomes_a_flag_as_advised(books: Books) -> None:
     books.deploy("'x', 'yes'", "'y', 'no'", a=char())
     books.add(m.AlterField("book", "a", BooleanField()))
-    assert "Give the new field another name, and write a ConvertFields" in refusal()
+    assert "Give the new field a different name and use ConvertFields" in refusal()
 
     as_flag = Case(When(a="yes", then=True), default=False)
     as_text = Case(When(b=True, then=Value("yes")), default=Value("no"))
