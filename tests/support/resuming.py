@@ -12,7 +12,7 @@ class ResumeRefusal:
     """``statuses`` has the status of each place, in their order."""
 
     def __init__(self, message: str) -> None:
-        assert "isn't resumed" in message, message
+        assert "can't resume automatically" in message, message
         self.message = message
         self.statuses: dict[str, str] = dict(_ROW.findall(message))
 

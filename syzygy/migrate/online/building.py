@@ -180,8 +180,8 @@ class Builder:
             return
         if pid:
             say(
-                f"Process {pid} is still building this index for an earlier command. "
-                f"Waiting for it. To start over, run: SELECT pg_cancel_backend({pid})"
+                f"Waiting for process {pid}, which is still building this index for an "
+                f"earlier command. To start over, run: SELECT pg_cancel_backend({pid})"
             )
         while pid:
             pid = online.find_building_process(self.backend, build)

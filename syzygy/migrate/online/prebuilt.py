@@ -121,7 +121,7 @@ class PrebuiltObjects:
                 yield from drop_prebuilt(self.database, entries)
         except (CommandError, Error) as failure:
             error.add_note(
-                "The temporary objects of this migration couldn't be dropped "
+                "This migration's temporary objects couldn't be dropped "
                 f"({failure}). They may reject writes until you run the command again."
             )
 
@@ -252,9 +252,9 @@ def clean_up(
         tables = ", ".join(sorted(interrupted_tables))
         option = format_database_options(database.connection.alias)
         say(
-            f"An interrupted migration has left temporary objects on {tables}. "
+            f"An interrupted migration left temporary objects on {tables}. "
             "To finish the migration, run it again. To abandon it, run "
-            f'"migrate APP NAME{option}" with the last migration that you keep.'
+            f'"migrate APP NAME{option}", naming the last migration you want to keep.'
         )
 
 

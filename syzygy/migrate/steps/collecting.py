@@ -71,7 +71,7 @@ class Collector:
         Either way, ``state`` is the state in which the migration isn't applied.
         """
         if has_own_apply(migration):
-            self.forecast.add_caveat("its migration has an apply() of its own")
+            self.forecast.add_caveat("its migration has a custom apply()")
             migration = _without_own_code(migration)
         bound = states.bind(
             migration,
@@ -150,7 +150,7 @@ class Collector:
         info = OperationInfo(operation, app_label)
         if info.is_custom and not info.conversion:
             class_name = type(operation).__name__
-            self.forecast.add_caveat(f"it runs the Python code of {class_name}")
+            self.forecast.add_caveat(f"it runs Python code in {class_name}")
             self.result.runs_python = True
             return
         if info.conversion and not info.conversion.is_schema_only:
@@ -201,7 +201,7 @@ class Collector:
         self.result.failure = reason
         description = operation.describe()
         self.forecast.add_caveat(
-            f'"{description}" would fail on the database as it is now: {reason}'
+            f'"{description}" would fail on the current database: {reason}'
         )
 
     def _note_python(
@@ -215,7 +215,7 @@ class Collector:
         if isinstance(operation, Backfill) and not is_backward:
             model = app_label, operation.model_name.lower()
             self._note_backfill(model, state)
-            self.forecast.add_caveat("it writes an UPDATE for each batch of rows")
+            self.forecast.add_caveat("it runs an UPDATE for each batch of rows")
             return
         code = operation.reverse_code if is_backward else operation.code
         is_subclass = type(operation) not in {RunPython, Backfill}

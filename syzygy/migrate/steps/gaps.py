@@ -60,7 +60,7 @@ def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
             yield
     except BaseException as error:
         for gap in open_gaps:
-            error.add_note(f"The constraint is missing now. {gap.describe_gap()}")
+            error.add_note(f"The constraint is now missing. {gap.describe_gap()}")
         raise
     finally:
         timeouts.exempt_tables = exempt_tables

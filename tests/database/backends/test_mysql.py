@@ -767,7 +767,7 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
         run_before=[("shop", "0002_step")],
     )
     books.declare_pre_deploy("shop", "0001_unindex")
-    advice = "added shop.0001_unindex since, move its operations into shop.0002_step"
+    advice = "shop.0001_unindex since then, move its operations into shop.0002_step"
     with pytest.raises(CommandError, match=advice):
         migrate(PRE)
     books.project.path("shop", "0001_unindex").unlink()

@@ -347,7 +347,7 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
 @pytest.mark.parametrize(
     ("start", "sql", "complaint"),
     [
-        ("UPDATE", FREEZING_RULE, 'In row 1 of "shop_book", the shadow column of "n"'),
+        ("UPDATE", FREEZING_RULE, 'In row 1 of "shop_book", "n" doesn\'t match'),
         (
             "LOCK TABLE",
             "ALTER TABLE shop_book DISABLE TRIGGER USER",
@@ -423,7 +423,7 @@ def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> N
     large.add(m.AddField("Book", "note", char(null=True)), WIDEN)
     with (
         before_statement('ALTER TABLE "shop_book" ADD COLUMN "note"', interfere),
-        pytest.raises(CommandError, match=r"has no copy of (small|unplanned)\."),
+        pytest.raises(CommandError, match=r"missing a copy of (small|unplanned)\."),
     ):
         migrate(PRE)
     assert schema() == before

@@ -305,7 +305,7 @@ def set_isolation_level(apps: Any, editor: Any) -> None:
 @only_postgresql
 def test_isolation_level_in_python_code(books: Books) -> None:
     books.add(m.RunPython(set_isolation_level))
-    with pytest.raises(CommandError, match="in a RunSQL that is the first operation"):
+    with pytest.raises(CommandError, match="RunSQL and make it the first operation"):
         migrate()
     books.correct(m.RunSQL(SERIALIZABLE), m.RunPython(set_isolation_level))
     migrate()

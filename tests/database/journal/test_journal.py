@@ -305,7 +305,7 @@ def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) ->
         migrate()
     execute("ALTER TABLE shop_book DROP COLUMN size")
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
-    assert "these tables were changed since: shop_book" in refuse()
+    assert "these tables have changed since then: shop_book" in refuse()
     execute("ALTER TABLE shop_book ADD COLUMN size integer")
     migrate()
     assert_nothing_is_next(shop)

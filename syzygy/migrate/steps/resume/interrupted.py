@@ -91,7 +91,7 @@ def refuse_unknown_option(database: Database, loader: Loader) -> None:
             hint = f"--resume-at accepts: {', '.join(labels)}."
         raise make_error(
             "not-interrupted",
-            f"{database.resume_at.label} isn't a migration that has stopped halfway on "
+            f"{database.resume_at.label} isn't a migration that was interrupted on "
             f"MySQL or MariaDB. Nothing was changed. {hint}",
         )
 
@@ -208,7 +208,7 @@ def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps
             if point.progress.remaining:
                 raise
             reason = errors.get_reason(error)
-            say(f"An interrupted statement can't be completed: {reason}")
+            say(f"An interrupted statement couldn't be completed: {reason}")
     yield JournalUpdate(point.forget)
 
 
@@ -217,7 +217,7 @@ def describe_continuation(target: ResumeTarget, progress: Progress) -> str:
     place = str(progress.place.position + 1)
     if progress.remaining:
         place += f".{progress.done + 1}"
-    return f"{target.describe()} was interrupted, and continues at operation {place}."
+    return f"{target.describe()} was interrupted. Resuming at operation {place}."
 
 
 def complete(database: Database, point: ResumePoint) -> Steps:

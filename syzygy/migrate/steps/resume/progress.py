@@ -81,7 +81,7 @@ class ResumeTarget:
         """Return the start of a sentence, such as "Applying shop.0002_order"."""
         if self.key is None:
             return "A temporary change"
-        verb = "Reverting" if self.is_backward else "Applying"
+        verb = "Unapplying" if self.is_backward else "Applying"
         return f"{verb} {self.label}"
 
 

@@ -25,7 +25,7 @@ OPERATIONS = [
     m.AddConstraint("book", UniqueConstraint(fields=[name], name=f"one_{name}"))
     for name in ("title", "n")
 ]
-HAS_RUN = "Has run: Create constraint one_title"
+HAS_RUN = "Finished: Create constraint one_title"
 
 
 def stop_halfway(books: Books) -> None:

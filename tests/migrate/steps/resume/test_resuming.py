@@ -176,7 +176,7 @@ def test_corrected_rows(books: Books) -> None:
     fail_on_duplicate(books, ADD_A, INDEX)
     planned = [sql for step in read_plan() for sql in step["sql"]]
     assert planned == ["ALTER TABLE `shop_book` ADD CONSTRAINT `u` UNIQUE (`title`)"]
-    assert "continues at operation 3." in migrate()
+    assert "Resuming at operation 3." in migrate()
     assert_finished(books)
 
 
@@ -203,7 +203,7 @@ def test_migration_that_was_reverted_by_hand_starts_again(books: Books) -> None:
     fail_on_duplicate(books, ADD_B, INDEX, create_link(200, "url"))
     execute("ALTER TABLE shop_book DROP b, DROP INDEX i; DROP TABLE shop_link")
     books.correct(ADD_A, UNIQUE)
-    assert "continues at operation 1." in migrate()
+    assert "Resuming at operation 1." in migrate()
     assert_finished(books)
 
 
@@ -237,7 +237,7 @@ def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
 def test_migration_may_revert_its_own_changes(books: Books) -> None:
     renames = [m.AlterModelTable("Book", "other"), m.AlterModelTable("Book", None)]
     fail_on_duplicate(books, INDEX, m.RemoveIndex("Book", "i"), *renames)
-    assert "continues at operation 5." in migrate()
+    assert "Resuming at operation 5." in migrate()
     assert_finished(books)
 
 
@@ -322,7 +322,7 @@ def test_restored_file_is_resumed(books: Books) -> None:
 def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
     books.add(ADD_B, create_link(4000, "url"))
     assert "too long" in fail_to_migrate()
-    assert "first revert by hand what it has done" in fail_to_migrate()
+    assert "first reverse its changes by hand" in fail_to_migrate()
     books.correct(ADD_B, create_link(200, "url"))
     refusal = refuse_to_resume()
     assert "CREATE TABLE `shop_link`" in refusal.message
@@ -342,7 +342,7 @@ def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
     )
     refusal = refuse_to_resume()
     books.correct(token)
-    assert "has run in part" in reject(*refusal.resume_at("2"))
+    assert "has only partly run" in reject(*refusal.resume_at("2"))
     migrate(*refusal.resume_at("1.1"))
     assert applied() == ["0001", "0002"]
 
@@ -380,9 +380,9 @@ def test_changed_table_is_refused(books: Books, change: str, place: str) -> None
     fail_on_duplicate(books, m.AlterField("Book", "title", char(90)), INDEX)
     execute(f"ALTER TABLE shop_book {change}")
     refusal = refuse_to_resume()
-    assert "were changed since: shop_book." in refusal.message
+    assert "have changed since then: shop_book." in refusal.message
     assert refusal.statuses == {"1": "done", "2": "done", "3": "to do"}
-    assert f"continues at operation {place}." in migrate(*refusal.resume_at(place))
+    assert f"Resuming at operation {place}." in migrate(*refusal.resume_at(place))
     if place == "3":
         execute("ALTER TABLE shop_book DROP x")
     assert_finished(books)
@@ -460,7 +460,7 @@ def test_half_of_an_operation_is_not_left(books: Books) -> None:
         execute(change)
         for place in "12":
             message = reject("--resume-at", f"shop.0002_step:{place}")
-            assert "Operation 1 of shop.0002_step has run in part" in message
+            assert "Operation 1 of shop.0002_step has only partly run" in message
     refusal = refuse_to_resume()
     assert refusal.statuses == {
         "1": "partly done",
@@ -540,7 +540,7 @@ def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) ->
     fail_on_duplicate(books, m.RunSQL(UPDATE))
     books.correct(m.RunSQL(UPDATE))
     refusal = refuse_to_resume()
-    assert "or 2 if none does" in refusal.message
+    assert "or 2 if none do." in refusal.message
     migrate(*refusal.resume_at("2"))
     assert_finished(books)
 
@@ -607,7 +607,7 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
     migrate()
     cancel_at(".* DROP COLUMN .a.", "shop", "0001")
     refusal = refuse_to_resume("shop", "0001")
-    assert "Reverting shop.0002_step was interrupted" in refusal.message
+    assert "Unapplying shop.0002_step was interrupted" in refusal.message
     assert re.search(r"3 +to do +Add field a", refusal.message)
     migrate("shop", "0001", *refusal.resume_at("3"))
     assert (applied(), column("title")) == (["0001"], ["a+"])
@@ -649,12 +649,12 @@ def test_containers_of_both_releases_start(books: Books) -> None:
     books.add(ADD_B)
     migrate(PRE)
     fail_on_duplicate(books, INDEX, m.RunSQL(UPDATE), stage="post_deploy")
-    assert "Interrupted, and only partially applied" in migrate(PRE)
+    assert "Interrupted and only partially applied" in migrate(PRE)
     migrate(PRE, "--check")
     path = books.project.path("shop", "0003_step")
     text = path.read_text()
     path.unlink()
-    assert "Interrupted, and only partially applied" in migrate()
+    assert "Interrupted and only partially applied" in migrate()
     path.write_text(text)
     migrate(*refuse_to_resume().resume_at("3"))
     assert_finished(books)
@@ -684,7 +684,7 @@ def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -
     fail_on_duplicate(books, m.AlterField("Book", "title", char(5)))
     books.add(later)
     message = reject(PRE)
-    assert "no other step may alter shop_book" in message
+    assert "no other step can alter shop_book" in message
     [arguments] = re.findall(r'the arguments "(.*?)"', message)
     migrate(*arguments.split())
     migrate(PRE)
@@ -708,7 +708,7 @@ def test_temporary_default_is_not_dropped_meanwhile(books: Books) -> None:
     books.add(ADD_A)
     migrate(PRE)
     fail_on_duplicate(books, INDEX)
-    assert "no other step may alter shop_book" in reject("shop", "0002")
+    assert "no other step can alter shop_book" in reject("shop", "0002")
     migrate()
     assert_finished(books)
 
@@ -822,9 +822,9 @@ def test_forged_entry_lets_no_step_alter_a_table(
     fail_on_duplicate(books, ADD_B, stage="post_deploy")
     write_entry(forged)
     migrate(PRE)
-    assert "doesn't complete that drop" in reject("shop", "0001")
+    assert "won't complete that drop" in reject("shop", "0001")
     books.add(create_link(200, "url"))
-    assert "no other step may alter shop_link" in reject(PRE)
+    assert "no other step can alter shop_link" in reject(PRE)
 
 
 @pytest.mark.parametrize(
