@@ -18,7 +18,7 @@ from syzygy.stages.classifier import JudgedMigration, judge_migrations
 from syzygy.stages.rules.verdicts import SafeIn
 from syzygy.utils import internals
 
-_REASON = "This server gets no statement for the constraint."
+_REASON = "This database doesn't support the constraint, so Django skips it."
 
 
 def judge_for_server(

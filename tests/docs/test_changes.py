@@ -225,4 +225,4 @@ def test_kept_column_is_not_dropped_by_the_same_rollout(releases: Releases) -> N
     follow_story(releases.new, read_page("In a later release, drop the column"))
     output, code = releases.new.run(PRE_DEPLOY)
     assert code == 1
-    assert "waits for the post-deploy migration shop.0003_forget_phone" in output
+    assert "waiting for the post-deploy migration shop.0003_forget_phone" in output

@@ -27,24 +27,25 @@ UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
 AT_80_COLUMNS = """\
 error[rename-field]: Renaming this field would break one of the two releases.
   --> FILE:8: Rename field title on book to name
-    The old release queries the column "title", and the new release would query
+    The old release queries the column "title", but the new one would query
     "name".
-    help: Keep the name in the database. If this migration isn't deployed yet,
-          replace it:
-          1. If your own database has applied it, run "migrate shop 0001_step".
-          2. Delete its file, and those that depend on it. Keep a copy of
-             anything that was written by hand.
-          3. In models.py, add db_column="title" to name.
+    help: Keep the current name in the database. If this migration hasn't been
+          deployed yet, replace it:
+          1. If you've applied it locally, run "migrate shop 0001_step".
+          2. Delete the migration and any that depend on it. Save any
+             handwritten code first.
+          3. Keep the current column by adding db_column="title" to name in
+             models.py.
           4. Run makemigrations.
-    note: If the field isn't deployed yet, replace the migration that adds it
-          instead:
-          1. If your own database has applied that migration, run
-             "migrate shop NAME" with the name of the previous migration.
-          2. If it is the last migration of the app, run
-             "makemigrations --update".
-          3. Otherwise delete its file and those that depend on it, and run
-             makemigrations. Keep a copy of anything that was written by hand.
-    note: To rename the column too, see "Rename a field" in the documentation.
+    note: If the field hasn't been deployed yet, replace the migration that
+          added it instead:
+          1. If you've applied that migration locally, run "migrate shop NAME",
+             where NAME is the one before it.
+          2. If it's the app's latest migration, run "makemigrations --update".
+          3. Otherwise, save any handwritten code, delete the migration and any
+             that depend on it, and rerun makemigrations.
+    note: To rename the column as well, see "Rename a field" in the
+          documentation.
 
 note: You can deploy without a fix, at this price:
     - The old release may fail until that release stops (shop_book).

@@ -237,7 +237,7 @@ def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) 
     operation = m.RunSQL(sql, "")
     books.add(m.SeparateDatabaseAndState([operation]) if is_nested else operation)
     with pytest.raises(
-        CommandError, match=r"contains (DROP|RENAME|TRUNCATE), and would run before"
+        CommandError, match=r"contains (DROP|RENAME|TRUNCATE) and would run before"
     ):
         migrate(PRE)
     assert column("title") == ["a"]

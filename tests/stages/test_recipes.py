@@ -475,11 +475,11 @@ def test_unique_index_that_the_old_release_obeys_is_not_postponed(
     [
         (
             [m.RunSQL(f"ALTER TABLE shop_book ADD x integer; {UNIQUE_TITLE}")],
-            "a RunSQL of its own",
+            "its own RunSQL",
         ),
         (
             [ADD_STOCK, m.RunSQL(f"UPDATE shop_book SET stock = n; {UNIQUE_TITLE}")],
-            "a RunSQL of its own",
+            "its own RunSQL",
         ),
         (
             [ADD_STOCK, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)")],
@@ -652,7 +652,7 @@ def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
 ) -> None:
     deploy_jobs(books, field, m.RemoveField("Book", "title"))
     add_accepted(books, *RECREATE_JOB)
-    assert_refused("Deploy shop.0003_step in a rollout before")
+    assert_refused("Deploy shop.0003_step in an earlier release")
 
 
 def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
@@ -660,13 +660,13 @@ def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
 ) -> None:
     deploy_jobs(books, refer("shop.Job", null=True, related_name="+"))
     add_accepted(books, m.RenameModel("Job", "Task"), m.DeleteModel("Task"))
-    assert_refused("Deploy shop.0003_step in a rollout before")
+    assert_refused("Deploy shop.0003_step in an earlier release")
 
 
 def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
     deploy_jobs(books, char(default=""), m.DeleteModel("Job"))
     add_accepted(books, m.DeleteModel("Shelf"))
-    assert_refused("Deploy shop.0003_step in a rollout before")
+    assert_refused("Deploy shop.0003_step in an earlier release")
 
 
 def test_undeclared_deletion_keeps_its_place(books: Books) -> None:

@@ -290,7 +290,7 @@ def test_data_migration_is_postponed_with_a_restriction(restriction: Operation) 
 def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
     restriction: Operation,
 ) -> None:
-    assert "declares no stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
+    assert "doesn't declare a stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
 
 
 @pytest.mark.parametrize("stage", [PRE, POST])
@@ -518,7 +518,7 @@ REUSE_TABLE = m.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
         (
             m.RenameField("Book", "rank", "place"),
             m.AddField("Book", "rank", char(null=True)),
-            "also removes a field",
+            "removes or renames a field",
         ),
     ],
     ids=["deleted", "deleted-from-the-state", "renamed"],

@@ -323,7 +323,7 @@ CHANGES = [
     change("other-collation", {"Product.note": char()},
            {"Product.note": char(db_collation=C)}),
     change("other-target", {"Product.brand": brand(null=True)},
-           {"Product.brand": refer("shop.Product", null=True)}, refused="old target"),
+           {"Product.brand": refer("shop.Product", null=True)}, refused="new targets"),
     change("other-target-same-table", {"Product.brand": brand(null=True)}, [
         m.CreateModel("Maker", [], {"proxy": True}, ("shop.brand",)),
         m.AlterField("product", "brand", refer("shop.Maker", null=True)),
@@ -475,7 +475,7 @@ CHANGES = [
            [m.AlterField("Deal", "note", IntegerField(default=1))]),
     change("create-then-delete-it", {}, {"Offer.brand": brand()}, {"Offer": None}),
     change("reference-to-number", {"Product.brand": brand()}, {"Product.brand": None},
-           {"Product.brand_id": IntegerField(default=1)}, refused="was renamed"),
+           {"Product.brand_id": IntegerField(default=1)}, refused="you renamed"),
     change("remove-then-add-it", {"Product.note": char(null=True)},
            {"Product.note": None},
            {"Product.note": char(null=True)}, refused="another name"),

@@ -22,14 +22,13 @@ _CHANGED_BY_CODE = {
     "rename-model": "model",
     "rename-table": "model",
 }
-_KEEP_COPY = "Keep a copy of anything that was written by hand."
-_DELETE_FILES = f"Delete its file, and those that depend on it. {_KEEP_COPY}"
+_KEEP_COPY = "Save any handwritten code first."
+_DELETE_FILES = f"Delete the migration and any that depend on it. {_KEEP_COPY}"
 _REPLACE_FILES = Paragraph(
-    "A fix in models.py doesn't change a migration that exists. If the migration isn't "
-    "deployed yet:",
+    "Editing models.py won't change an existing migration. If the migration hasn't "
+    "been deployed yet:",
     steps=(
-        "If your own database has applied it, revert all migrations whose files you "
-        "delete.",
+        "If you've applied it locally, unapply every migration you're going to delete.",
         _DELETE_FILES,
         "Run makemigrations.",
     ),
@@ -71,14 +70,14 @@ def _describe_replacement(
     command = f"migrate {app_label} {min(earlier, default='zero')}{options}"
     edits = [get_paragraphs(other.advice)[:1] for other in [*similar, verdict]]
     steps: Prose = (
-        f'If your own database has applied it, run "{command}".',
+        f'If you\'ve applied it locally, run "{command}".',
         _DELETE_FILES,
         *dict.fromkeys(edits),  # Without duplicates.
         "Run makemigrations.",
     )
-    goal = "If this migration isn't deployed yet, replace it:"
+    goal = "If this migration hasn't been deployed yet, replace it:"
     if verdict.renamed_tables:
-        goal = f"Keep the name in the database. {goal}"
+        goal = f"Keep the current name in the database. {goal}"
     _, *notes = get_paragraphs(verdict.advice)
     return Paragraph(goal, steps=steps), *notes
 
@@ -94,14 +93,14 @@ def with_undeployed_case(
     if changed is None:
         return fix
     note = Paragraph(
-        f"If the {changed} isn't deployed yet, replace the migration that adds it "
-        "instead:",
+        f"If the {changed} hasn't been deployed yet, replace the migration that added "
+        "it instead:",
         steps=(
-            'If your own database has applied that migration, run "migrate '
-            f'{app_label} NAME{options}" with the name of the previous migration.',
-            'If it is the last migration of the app, run "makemigrations --update".',
-            "Otherwise delete its file and those that depend on it, and run "
-            f"makemigrations. {_KEEP_COPY}",
+            "If you've applied that migration locally, run "
+            f'"migrate {app_label} NAME{options}", where NAME is the one before it.',
+            "If it's the app's latest migration, run \"makemigrations --update\".",
+            "Otherwise, save any handwritten code, delete the migration and any that "
+            "depend on it, and rerun makemigrations.",
         ),
     )
     action, *notes = get_paragraphs(fix)
@@ -117,9 +116,8 @@ def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
     if not conf.is_installed(app_label):
         return fix
     return (
-        "Don't edit this file, because it is installed with its application. Stop the "
-        f'old release, run "migrate{options}" without --pre-deploy, and start the new '
-        "release.",
+        "This file is part of an installed application, so don't edit it. Stop the old "
+        f'release, run "migrate{options}" without --pre-deploy, and start the new one.',
         introduce(
             "If you maintain the application, you can fix its source instead.", fix
         ),

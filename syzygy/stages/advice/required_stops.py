@@ -13,9 +13,8 @@ from syzygy.exceptions import AmbiguousPlan
 from syzygy.stages.rules.verdicts import AMBIGUOUS, Trait, Verdict, unsafe
 
 DEPLOY_IN_TURN = (
-    "First deploy the earlier commit, which is the last one without the stop. Run "
-    '"migrate --pre-deploy" before its rollout, and "migrate" after it. Then deploy '
-    "this release."
+    'First deploy the last commit without the stop, running "migrate --pre-deploy" '
+    'before its rollout and "migrate" after it. Then deploy this release.'
 )
 
 
@@ -26,8 +25,8 @@ def has_stop(migration: Migration) -> bool:
 
 def refuse_postponed_stop(migration: Migration) -> Verdict:
     """Return the verdict on a migration whose stop can't run before the rollout."""
-    reason = "A RequiredStop runs before the rollout, but its file would postpone it."
-    fix = "Give the stop a file of its own, and declare no stage for that file."
+    reason = "A RequiredStop must run before the rollout, but this file postpones it."
+    fix = "Move the stop to its own migration, and don't declare a stage for it."
     if migration.replaces:
         fix = DEPLOY_IN_TURN
     return unsafe(AMBIGUOUS, reason, fix, traits=Trait.FIXED_IN_FILE)
@@ -39,18 +38,18 @@ def make_stop_error(
     """Return the error for running a stop and its post-deploy dependency together."""
     if is_backward:
         reason = (
-            f"{stop} is a required stop, so it can't be reverted with {awaited}. "
-            "Nothing was undone."
+            f"{stop} is a required stop, so it can't be unapplied together with "
+            f"{awaited}. Nothing was unapplied."
         )
         fix = (
-            "Roll back one release at a time, each with both commands.",
-            "If one rollout has applied both migrations, stop the new release, and "
-            "omit --pre-deploy.",
+            "Roll back one release at a time, running both commands for each.",
+            "If both migrations were applied in the same deployment, stop the new "
+            "release and leave out --pre-deploy.",
         )
         return AmbiguousPlan(stop, reason, fix)
     reason = (
-        f"{stop} is a required stop, so the previous release has to be completely "
-        f"deployed first. It waits for the post-deploy migration {awaited}, which "
-        "isn't applied."
+        f"{stop} is a required stop, so the previous release has to be fully deployed "
+        f"first. It's waiting for the post-deploy migration {awaited}, which hasn't "
+        "been applied."
     )
     return AmbiguousPlan(stop, reason, DEPLOY_IN_TURN)

@@ -47,7 +47,7 @@ def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> Para
             name = name_operation(migration.operations[position])
             lines.append(f"  operation {position + 1}: {name}")
     return Paragraph(
-        "Split the migration into these files, each depending on the previous:",
+        "Split the migration into these files, each depending on the one before:",
         code="\n".join(lines),
     )
 

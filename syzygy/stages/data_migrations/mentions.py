@@ -228,7 +228,7 @@ def read_mentions(
     # A Backfill's from_row can be a dotted path rather than a function.
     from_row = getattr(operation, "from_row", None)
     if isinstance(from_row, str):
-        explanation = Explanation(f"it imports {from_row} when it runs")
+        explanation = Explanation(f"it imports {from_row} at runtime")
     reader.mentions.why_unreadable, reader.mentions.reach = explanation
     return reader.mentions
 
@@ -259,7 +259,7 @@ class _Reader(CodeReader):
         seen = [value for value in self._seen.values() if type(value) is FunctionType]
         functions = [function for function in seen if self._is_own(function.__module__)]
         for name in self._find_all_unread(judged.models, get_names(functions)):
-            return Explanation(f"it uses {name}, which Syzygy doesn't read")
+            return Explanation(f"it uses {name}, which Syzygy doesn't inspect")
         field_names = _get_field_names(judged)
         return dynamic_code.explain_python(functions, self._is_own, field_names)
 

@@ -116,8 +116,8 @@ class Replacement:
         if str(self.old) == str(self.new):
             constraints = f"neither the old nor the new constraint {self.old}"
         return (
-            f"For a time, {self.old.table} has {constraints}. It then accepts rows "
-            "that both releases forbid."
+            f"For a while, {self.old.table} has {constraints}, so it accepts rows that "
+            "both releases consider invalid."
         )
 
     def diagnose_gap(self, cause: Prose = ()) -> Diagnostic:

@@ -57,12 +57,12 @@ def _removes_index_early(schedule: Schedule) -> bool:
 
 def _destructive_sql_error(migration: Migration, evidence: str) -> AmbiguousStage:
     reason = (
-        f"{evidence}, and would run before the rollout, "
-        "because the migration declares no stage."
+        f"{evidence} and would run before the rollout because the migration doesn't "
+        "declare a stage."
     )
     fix = (
         "If the old release uses what the operation changes, add stage = "
-        "Stage.POST_DEPLOY to the migration. Otherwise add stage = Stage.PRE_DEPLOY.",
+        "Stage.POST_DEPLOY to the migration. Otherwise, add stage = Stage.PRE_DEPLOY.",
         IMPORT_STAGE,
     )
     return AmbiguousStage(migration, reason, fix)

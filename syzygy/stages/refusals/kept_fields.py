@@ -42,12 +42,12 @@ def find_kept_fields(
             continue
         names = ", ".join(kept)
         reason = (
-            f"{conversion.describe()}: it syncs both ways, so each write to the new "
-            f"fields overwrites {names}. But the new release keeps {names}."
+            f"{conversion.describe()}: this syncs both ways, so every write to the new "
+            f"fields overwrites {names}, which the new release still has."
         )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.",
-            "To compute a field from a field that stays, replace the conversion with "
-            f'the Backfill of "{EXPLAIN} derive".',
+            "To compute a field from one you're keeping, replace the conversion with "
+            f'the Backfill shown in "{EXPLAIN} derive".',
         )
         yield StageError(migration, reason, fix, CONVERT.code)

@@ -126,9 +126,8 @@ def _make_error(squashed: Migration, original: Migration) -> AmbiguousStage:
         "after the rollout."
     )
     fix = (
-        "Delete the squashed migration, and squash again when the migrations that it "
-        "replaces are deployed. A migration that depends on it has to depend on the "
-        "last of those instead."
+        "Delete the squashed migration and squash again once the originals have been "
+        "deployed. Point any migration that depends on it at the last original instead."
     )
     if conf.is_third_party(squashed.app_label):
         fix = "Give the squashed migration a stage in MIGRATION_STAGES_OVERRIDE."

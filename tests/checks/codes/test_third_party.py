@@ -129,7 +129,7 @@ def test_override_makes_the_old_release_fail_after_the_drop(
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = fallback
     write_upgrade(shop, layout)
     message = refusal()
-    assert "The old release fails on shop_book until that release stops." in message
+    assert "The old release fails on shop_book until it's shut down." in message
     paste("MIGRATION_STAGES_OVERRIDE", message, settings)
     assert "no issues" in check()
     execute(OLD_INSERT)

@@ -108,7 +108,7 @@ def test_generated_field_is_replaced_with_the_printed_lines(shop: Books) -> None
     operations = f'm.RemoveField("book", "sides"), {add.format(2)}'
     write(shop, 3, operations)
     message = refusal()
-    assert "are lost" not in message
+    assert "lose the data in the old field" not in message
     lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
     write(shop, 3, operations, "\n    ".join(lines))
     assert not find_diagnostics(check_migrations(), "error")

@@ -70,7 +70,7 @@ def test_advice_appears_once_and_machines_get_it_for_each_place(
 
 def test_each_place_keeps_its_own_advice(shop: Books) -> None:
     write_each(shop, 'm.RenameField("book", "X", "X2")')
-    pattern = r'Rename field (\w) on book to \w2\n(?: .*\n)* .* add db_column="\1"'
+    pattern = r'Rename field (\w) on book to \w2\n(?: .*\n)* .* adding db_column="\1"'
     message = refusal()
     assert re.findall(pattern, message) == NAMES
 
@@ -82,7 +82,7 @@ def test_renames_of_a_file_share_their_steps(shop: Books) -> None:
     write(shop, 3, ", ".join(renames[2:]))
     message = refusal()
     assert len(find_diagnostics(message, "error")) == 2
-    assert re.findall(r'add db_column="(\w)"', message) == NAMES
+    assert re.findall(r'adding db_column="(\w)"', message) == NAMES
     assert re.findall(r'run "migrate shop (\d+)', message) == ["0001", "0002"]
 
 
@@ -94,7 +94,7 @@ def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> No
     for text in (refusal(), check_migrations()):
         [error] = find_diagnostics(text, "error")
         assert len(find_places(error, "error", "ambiguous-plan")) == 3
-        assert error.count("Deploy shop.0002_step in a rollout before") == 1
+        assert error.count("Deploy shop.0002_step in an earlier release") == 1
     assert "1 error," in check_migrations()
 
 

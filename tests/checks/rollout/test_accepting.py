@@ -74,7 +74,7 @@ def test_one_message_has_all_that_accepts_the_break(
     ("operations", "stage", "warning"),
     [
         (RETYPE, "pre_deploy", "The old release may fail until that release stops."),
-        (f"{ADD}, {DROP}", "pre_deploy", "The old release uses the column."),
+        (f"{ADD}, {DROP}", "pre_deploy", "The old release uses this column."),
         (f"{ADD}, {DROP}", "post_deploy", 'new release may fail until "migrate"'),
     ],
 )

@@ -308,7 +308,8 @@ def test_constraint_is_not_skipped_across_a_data_migration(
     books.add(m.RunPython(create_book, NOOP))
     books.add(remove)
     with pytest.raises(
-        CommandError, match=r"Deploy shop\.0002_step in a rollout before shop\.0004"
+        CommandError,
+        match=r"Deploy shop\.0002_step in an earlier release than shop\.0004",
     ):
         migrate(PRE)
     assert applied() == ["0001"]

@@ -90,7 +90,7 @@ def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
     books.deploy("'a', '7'", place=CharField(max_length=20))
     with pytest.raises(CommandError, match="Deploy the rename first") as error:
         rename_and_deploy(books, IntegerField(db_column="place"))
-    assert "add db_column" not in str(error.value)
+    assert "adding db_column" not in str(error.value)
     rename_and_deploy(books, shelf())
     assert column("place") == ["7"]
 
@@ -107,8 +107,8 @@ def test_advice_on_a_removal_and_an_addition_keeps_the_values(
     for number, operations in enumerate(files, start=2):
         write(books, number, operations)
     message = refusal()
-    assert message.index("If place was renamed") < message.index("loses the values")
-    assert "delete the files of the removal and of the addition" in message
+    assert message.index("If you renamed place") < message.index("lose the data in")
+    assert "delete the migrations that remove and add the field" in message
     assert "File 1" not in message
 
     for number in range(2, len(files) + 2):
@@ -123,8 +123,8 @@ def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
     with pytest.raises(CommandError) as error:
         call_command("check", tags=["syzygy"])
     for message in (str(error.value), check_migrations(), refusal()):
-        assert 'add db_column="place" to shelf' in message
-        assert message.count("Delete its file") == 1
+        assert 'adding db_column="place" to shelf' in message
+        assert message.count("Delete the migration and any") == 1
 
     books.project.path("shop", "0002_step").unlink()
     rename_and_deploy(books, shelf())

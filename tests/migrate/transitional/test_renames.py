@@ -27,7 +27,7 @@ from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-OLD_FAILS = "The old release fails on shop_book until that release stops."
+OLD_FAILS = "The old release fails on shop_book until it's shut down."
 NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'
 
 
@@ -143,9 +143,7 @@ def test_warning_names_the_renamed_tables(
     )
     migrate()
     books.add(operation)
-    assert f"The old release fails on {tables} until that release stops." in migrate(
-        PRE
-    )
+    assert f"The old release fails on {tables} until it's shut down." in migrate(PRE)
 
 
 @pytest.mark.parametrize(

@@ -515,6 +515,6 @@ def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
     migrate()
     books.add(m.RemoveField("Book", "isbn"))
     books.add(m.AddField("Book", "code", IntegerField(null=True)))
-    with pytest.raises(CommandError, match="The column code belongs to the field isbn"):
+    with pytest.raises(CommandError, match="uses the column code for its field isbn"):
         migrate("--pre-deploy")
     assert applied() == ["0001", "0002"]

@@ -35,7 +35,7 @@ AWAITED = {
     "empty": ("", POST_DEPLOY),
     "not null": ('m.AlterField("book", "pages", models.IntegerField())', ""),
 }
-WAITS = "waits for the post-deploy migration shop.0002_step"
+WAITS = "waiting for the post-deploy migration shop.0002_step"
 
 
 @pytest.fixture
@@ -63,7 +63,7 @@ def test_stop_waits_for_both_commands_of_the_earlier_release(
         for message in (refusal(), check_migrations()):
             assert message.count("error[") == 1
             assert WAITS in message
-            assert "First deploy the earlier commit" in message
+            assert "First deploy the last commit without the stop" in message
             assert "To accept" not in message
         with pytest.raises(CommandError, match=WAITS):
             migrate("--pre-deploy", "--check")
@@ -128,7 +128,7 @@ def test_no_fallback_passes_a_stop(shop: Books, files: list[str]) -> None:
     for number, operations in enumerate(files, start=2):
         write(shop, number, operations, "atomic = False")
     message = refusal()
-    assert WAITS in message or "its file would postpone it" in message
+    assert WAITS in message or "this file postpones it" in message
     assert "OVERRIDE" not in message
 
 
@@ -143,7 +143,7 @@ def test_stop_in_a_postponed_file_is_an_error(
     with pytest.raises(CommandError) as error:
         call_command("check", tags=["syzygy"])
     for message in (str(error.value), check_migrations(), refusal()):
-        assert "Give the stop a file of its own" in message
+        assert "Move the stop to its own migration" in message
         assert "To accept" not in message
 
 
@@ -151,7 +151,7 @@ def test_new_database_and_plain_migrate_pass_a_stop(shop: Books) -> None:
     write(shop, 2, "", POST_DEPLOY)
     write(shop, 3, STOP)
     migrate()
-    with pytest.raises(CommandError, match="omit --pre-deploy"):
+    with pytest.raises(CommandError, match="leave out --pre-deploy"):
         migrate("--pre-deploy", "--undo")
     migrate("shop", "zero")
     migrate("--pre-deploy")
@@ -199,7 +199,7 @@ def test_stop_survives_a_squash(shop: Books, start: str, file: tuple[str, str]) 
     call_command("squashmigrations", *arguments)
     text = shop.project.path("shop", f"{start}_all").read_text()
     message = refusal()
-    assert "First deploy the earlier commit" in message
+    assert "First deploy the last commit without the stop" in message
     assert "To accept" not in message
 
     shop.project.path("shop", f"{start}_all").unlink()
@@ -283,14 +283,14 @@ def test_partial_installation_is_finished_by_migrating_the_app(shop: Books) -> N
 def test_stop_holds_in_an_upgrade_of_a_third_party_app(shop: Books) -> None:
     write_third_party_app(shop)
     migrate("press", "0001_initial")
-    assert "waits for the post-deploy migration press.0002_seed" in refusal()
+    assert "waiting for the post-deploy migration press.0002_seed" in refusal()
 
 
 def test_stop_holds_in_a_new_app_that_drops_what_the_old_release_uses(
     shop: Books,
 ) -> None:
     write_third_party_app(shop, m.RunSQL("ALTER TABLE shop_book DROP COLUMN pages"))
-    assert "waits for the post-deploy migration press.0002_seed" in refusal()
+    assert "waiting for the post-deploy migration press.0002_seed" in refusal()
 
 
 def test_stop_holds_in_a_new_app_that_needs_all_rows_of_the_old_release(

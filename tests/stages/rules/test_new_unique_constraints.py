@@ -602,7 +602,7 @@ def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
 ) -> None:
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
     generate(books, {"Book.title": char(), **more}, PARTIAL_ON_TITLE)
-    assert "in an earlier rollout" in refusal()
+    assert "in an earlier release" in refusal()
     migrate("shop", "0002")
     migrate(PRE)
     migrate()
