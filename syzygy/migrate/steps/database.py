@@ -67,7 +67,8 @@ class Database:
     forecast: Forecast = field(default_factory=Forecast)
     # The temporary defaults that earlier steps set, by (table, column).
     known_defaults: dict[tuple[str, str], Expression] = field(default_factory=dict)
-    # Whether the journal couldn't be created and the command is carrying on without it.
+    # Whether the command is carrying on without a journal, because it isn't allowed to
+    # create one or the database isn't supported.
     lacks_journal: bool = False
 
     def __post_init__(self) -> None:

@@ -31,7 +31,8 @@ def select_local(
 ) -> TemporaryChanges:
     """Filter out temporary changes to models that are routed to another database."""
     models = {change.model for change in changes.values()}
-    # Skip models that exist only in SeparateDatabaseAndState's database operations.
+    # A model may exist only in SeparateDatabaseAndState's database operations. There's
+    # no class to ask the router about in that case, so its changes are kept.
     classes = get_models_by_key(state, models & state.models.keys())
     excluded = {
         model

@@ -62,7 +62,7 @@ def separate(
     """Group operations into files so that none prevents another from running online.
 
     ``apart`` names additional operation classes that can't share a file with a slow
-    operation. Removing a constraint always stays in the same file as its replacement.
+    operation. A constraint's removal and its replacement always stay in the same file.
     """
     groups = [[position] for position in positions[:1]]
     for index, position in enumerate(positions[1:], start=1):

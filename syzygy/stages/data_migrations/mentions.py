@@ -67,7 +67,8 @@ class Mentions(CodeText):
     def has_drop(self, drop: Drop, models: Models) -> bool:
         """Return whether the code mentions a dropped model or field.
 
-        A field only counts if its model or its join table is mentioned too.
+        A field's name only counts if its model is mentioned too. The field can also be
+        mentioned through its join table, or through its target model and reverse name.
         """
         if drop.field is None:
             return self.has_model(drop.model, models)

@@ -1,1 +1,1 @@
-"""Extra safety checks that can make ``migrate --pre-deploy`` refuse to run."""
+"""Extra safety checks that can make ``migrate`` refuse to run."""

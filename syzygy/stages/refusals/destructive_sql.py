@@ -1,4 +1,4 @@
-"""Catch operations that might destroy data before the rollout and have no stage.
+"""Catch operations that might destroy data before the rollout and don't set a stage.
 
 For example, a ``RunSQL`` that truncates a table would run pre-deploy by default, while
 the old release is still using the data.
@@ -26,8 +26,9 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
     TRUNCATE, or a custom operation whose ``category`` is ``REMOVAL``. Report it if it
     would run before the rollout without an explicitly declared stage.
     """
-    # Renaming an index is normally harmless, but it may be what forces another index to
-    # be removed while the old release still uses it.
+    # SQL that renames an index is normally harmless. But it runs pre-deploy, so it can
+    # pull an earlier RemoveIndex into that stage too, and the old release would lose an
+    # index it still uses.
     loses_index = _removes_index_early(schedule)
     for judged in schedule.judged:
         migration = judged.migration

@@ -185,8 +185,8 @@ def _refuse_abandoned_drop(
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:
         return
-    # It's fine if this release has the migration too. A newer release's pre-deploy
-    # stage just postpones it again.
+    # A newer release that still has the migration can carry on, because its pre-deploy
+    # stage just postpones the migration again.
     is_known = point.entry.owner in loader.get_known()
     if withdraws or not is_known or point.target.is_backward:
         raise advice.refuse_abandoned_drop(point, progress)

@@ -173,7 +173,7 @@ class Progress:
 
     @property
     def has_begun_to_drop(self) -> bool:
-        """Whether the migration has started dropping a column, table or trigger."""
+        """Whether the migration has begun to drop a column, table or sync trigger."""
         statements = self.statements
         return self.has_dropped or drops_data(statements) or _drops_triggers(statements)
 

@@ -198,10 +198,10 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` before a statement, restoring the old value on failure.
+    """Save ``progress`` before a statement, and take it back if the server rejects it.
 
-    That way, a statement the server rejected is known not to have run, even if its
-    table changes later.
+    That way, a rejected statement is known not to have run, even if its table changes
+    later. If the connection is lost, the outcome is unknown and ``progress`` stays.
     """
     before = point.progress
     point.save(progress)
