@@ -27,7 +27,7 @@ UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
 AT_80_COLUMNS = """\
 error[rename-field]: Renaming this field would break one of the two releases.
   --> FILE:8: Rename field title on book to name
-    The old release queries the column "title", but the new one would query
+    The old release queries the column "title", but the new release would query
     "name".
     help: Keep the current name in the database. If this migration hasn't been
           deployed yet, replace it:

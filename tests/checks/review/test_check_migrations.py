@@ -771,7 +771,7 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
     monkeypatch.setenv("GITHUB_WORKSPACE", str(shop.folder.parent))
     path = shop.path("shop", "0002_change").relative_to(shop.folder.parent).as_posix()
     reason = (
-        'The old release queries the column "name", but the new one would query '
+        'The old release queries the column "name", but the new release would query '
         '"title".'
     )
 
