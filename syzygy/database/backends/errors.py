@@ -86,7 +86,7 @@ class CannotLock(Exception):
 class CannotProbe(Exception):
     """A statement can't be tested on an empty copy of its table. The message says why.
 
-    For example, the user isn't allowed to create the copy, or the statement involves
+    For example, this user isn't allowed to create the copy, or the statement involves
     other tables too.
     """
 

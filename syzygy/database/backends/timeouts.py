@@ -310,8 +310,15 @@ class LockTimeouts:
         The project's code has opened the transaction    RETRY_IN_TRANSACTION_OF_CODE
         Syzygy's transaction has run the project's code  RETRY_IN_SAVEPOINT
         The caller can repeat the whole transaction      RETRY_TRANSACTION
-        It commits immediately, like all DDL on MySQL    RETRY_STATEMENT
+        Anything else: the statement commits by itself   RETRY_STATEMENT
         ===============================================  ============================
+
+        RETRY_IN_SAVEPOINT also applies once the migration's SQL may have committed part
+        of its work.
+
+        On MySQL, DDL commits any open transaction, so UNDER_SET_TIMEOUT and the first
+        three RETRY cases never apply. Those statements get RETRY_STATEMENT, even in a
+        transaction that the project's code opened.
         """
         if self._must_run_as_written(control):
             return Handling.AS_WRITTEN
@@ -476,7 +483,7 @@ class LockTimeouts:
     def limit(self, run: Callable[[], T]) -> T:
         """Call ``run`` with the lock timeout, and return its result.
 
-        Raises ``OperationalError`` if the timeout expires.
+        Raise ``OperationalError`` if the timeout expires.
         """
         if not self.timeout:
             return run()

@@ -1,4 +1,4 @@
-"""Find rows that point to a deleted row while their foreign key constraint is off."""
+"""Find rows that were orphaned while their foreign key constraint was dropped."""
 
 from collections.abc import Iterator
 from typing import Any

@@ -91,7 +91,7 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
 
 
 def _interpret(statement: Statement, result: probe.Result) -> Access:
-    """Return what a statement does, given the result of trying it on an empty copy."""
+    """Return what a statement does, given the result of testing it on the copy."""
     answer = result.answer
     if isinstance(answer, NotOnline):
         if answer.reason:

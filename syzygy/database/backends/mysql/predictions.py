@@ -3,7 +3,7 @@
 These rules don't query the database, so they don't know which server is in use or what
 character set a column has. ``check_migrations`` reports their predictions as is. When
 ``migrate`` builds a plan, it asks the server whether the table will be copied, and only
-takes the explanation and advice from here. If the account isn't allowed to test
+takes the explanation and advice from here. If this user isn't allowed to test
 statements, ``probe_fallback.py`` relies on these rules instead.
 
 The rules are based on "Online DDL Operations" in the MySQL manual, and the tests check

@@ -49,9 +49,9 @@ _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
 class Result:
     """The result of testing a statement on the copy.
 
-    ``is_rebuilt`` says whether the server rewrote the table, or is ``None`` if the user
-    doesn't have the PROCESS privilege needed to find out. ``definition`` is the copy's
-    CREATE TABLE statement afterward.
+    ``is_rebuilt`` says whether the server rewrote the table, or is ``None`` if this
+    user doesn't have the PROCESS privilege needed to find out. ``definition`` is the
+    copy's CREATE TABLE statement afterward.
     """
 
     answer: Algorithm | NotOnline
@@ -127,7 +127,7 @@ class Prober:
             session.execute(f"SET SESSION lock_wait_timeout = {_LOCK_TIMEOUT_SECONDS}")
             _leave_binary_log(session)
             _lock_copy(session)
-            # Drop any leftover copy. If the user doesn't have the DROP privilege, this
+            # Drop any leftover copy. If this user doesn't have the DROP privilege, this
             # fails before creating a copy that they couldn't remove.
             session.execute(f"DROP TABLE IF EXISTS {COPY}")
             session.execute(definition)
@@ -154,7 +154,7 @@ def _lock_copy(session: Backend) -> None:
 
 
 def _leave_binary_log(session: Backend) -> None:
-    """Keep the copy from being replicated, if the user has the privilege to do so."""
+    """Keep the copy from being replicated, if this user has the privilege to do so."""
     try:
         session.execute("SET SESSION sql_log_bin = 0")
     except DatabaseError as error:
@@ -231,7 +231,7 @@ def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
 
 
 def _read_table_id(session: Backend) -> int | None:
-    """Return InnoDB's ID for the copy, or ``None`` if the user can't read it.
+    """Return InnoDB's ID for the copy, or ``None`` if this user can't read it.
 
     The ID changes when the server rebuilds the table.
     """

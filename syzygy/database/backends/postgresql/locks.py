@@ -1,7 +1,7 @@
 """Work out which locks a statement takes and whether it scans or rewrites a table.
 
 ``analysis/sql/locks.py`` does this from the SQL alone. This module refines its answers
-by querying the catalog and trying statements on an empty copy of the table.
+by querying the catalog and testing statements on an empty copy of the table.
 """
 
 from dataclasses import replace
@@ -92,7 +92,10 @@ _OBSTACLES_IN_OWN_SQL = {
 
 
 def explain_long_lock(statement: Statement) -> Obstacle | None:
-    """Return why a statement locks its table whichever migration it's in, if known."""
+    """Return why a statement needs a long lock, whichever migration it's in.
+
+    Return ``None`` if there's no known reason.
+    """
     obstacles = _OBSTACLES
     if not (statement.placeholders or statement.needs_no_scan):
         obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
@@ -183,7 +186,7 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
     """Return the ``Access`` for a statement's scan or rewrite, or ``None`` for neither.
 
-    Where possible, find out by trying the statement on an empty copy of the table.
+    Where possible, find out by testing the statement on an empty copy of the table.
     """
     table = statement.table
     if forecast.creates(table):

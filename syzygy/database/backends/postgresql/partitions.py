@@ -153,7 +153,7 @@ def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
 
 
 def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[str]:
-    """Yield SQL to rename a foreign key's derived constraints after its final name.
+    """Yield SQL to rename a foreign key's derived constraints to match its final name.
 
     Only foreign keys to partitioned tables have these, one for each partition.
     """

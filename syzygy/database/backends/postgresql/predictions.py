@@ -57,11 +57,11 @@ _MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
 
 
 def predict_obstacle(change: TableChange) -> Obstacle | None:
-    """Return why a change may lock its table no matter which migration it's in.
+    """Return why a change may need a long lock, whichever migration it's in.
 
     Return ``None`` if there's no such obstacle. This doesn't query the database.
     """
-    # Import here because this requires psycopg, which other databases don't install.
+    # Import here, since projects on other databases may not have psycopg installed.
     from django.contrib.postgres.constraints import ExclusionConstraint
 
     if isinstance(change, NewColumn):

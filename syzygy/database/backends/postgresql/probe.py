@@ -1,4 +1,4 @@
-"""Find out what a statement would do by trying it on an empty copy of its table.
+"""Find out what a statement would do by testing it on an empty copy of its table.
 
 The copy is a temporary table that only exists in a transaction that gets rolled back.
 """

@@ -1,8 +1,8 @@
 """Recognize ALTER TABLE statements that won't rewrite a table, without running them.
 
-This is the fallback for when ``probe.py`` can't try a statement on a copy of the table,
-for example because the role can't create temporary tables. The rules come from "ALTER
-TABLE" in the PostgreSQL manual. When in doubt, they assume a rewrite.
+This is the fallback for when a statement can't be tested on an empty copy (see
+``probe.py``), for example because this user can't create temporary tables. The rules
+come from "ALTER TABLE" in the PostgreSQL manual. When in doubt, they assume a rewrite.
 """
 
 import re
@@ -29,10 +29,15 @@ _SETS_DEFAULT_OR_NULL = rf"^ALTER (?:COLUMN )?{NAME} (?:SET|DROP) (?:DEFAULT|NOT
 _CURRENT_TIME = re.compile(
     r"\b(?:now|statement_timestamp|transaction_timestamp)\(\)", re.IGNORECASE
 )
-# Get a column's type, but return nothing if changing it would make PostgreSQL read the
-# rows anyway: to revalidate a check constraint, to rebuild an expression index, or to
-# rebuild an index for a different collation. Partitioned tables are excluded too, since
-# their partitions may have checks and indexes of their own.
+# Get a column's type, but return nothing if even widening it might make PostgreSQL read
+# the rows. That's the case if:
+#
+# - The column has a check constraint, which would be revalidated.
+# - It's used by an expression, partial, or invalid index, which would be rebuilt.
+# - It has a non-default collation. Changing the type resets that, which would rebuild
+#   any index on the column.
+# - The table has partitions or child tables, which may have their own checks and
+#   indexes.
 _FIND_PLAIN_TYPE = """
     SELECT format_type(atttypid, atttypmod)
     FROM pg_attribute

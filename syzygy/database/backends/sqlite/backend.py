@@ -41,7 +41,8 @@ _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
 # SQLite triggers can't modify the row being written, so they update it again afterward.
-# ``old`` and ``new`` are SyncedSide objects.
+# ``old`` and ``new`` are SyncedSide objects. If an UPDATE changes both sides, the old
+# columns win, unlike on PostgreSQL and MySQL.
 _CREATE_INSERT_TRIGGER = (
     "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
     "UPDATE {table} SET {new.assignments} "
