@@ -652,7 +652,7 @@ def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
         AlterField("Book", "n", char(5, null=True), stage=Stage.POST_DEPLOY),
         m.AddConstraint("Book", CheckConstraint(condition=~Q(n="x"), name="known")),
     )
-    assert migrate(PRE).count("Can't count the rows") == 1
+    assert migrate(PRE).count("Can't yet count the rows") == 1
     migrate()
     shop.assert_same_as_django()
 

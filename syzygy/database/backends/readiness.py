@@ -49,8 +49,8 @@ def _examine_statistics(
         yield ReadinessWarning(
             code="syzygy.W009",
             message=(
-                'This database user can\'t read query statistics, so "migrate" will '
-                "drop columns without waiting for clients to stop using them."
+                'This user can\'t read query statistics, so "migrate" will drop '
+                "columns without waiting for clients to stop using them."
             ),
             hint=_format_hint(remedies),
         )
@@ -75,7 +75,7 @@ def _examine_triggers(
         loss += " and column types can't be changed online"
     yield ReadinessWarning(
         code="syzygy.W011",
-        message=f"This database user can't create triggers, so {loss}.",
+        message=f"This user can't create triggers, so {loss}.",
         hint=_format_hint(remedies),
     )
 
@@ -87,8 +87,8 @@ def _examine_probes(backend: Backend) -> Iterator[ReadinessWarning]:
     yield ReadinessWarning(
         code="syzygy.W012",
         message=(
-            "This database user can't test statements on a scratch table, so the plan "
-            "has to estimate their locks and conversions aren't tested in advance."
+            "This user can't test statements on a scratch table, so the plan has to "
+            "estimate their locks and conversions aren't tested in advance."
         ),
         hint=_format_hint(remedies),
     )

@@ -473,7 +473,7 @@ def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None
     with as_user(large, "SELECT"):
         [step] = plan_migrations()
     assert summarize_work(step) == "locked rewrite"
-    assert "be tested on an empty copy: the account needs" in step["assumption"]
+    assert "be tested on an empty copy: this user needs" in step["assumption"]
 
 
 def test_read_only_session_creates_no_copy(large: Books) -> None:

@@ -271,7 +271,7 @@ def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> N
     finally:
         execute("RESET default_transaction_read_only")
     assert step["rewrites"]
-    assert "can't be tried on a temporary table" in step["assumption"]
+    assert "can't be tested on an empty copy" in step["assumption"]
 
 
 def test_steps_are_printed_logged_and_signalled(

@@ -45,8 +45,8 @@ from syzygy.database.backends.statements import Obstacle
 from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
-    "Set allow_long_locks = True in the migration and deploy it when few clients are "
-    'writing to the table. See "When the server has to copy" in the documentation.'
+    "Set allow_long_locks = True in the migration and deploy it when traffic to the "
+    'table is low. See "When the server has to copy" in the documentation.'
 )
 _NO_ONLINE_WAY = f"Changing the migration won't avoid the copy. {ACCEPT_COPY}"
 

@@ -118,8 +118,8 @@ class Prober:
             raise errors.CannotProbe("the server or session is read-only")
         missing = privileges.find_missing(self.backend, COPY, PRIVILEGES)
         if missing:
-            needed = f"the privileges {', '.join(missing)} on {COPY}"
-            raise errors.CannotProbe(f"the account needs {needed}")
+            needed = f"{', '.join(missing)} privileges on {COPY}"
+            raise errors.CannotProbe(f"this user needs {needed}")
         if not re.search(r"^\) ENGINE=InnoDB\b", definition, re.MULTILINE):
             raise errors.CannotProbe("the table's engine isn't InnoDB")
         with closing(self.backend.server.copy_connection()) as connection:

@@ -198,7 +198,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
     except errors.CannotProbe as error:
         if probe_fallback.keeps_rows(backend, statement, forecast):
             return None
-        assumption = f"the statement can't be tried on a temporary table: {error}"
+        assumption = f"the statement can't be tested on an empty copy: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
     if work is Work.SCAN:
         obstacle = _find_validated_checks(backend, statement, forecast)

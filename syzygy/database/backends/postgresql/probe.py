@@ -64,7 +64,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
     create the copy or to run a statement in the block.
     """
     if not privileges.may_probe(backend):
-        reason = "the role needs the TEMPORARY privilege on the database"
+        reason = "this user needs the TEMPORARY privilege on the database"
         raise errors.CannotProbe(reason)
     connection = backend.connection
     current_name = forecast.get_current_name(table)
