@@ -1,4 +1,4 @@
-"""The advice on an unsafe operation that needs a change to existing files."""
+"""Advice for an unsafe operation that's already been written to a migration file."""
 
 from collections.abc import Sequence
 
@@ -9,7 +9,8 @@ from syzygy.diagnostics import Paragraph, Prose
 from syzygy.diagnostics.parts import get_paragraphs, introduce
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
-# These refusals assume that the old release has the field or the model.
+# Verdicts with these codes assume that the field or model is already deployed. The
+# value says which of the two the operation changes.
 _CHANGED_BY_CODE = {
     "alter-generated": "field",
     "alter-join-table": "field",
@@ -21,14 +22,13 @@ _CHANGED_BY_CODE = {
     "rename-model": "model",
     "rename-table": "model",
 }
-_KEEP_COPY = "Keep a copy of anything that was written by hand."
-_DELETE_FILES = f"Delete its file, and those that depend on it. {_KEEP_COPY}"
+_KEEP_COPY = "Save any handwritten code first."
+_DELETE_FILES = f"Delete the migration and any that depend on it. {_KEEP_COPY}"
 _REPLACE_FILES = Paragraph(
-    "A fix in models.py doesn't change a migration that exists. If the migration isn't "
-    "deployed yet:",
+    "Editing models.py won't change an existing migration. If the migration hasn't "
+    "been deployed yet:",
     steps=(
-        "If your own database has applied it, revert all migrations whose files you "
-        "delete.",
+        "If you've applied it locally, unapply every migration you're going to delete.",
         _DELETE_FILES,
         "Run makemigrations.",
     ),
@@ -41,18 +41,19 @@ def advise_on_file(
     similar: Sequence[Verdict] = (),
     options: str = "",
 ) -> Prose:
-    """Return the fix for an unsafe operation that is already in a migration's file.
+    """Return the fix for an unsafe operation in an existing migration file.
 
-    The rules word most fixes for ``makemigrations``, which hasn't written a file yet.
-    The steps include the edits for ``similar`` verdicts on the same file. ``options``
-    select the database of a suggested command.
+    Most rules word their advice for ``makemigrations``, before any file exists, so add
+    the steps for replacing the file. These include the edits for any ``similar``
+    verdicts in the same file. ``options`` is appended to suggested commands to select
+    the database.
     """
     app_label = migration.app_label
     if conf.is_third_party(app_label):
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
-        # Its fixes are alternatives, and the removal may be in an earlier file.
-        # Downtime is no way out, because the values would be lost anyway.
+        # This advice lists alternatives rather than steps, and the removal may be in an
+        # earlier file. Don't suggest downtime, since the data would be lost anyway.
         return verdict.advice, _REPLACE_FILES
     fix = verdict.advice
     if Trait.FIXED_IN_FILE not in verdict.traits:
@@ -67,16 +68,16 @@ def _describe_replacement(
     app_label = migration.app_label
     earlier = [name for label, name in migration.dependencies if label == app_label]
     command = f"migrate {app_label} {min(earlier, default='zero')}{options}"
-    edits = [get_paragraphs(each.advice)[:1] for each in [*similar, verdict]]
+    edits = [get_paragraphs(other.advice)[:1] for other in [*similar, verdict]]
     steps: Prose = (
-        f'If your own database has applied it, run "{command}".',
+        f'If you\'ve applied it locally, run "{command}".',
         _DELETE_FILES,
         *dict.fromkeys(edits),  # Without duplicates.
         "Run makemigrations.",
     )
-    goal = "If this migration isn't deployed yet, replace it:"
+    goal = "If this migration hasn't been deployed yet, replace it:"
     if verdict.renamed_tables:
-        goal = f"Keep the name in the database. {goal}"
+        goal = f"Keep the current name in the database. {goal}"
     _, *notes = get_paragraphs(verdict.advice)
     return Paragraph(goal, steps=steps), *notes
 
@@ -84,22 +85,22 @@ def _describe_replacement(
 def with_undeployed_case(
     fix: Prose, code: str, app_label: str, options: str = ""
 ) -> Prose:
-    """Return a fix whose first note is for a field or a model that isn't deployed.
+    """Add a note to ``fix`` on what to do if the field or model isn't deployed yet.
 
-    No file shows whether a migration is deployed, so only the reader can tell.
+    The files don't show whether a migration is deployed, so only the user can tell.
     """
     changed = _CHANGED_BY_CODE.get(code)
     if changed is None:
         return fix
     note = Paragraph(
-        f"If the {changed} isn't deployed yet, replace the migration that adds it "
-        "instead:",
+        f"If the {changed} hasn't been deployed yet, replace the migration that added "
+        "it instead:",
         steps=(
-            'If your own database has applied that migration, run "migrate '
-            f'{app_label} NAME{options}" with the name of the previous migration.',
-            'If it is the last migration of the app, run "makemigrations --update".',
-            "Otherwise delete its file and those that depend on it, and run "
-            f"makemigrations. {_KEEP_COPY}",
+            "If you've applied that migration locally, run "
+            f'"migrate {app_label} NAME{options}", where NAME is the one before it.',
+            "If it's the app's latest migration, run \"makemigrations --update\".",
+            "Otherwise, save any handwritten code, delete the migration and any that "
+            "depend on it, and rerun makemigrations.",
         ),
     )
     action, *notes = get_paragraphs(fix)
@@ -107,16 +108,16 @@ def with_undeployed_case(
 
 
 def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
-    """Return a fix that doesn't begin with an edit if the app's files are installed.
+    """If the app is an installed package, lead with a fix that doesn't edit its files.
 
-    An application that is installed with its settings counts as the project's own code.
+    This comes up when an application is installed along with its settings module, since
+    its apps then count as the project's own rather than as third-party.
     """
     if not conf.is_installed(app_label):
         return fix
     return (
-        "Don't edit this file, because it is installed with its application. Stop the "
-        f'old release, run "migrate{options}" without --pre-deploy, and start the new '
-        "release.",
+        "This file is part of an installed application, so don't edit it. Stop the old "
+        f'release, run "migrate{options}" without --pre-deploy, and start the new one.',
         introduce(
             "If you maintain the application, you can fix its source instead.", fix
         ),

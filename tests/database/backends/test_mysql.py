@@ -474,7 +474,7 @@ def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None
     with as_user(large, "SELECT"):
         [step] = plan_migrations()
     assert summarize_work(step) == "locked rewrite"
-    assert "can't be tried on an empty copy: the account needs" in step["assumption"]
+    assert "be tested on an empty copy: this user needs" in step["assumption"]
 
 
 def test_read_only_session_creates_no_copy(large: Books) -> None:
@@ -768,7 +768,7 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
         run_before=[("shop", "0002_step")],
     )
     books.declare_pre_deploy("shop", "0001_unindex")
-    advice = "added shop.0001_unindex since, move its operations into shop.0002_step"
+    advice = "shop.0001_unindex since then, move its operations into shop.0002_step"
     with pytest.raises(CommandError, match=advice):
         migrate(PRE)
     books.project.path("shop", "0001_unindex").unlink()

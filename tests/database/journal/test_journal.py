@@ -306,7 +306,7 @@ def test_one_of_two_new_columns_is_dropped_after_an_interruption(shop: Books) ->
         migrate()
     execute("ALTER TABLE shop_book DROP COLUMN size")
     shop.execute_in_both("CREATE TABLE obsolete (id integer)")
-    assert "these tables were changed since: shop_book" in refuse()
+    assert "these tables have changed since then: shop_book" in refuse()
     execute("ALTER TABLE shop_book ADD COLUMN size integer")
     migrate()
     assert_nothing_is_next(shop)
@@ -609,7 +609,7 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
     migrate(PRE)
     assert not find_warnings(migrate(PRE, "--rollback-to", old_release(), "--plan"))
     execute("DELETE FROM shop_book")
-    warning = rf"refers to a deleted row in {table}: 1. This query finds them:\s+(.*)"
+    warning = rf"refers to a deleted row in {table}: 1. To find them:\s+(.*)"
     for arguments in (["--plan"], []):
         [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
         assert query(sql) == [(1,)]

@@ -139,7 +139,7 @@ def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
 ) -> None:
     add_and_retype(books, FloatField(default=3))
     message = refusal()
-    assert "This rollout also adds the column a," in message
+    assert "The column a is added in the same deployment," in message
     if way == "one-file":
         migrate()  # On the developer's own database.
         migrate("shop", "0001")
@@ -310,7 +310,7 @@ def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     execute("UPDATE shop_book SET a = 42 WHERE a = 5")
     execute("UPDATE shop_book SET a = NULL WHERE a = 9")
     books.project.write("shop", path.stem, source)
-    with pytest.raises(CommandError, match="withdrawn before") as error:
+    with pytest.raises(CommandError, match="rolled back earlier") as error:
         migrate("--pre-deploy")
     run_advised_sql(str(error.value))
     assert column("a") == [42, 7, None]
@@ -407,7 +407,7 @@ def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
 def test_text_becomes_a_flag_as_advised(books: Books) -> None:
     books.deploy("'x', 'yes'", "'y', 'no'", a=char())
     books.add(m.AlterField("book", "a", BooleanField()))
-    assert "Give the new field another name, and write a ConvertFields" in refusal()
+    assert "Give the new field a different name and use ConvertFields" in refusal()
 
     as_flag = Case(When(a="yes", then=True), default=False)
     as_text = Case(When(b=True, then=Value("yes")), default=Value("no"))

@@ -1,4 +1,4 @@
-"""The lock that a statement takes on MySQL and MariaDB, and the work that it does."""
+"""Work out what a statement locks on MySQL and MariaDB, and how much work it does."""
 
 from syzygy.analysis.sql.locks import ROW_LOCKS, Blocks, Lock, Work
 from syzygy.database.backends import errors
@@ -7,17 +7,17 @@ from syzygy.database.backends.mysql import online, predictions, probe, probe_fal
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, Obstacle, Statement
 
-# Every ALTER TABLE takes the metadata lock for a moment. While it works, the server
-# holds one of the other two locks, which are named after its LOCK clause. See "Online
-# DDL Operations" in the manual of MySQL.
+# Every ALTER TABLE briefly takes the metadata lock. For the rest of the statement, the
+# server holds one of the other two, which are named after the LOCK clause. See "Online
+# DDL Operations" in the MySQL manual.
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
 
 _POSSIBLE_COPY = Obstacle(
-    cause="the server may copy the table for its SQL",
+    cause="the server may copy the table to run this SQL",
     remedy=predictions.ACCEPT_COPY,
-    depends_on="the definition of the table, and on the server",
+    depends_on="the table's definition and the server",
 )
 
 _ADDS_INDEX = r"^CREATE\b|\bUNIQUE\b|\bADD (INDEX|KEY|CONSTRAINT)\b"
@@ -38,10 +38,10 @@ _DEMANDS_NO_LOCK = r"\bLOCK( ?= ?| )NONE\b"
 def analyze(
     statement: Statement, forecast: Forecast, prober: probe.Prober | None
 ) -> Access | None:
-    """Return what a statement does to its table, or ``None`` if it changes no table.
+    """Return a statement's effect on its table, or ``None`` if it doesn't change one.
 
-    ``prober`` tries a statement on an empty copy of the table. Without a prober, the
-    result is estimated from the text of the statement.
+    ``prober`` tests the statement on an empty copy of the table. If it's ``None``,
+    estimate the result from the SQL instead.
     """
     table = statement.table
     locking = statement.locking
@@ -66,7 +66,7 @@ def _analyze_alter_table(
     try:
         result = prober.probe(statement, forecast)
     except errors.CannotProbe as error:
-        assumption = f"the statement can't be tried on an empty copy: {error}"
+        assumption = f"the statement can't be tested on an empty copy: {error}"
         if probe_fallback.runs_online(prober.backend, statement, forecast):
             work = _estimate_work_in_place(statement.sql)
             return Access(statement.table, ONLINE, work, assumption)
@@ -75,7 +75,7 @@ def _analyze_alter_table(
 
 
 def _analyze_without_probe(statement: Statement) -> Access | None:
-    """Return what a statement does if that is the same for every table."""
+    """Return a statement's effect if it's the same for any table, or else ``None``."""
     sql = statement.sql
     has_several_statements = online.matches(sql, ";")
     if has_several_statements:
@@ -91,7 +91,7 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
 
 
 def _interpret(statement: Statement, result: probe.Result) -> Access:
-    """Return what a statement does, given the result of trying it on an empty copy."""
+    """Return what a statement does, given the result of testing it on the copy."""
     answer = result.answer
     if isinstance(answer, NotOnline):
         if answer.reason:
@@ -128,17 +128,17 @@ def _get_work_without_rebuild(sql: str) -> Work:
 
 
 def _estimate(statement: Statement) -> Access:
-    """Return what a statement usually does. On a small table, a mistake is harmless."""
+    """Guess a statement's effect from its SQL. Errors are harmless on a small table."""
     sql = statement.sql
     if online.matches(sql, _MAY_COPY_TABLE):
-        return _assume_copy(statement, "statements are tried only for large tables")
+        return _assume_copy(statement, "statements are only tested for large tables")
     if online.matches(sql, _ADDS_INDEX):
         return Access(statement.table, ONLINE, _estimate_work_in_place(sql))
     return Access(statement.table, METADATA_LOCK)
 
 
 def _describe_copy(statement: Statement, detail: str) -> Access:
-    """Return the access of a statement that is known to copy its table."""
+    """Return the ``Access`` for a statement that's known to copy its table."""
     cause = f"the server copies the table {detail}"
     obstacle = _predict_obstacle(statement) or Obstacle(cause, predictions.ACCEPT_COPY)
     return Access(statement.table, SHARED, Work.REWRITE, obstacle=obstacle)
@@ -151,6 +151,6 @@ def _predict_obstacle(statement: Statement) -> Obstacle | None:
 
 
 def _assume_copy(statement: Statement, assumption: str) -> Access:
-    """Return the access of a statement that copies its table in the worst case."""
+    """Return the worst-case ``Access`` for a statement that might copy its table."""
     obstacle = _predict_obstacle(statement) or _POSSIBLE_COPY
     return Access(statement.table, SHARED, Work.REWRITE, assumption, obstacle)

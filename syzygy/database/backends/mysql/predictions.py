@@ -1,12 +1,13 @@
-"""The changes for which MySQL or MariaDB copy a table, and how to avoid each copy.
+"""Predict which changes make MySQL or MariaDB copy a table, and suggest alternatives.
 
-These rules send no query, so they know neither the server nor a column's character set.
-``check_migrations`` reports what they predict. A plan asks the server whether it copies
-the table, and takes only the cause and the remedy from here. If the account can't try a
-statement, ``probe_fallback.py`` lets these rules decide.
+These rules don't query the database, so they don't know which server is in use or what
+character set a column has. ``check_migrations`` reports their predictions as is. When
+``migrate`` builds a plan, it asks the server whether the table will be copied, and only
+takes the explanation and advice from here. If this user isn't allowed to test
+statements, ``probe_fallback.py`` relies on these rules instead.
 
-The facts are from "Online DDL Operations" in the manual of MySQL, and from the tests,
-which compare the rules with both servers.
+The rules are based on "Online DDL Operations" in the MySQL manual, and the tests check
+them against both servers.
 """
 
 from collections.abc import Iterator
@@ -44,23 +45,23 @@ from syzygy.database.backends.statements import Obstacle
 from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
-    "Set allow_long_locks = True in the migration, and deploy it while few clients "
-    'write to the table. See "When the server has to copy" in the documentation.'
+    "Set allow_long_locks = True in the migration and deploy it when traffic to the "
+    'table is low. See "When the server has to copy" in the documentation.'
 )
-_NO_ONLINE_WAY = f"No change to the migration avoids the copy. {ACCEPT_COPY}"
+_NO_ONLINE_WAY = f"Changing the migration won't avoid the copy. {ACCEPT_COPY}"
 
-# What decides whether the copy blocks writes.
-_VERSION = "the version of the server: MariaDB 11.2 and later may copy it online"
-_PRODUCT = "the server: MariaDB usually needs no copy for this"
-CHARACTER_SET = "the character set of the column, and on the server"
+# Values for Obstacle.depends_on. Each completes the sentence "That depends on ...".
+_VERSION = "the server version: MariaDB 11.2 and later may copy it online"
+_PRODUCT = "the server: MariaDB can usually do this without a copy"
+CHARACTER_SET = "the column's character set and the server"
 
 _USE_VALIDATOR = (
     "Use an IntegerField or a BigIntegerField with validators=[MinValueValidator(0)], "
-    "which has no check constraint."
+    "which doesn't need a check constraint."
 )
-# The most bytes that a character takes in latin1, utf8mb3 and utf8mb4.
+# The maximum bytes per character in latin1, utf8mb3 and utf8mb4.
 _BYTES_PER_CHARACTER = (1, 3, 4)
-# A varchar of up to so many bytes stores its length in one byte, and otherwise in two.
+# A varchar of up to this many bytes stores its length in one byte. Longer ones use two.
 _MAX_SHORT_VARCHAR = 255
 _LARGE_OBJECTS = {"BinaryField", "JSONField", "TextField"}
 
@@ -71,7 +72,7 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 
 
 def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
-    """Yield the reasons for a copy. The remedy of the first one also covers others."""
+    """Yield the reasons for a copy. The first one's remedy also covers others."""
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)
     elif isinstance(change, AlteredColumn):
@@ -99,7 +100,7 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     name = change.name
     field = change.field
     if getattr(field, "db_persist", False):
-        remedy: Prose = "Set db_persist=False. Such a column can still have an index."
+        remedy: Prose = "Set db_persist=False. The column can still be indexed."
         yield _copy(f"to compute the stored generated column {name}", remedy)
     if field.generated:
         return
@@ -107,8 +108,8 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
         yield _copy(f"to add the primary key {name}", _NO_ONLINE_WAY)
     if has_constraint(field) and not is_empty_relation(field):
         remedy = (
-            "Add the field with null=True and no default, and run a Backfill on it in "
-            "a second migration. Keep null=True: Django adds the foreign key again "
+            "Add the field with null=True and no default, then Backfill it in a "
+            "second migration. Keep null=True, because Django re-adds the foreign key "
             "whenever the field is altered."
         )
         yield _copy(f"to check the foreign key {name}", remedy)
@@ -119,12 +120,13 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
             remedy = remedy, _advise_on_default(field)
         yield _copy(f"to add the check that {name} isn't negative", remedy, _PRODUCT)
     if has_default_expression:
-        purpose = f"to add {name} with a default that is an expression in SQL"
+        purpose = f"to add {name} with an SQL expression as its default"
         yield _copy(purpose, _advise_on_default(field), _PRODUCT)
-    # The statement also adds an index, so it can't be instant. MySQL can't run it in
-    # place either, because of the hidden column of the other index.
+    # The statement also adds an index, so it can't use ALGORITHM=INSTANT. If the table
+    # has an expression index, that index's hidden column rules out INPLACE on MySQL
+    # too.
     if change.has_index_on_expression and (field.unique or has_constraint(field)):
-        purpose = f"to add {name} with its index, beside an index on an expression"
+        purpose = f"to add {name} and its index alongside an existing expression index"
         yield _copy(purpose, ACCEPT_COPY, _PRODUCT)
 
 
@@ -134,17 +136,17 @@ def _has_db_default(field: Field) -> bool:
 
 
 def _has_default_expression(field: Field) -> bool:
-    """Return whether ADD COLUMN has a default in parentheses.
+    """Return whether ADD COLUMN will have an expression default, as in DEFAULT (...).
 
-    MySQL accepts no other default for a text, BLOB or JSON column.
+    That's the only kind of default MySQL accepts for text, BLOB and JSON columns.
     """
     is_large_object = get_internal_type(field) in _LARGE_OBJECTS
     if _has_db_default(field):
         is_expression = hasattr(field.db_default, "resolve_expression")
         is_constant = not is_expression or isinstance(field.db_default, Value)
         return is_large_object or not is_constant
-    # Django gives a nullable column no such default, and MySQLEditor.add_field() has a
-    # way around an empty one.
+    # Django doesn't use an expression default for a nullable column, and
+    # MySQLEditor.add_field() avoids one when the default is empty.
     if not is_large_object or field.null or not field.has_default():
         return False
     return field.default not in ("", b"", str, bytes)
@@ -160,7 +162,7 @@ def _advise_on_default(field: Field) -> str:
         advice = f"Use default instead of db_default. {advice}"
     if field.null:
         return f"{advice} In a third migration, run a Backfill on the existing rows."
-    return f"{advice} Then migrate backfills the existing rows in batches."
+    return f"{advice} Existing rows will then be backfilled in batches."
 
 
 # Altered columns.
@@ -177,27 +179,28 @@ def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
     if not has_same_type(old, new):
         yield from _judge_new_type(change)
     if get_collation(old) != get_collation(new):
-        depends_on = (
-            "the character set and the indexes of the column, and on the server"
-        )
+        depends_on = "the column's character set and indexes, and on the server"
         yield _copy(f"to change the collation of {name}", _NO_ONLINE_WAY, depends_on)
     if change.is_renamed and has_check(new):
-        purpose = f"to add the check of {name} again"
-        yield _copy(purpose, "Keep the name of the column with db_column.", _PRODUCT)
+        purpose = f"to re-add the check constraint on {name}"
+        yield _copy(purpose, "Use db_column to keep the column's name.", _PRODUCT)
     if new.unique and not old.unique and get_internal_type(new) in _LARGE_OBJECTS:
         yield _copy(
-            f"to make {name}, which has no maximum length, unique", _NO_ONLINE_WAY
+            f"to make {name} unique, as it has no maximum length", _NO_ONLINE_WAY
         )
 
 
 def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
-    """Django drops a foreign key and adds it again for almost any change of a field."""
-    purpose = f"to check the foreign key {change.name}, which Django adds again"
+    """Yield the reason, if any, that altering a foreign key copies the table.
+
+    Django drops and re-adds the constraint for almost any change to the field.
+    """
+    purpose = f"to check the foreign key {change.name}, which Django re-adds"
     differences = change.altered_options
     if not has_constraint(change.old):
         yield _copy(f"to check the foreign key {change.name}", _NO_ONLINE_WAY)
     elif change.is_renamed:
-        yield _copy(purpose, "Keep the name of the column with db_column.")
+        yield _copy(purpose, "Use db_column to keep the column's name.")
     elif differences == {"default"}:
         remedy = (
             "The default isn't stored in the database, so put the operation in the "
@@ -220,21 +223,22 @@ def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
         can_grow_in_place(old_length * size, new_length * size)
         for size in _BYTES_PER_CHARACTER
     ):
-        purpose = f"to let {name} have more than {_MAX_SHORT_VARCHAR} bytes"
+        purpose = f"to let {name} hold more than {_MAX_SHORT_VARCHAR} bytes"
         yield _copy(purpose, remedy, CHARACTER_SET)
 
 
 def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
-    """Return whether a varchar can get a new maximum size without a copy."""
+    """Return whether a varchar can be resized without copying the table."""
     crosses_limit = old_bytes <= _MAX_SHORT_VARCHAR < new_bytes
     return old_bytes <= new_bytes and not crosses_limit
 
 
 def _advise_on_type(change: AlteredColumn) -> Prose:
-    """Return how to convert the values to a new column, where that is possible."""
+    """Return advice on converting the values to a new column, if that's possible."""
     old = change.old
     new = change.new
-    # In a plan, either field may have a temporary default, which is no obstacle.
+    # When planning, either field may have a temporary default. Ignore it, since it
+    # doesn't prevent a conversion.
     plain_fields = [
         with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
     ]
@@ -242,14 +246,14 @@ def _advise_on_type(change: AlteredColumn) -> Prose:
         return _NO_ONLINE_WAY
     if change.is_referenced or _has_db_default(old) or _has_db_default(new):
         return (
-            "makemigrations can't convert a field that has a db_default, or that an "
-            f"index, a constraint or a foreign key refers to. {ACCEPT_COPY}"
+            "makemigrations can't convert a field that has a db_default or is used by "
+            f"an index, constraint or foreign key. {ACCEPT_COPY}"
         )
     remedy = (
         f'Delete the migration, add db_column="{change.name}_new" to the field, and '
-        "run makemigrations again. Then migrate converts the values to the new column "
-        "in batches. During the rollout, each value has to fit both columns.",
-        "If the field isn't deployed yet, give it its final type in its AddField.",
+        "rerun makemigrations. The values will then be converted to the new column "
+        "in batches. During the rollout, every value has to fit in both columns.",
+        "If the field hasn't been deployed yet, use the final type in its AddField.",
     )
     if has_check(new):
         return f"{_USE_VALIDATOR} If the type still changes:", remedy
@@ -265,12 +269,12 @@ def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacl
         yield _copy(
             f"to validate the check constraint {definition.name}", _NO_ONLINE_WAY
         )
-    # Django creates no unique constraint with a condition on these servers.
+    # Django skips conditional unique constraints on MySQL and MariaDB.
     is_skipped = isinstance(definition, UniqueConstraint) and definition.condition
     if is_index_on_expression(definition) and not is_skipped:
         remedy = (
             "Add the expression as a GeneratedField with db_persist=False, and put the "
-            "index or the constraint on that field."
+            "index or constraint on that field."
         )
-        cause = f"MySQL blocks writes to build {definition.name} on an expression"
-        yield Obstacle(cause, remedy, "the server: MariaDB gets no such index")
+        cause = f"MySQL blocks writes to build the expression index {definition.name}"
+        yield Obstacle(cause, remedy, "the server: the index isn't created on MariaDB")
