@@ -19,9 +19,11 @@ from tests.support.sampling import Examples
 if TYPE_CHECKING:
     from tests.support.books import Books
 
-# Where a shell starts the tests in the background, their commands would ignore Ctrl-C.
+# If a shell starts the tests in the background, SIGINT is ignored. Restore the handler
+# so that the commands they run respond to Ctrl-C.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-# On SQLite, Django parses the definition of a table each time that it looks at it.
+# Cache parsing, because Django reparses a SQLite table's definition every time it
+# introspects the table.
 sqlparse.parse = functools.cache(sqlparse.parse)
 
 
@@ -37,7 +39,7 @@ def _databases(django_db_blocker: Any) -> Iterator[None]:
 
 @pytest.fixture
 def database(_databases: None, django_db_blocker: Any) -> Iterator[None]:
-    """Empty databases, which the test's commands may use as they like."""
+    """Provide empty databases that the test's commands are free to change."""
     with django_db_blocker.unblock():
         for alias in connections:
             empty_database(alias)
@@ -47,7 +49,7 @@ def database(_databases: None, django_db_blocker: Any) -> Iterator[None]:
 
 @pytest.fixture
 def examples(request: pytest.FixtureRequest) -> Examples:
-    """A test gets the same random examples in each run, or all of them."""
+    """Choose the same random examples on every run, or all with ``--all-examples``."""
     if request.config.getoption("all_examples"):
         return Examples()
     return Examples(seed=request.node.name)
@@ -67,7 +69,8 @@ def project(
     processes: ForkServer,
 ) -> Iterator[Project]:
     monkeypatch.syspath_prepend(tmp_path)
-    # Without both, argparse asks the terminal once for each option of each command.
+    # Unless both are set, argparse asks for the terminal's size for every option of
+    # every command.
     monkeypatch.setenv("COLUMNS", "80")
     monkeypatch.setenv("LINES", "24")
     project = Project(tmp_path, settings, processes)
@@ -77,7 +80,7 @@ def project(
 
 @pytest.fixture
 def without_auth(settings: Any) -> None:
-    """The twelve migrations of "auth" take longer than those of a test."""
+    """Leave out "auth", whose twelve migrations take longer than a test's own."""
     apps = settings.INSTALLED_APPS
     settings.INSTALLED_APPS = [app for app in apps if app != "django.contrib.auth"]
 
@@ -86,7 +89,7 @@ def without_auth(settings: Any) -> None:
 def books(
     project: Project, database: None, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> Books:
-    from tests.support.books import Books  # It needs Django to be set up.
+    from tests.support.books import Books  # Requires django.setup().
 
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
     return Books(project, monkeypatch)

@@ -1,9 +1,9 @@
-"""What the tests, the simulator and the benchmarks share.
+"""Helpers shared by the tests, the simulator and the benchmarks.
 
-No test module imports another one.
+Shared code goes here because test modules never import each other.
 """
 
 from pathlib import Path
 
-# The top of the repository.
+# The root directory of the repository.
 ROOT = Path(__file__).parents[2]

@@ -1,4 +1,4 @@
-"""Let ``makemigrations`` write the conversion for a change of type."""
+"""Change a field's type and have ``makemigrations`` write the conversion."""
 
 from importlib import invalidate_caches
 from io import StringIO
@@ -11,7 +11,7 @@ from django.db.migrations.state import ProjectState
 
 
 def change_type(field: models.Field, db_column: str | None = "b") -> str:
-    """Give the field "a" another type, and return what ``makemigrations`` prints."""
+    """Replace ``Book.a`` with ``field`` and return the output of ``makemigrations``."""
     state = MigrationLoader(None).project_state()
     field = field.clone()
     field.db_column = db_column

@@ -1,27 +1,30 @@
-"""Changes that projects make to their models, and whether they can be rolled out.
+"""A catalog of typical model changes, and whether each one can be deployed.
 
-A case of ``CHANGES`` has an id, the old release, and one step for each pull request
-that the new release brings::
+Each case in ``CHANGES`` has an ID, the old release's models, and one step for each pull
+request in the new release::
 
     change("replace-field", {"Product.a": char()},
            {"Product.a": None}, {"Product.b": char()})
 
-The old release is what it has beside ``BASE``; a step is what it changes. Both are
-written as
+The old release lists what it has in addition to ``BASE``, and a step lists what it
+changes. Both are dictionaries with entries like these:
 
-- ``"Product.size": field``: the model has this field; ``None`` removes the field.
-- ``"Product": {"ordering": ["name"]}``: options of its ``Meta``; ``None`` deletes the
+- ``"Product.size": field`` gives the model a field. ``None`` removes the field.
+- ``"Product": {"ordering": ["name"]}`` sets ``Meta`` options. ``None`` deletes the
   model.
-- ``"press.Article.title"``: likewise in the app "press"; all others are in "shop".
+- ``"press.Article.title"`` refers to the "press" app. Keys without that prefix refer to
+  "shop".
 
-Or a step is a list of operations: a migration for the app "shop" that was written by
-hand.
+A step can also be a list of operations, which stands for a handwritten migration in
+"shop".
 
-``refused`` has a word of the message with which ``migrate --pre-deploy`` refuses the
-case; without it, the case goes through. ``develop(project, state, step)`` writes the
-migrations of a step, the first of which is ``BASE | change.old``, and returns the state
-of the models after it. They are Django's, unless ``disable_syzygy`` is false: then
-``makemigrations`` refuses what is unsafe.
+If ``migrate --pre-deploy`` is expected to refuse a case, ``refused`` holds part of the
+error message. Otherwise, the case is expected to deploy.
+
+``develop(project, state, step)`` writes the migrations for a step and returns the
+resulting project state. Call it with ``BASE | change.old`` first. By default it writes
+the same migrations as plain Django. With ``disable_syzygy=False``, ``makemigrations``
+refuses unsafe changes.
 """
 
 from __future__ import annotations
@@ -82,7 +85,7 @@ Step = dict[str, Any] | list[Operation]
 
 
 class ReleaseChange(NamedTuple):
-    """The old release, the pull requests since, and why they are refused, if so."""
+    """An old release, the pull requests on top of it, and the expected error if any."""
 
     id: str
     old: dict[str, Any]
@@ -91,7 +94,11 @@ class ReleaseChange(NamedTuple):
 
     @property
     def has_gap(self) -> bool:
-        """Whether both releases work only if neither of two constraints holds."""
+        """Whether the change leaves a constraint gap.
+
+        Such a change replaces a constraint, and both releases can only work while
+        neither the old nor the new one is enforced.
+        """
         return self.id.startswith("swap-together")
 
 
@@ -117,12 +124,12 @@ def make_text() -> str:
 
 
 def fill(apps: StateApps, editor: BaseDatabaseSchemaEditor) -> None:
-    """Give the products that have no slug one."""
+    """Fill in the slug of every product that doesn't have one."""
     apps.get_model("shop", "Product").objects.filter(slug=None).update(slug=F("name"))
 
 
 class Size(IntegerField):
-    """A field that takes no options, as those of packages may be."""
+    """A field that takes no arguments, like some third-party fields."""
 
     def __init__(self) -> None:
         super().__init__(default=3)
@@ -140,7 +147,7 @@ class Unit(CharField):
 
 
 class Amount(IntegerField):
-    """A field that adds another one to its model, as those for money do."""
+    """A field that adds a second field to its model, as money fields do."""
 
     def contribute_to_class(
         self, cls: Any, name: str, private_only: bool = False
@@ -150,7 +157,7 @@ class Amount(IntegerField):
 
 
 class Note(Operation):
-    """An operation of the project's own, which the models don't show."""
+    """A custom operation that has no effect on the models."""
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None: ...
 
@@ -160,7 +167,7 @@ class Note(Operation):
 
 
 class Drop(Operation):
-    """An operation of the project's own, which drops a column."""
+    """A custom operation that drops a column."""
 
     def __init__(self, model_name: str, name: str) -> None:
         self.state_operations = [m.RemoveField(model_name, name)]
@@ -227,7 +234,7 @@ TYPES = {
 
 # fmt: off
 CHANGES = [
-    # Fields that are added.
+    # Adding fields.
     change("add-null", {}, {"Product.note": char(null=True)}),
     change("add-null-default", {}, {"Product.note": char(null=True, default="x")}),
     change("add-default", {}, {"Product.size": IntegerField(default=3)}),
@@ -260,7 +267,7 @@ CHANGES = [
            {"Product.size": IntegerField(default=3), "Product": UNIQUE}),
     change("add-with-together", {},
            {"Product.size": IntegerField(null=True), "Product": TOGETHER}),
-    # Fields that are removed.
+    # Removing fields.
     change("remove-null", {"Product.note": char(null=True)}, {"Product.note": None}),
     change("remove-text", {"Product.note": char()}, {"Product.note": None}),
     change("remove-number", SIZE, {"Product.size": None}),
@@ -290,7 +297,7 @@ CHANGES = [
     )]),
     change("remove-by-own-operation", SIZE, [Drop("product", "size")],
            {"Product.note": char(default="x")}),
-    # Fields that are altered.
+    # Altering fields.
     change("null-to-required", {"Product.note": char(null=True)},
            {"Product.note": char(default="x")}),
     change("required-to-null", {"Product.note": char()},
@@ -431,7 +438,7 @@ CHANGES = [
         "ALTER TABLE shop_product ADD COLUMN note varchar(20) NOT NULL DEFAULT ''",
         [m.RemoveField("Product", "note")],
     )], {"Product.size": IntegerField(default=3)}),
-    # Two and three pull requests in one rollout.
+    # Two or three pull requests that are deployed together.
     change("required-after-required", {}, {"Product.size": IntegerField(default=3)},
            {"Product.note": char(default="x")}),
     change("required-three-times", {},
@@ -618,20 +625,20 @@ if connection.vendor == "postgresql":
 # fmt: on
 
 
-# What an option of ``Meta`` is without a value.
+# The value of each Meta option when it isn't set.
 UNSET: dict[str, Any] = {
     "constraints": [], "indexes": [], "unique_together": set(), "ordering": [],
     "db_table_comment": "", "order_with_respect_to": None,
 }  # fmt: skip
-# Pairs that can't go out in one rollout.
+# The cases in PAIRS that can't be deployed together, with part of the error message.
 REFUSED = {
     "add-null-then-add-implicit-default": "NULL",
     "add-null-default-then-add-implicit-default": "NULL",
     "add-unique-null-then-add-unique-text": "NULL",
     "add-with-together-then-add-with-check": "Split the migration",
     "add-with-together-then-add-with-unique-set": "Split the migration",
-    # The second pull request lifts a restriction of the first, which is more than a
-    # constraint.
+    # The second pull request lifts a restriction that the first one added, and there's
+    # more to that restriction than a constraint that could simply be skipped.
     "db-default-removed-and-back": "lifts",
     "db-default-removed-then-db-default-changed": "lifts",
     "db-default-removed-then-remove-db-default": "lifts",
@@ -654,7 +661,11 @@ REFUSED = {
 
 
 def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
-    """Yield a change's reverse and other changes of the same thing, each with an id."""
+    """Yield an ID suffix and a step for each pull request that could follow ``first``.
+
+    The first step changes the models back. The others come from the cases that start
+    from the same models and change the same field or model.
+    """
     old, step = BASE | first.old, first.steps[0]
     if (
         len(first.steps) > 1
@@ -678,7 +689,8 @@ def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
             and second.keys() & step.keys()
             and describe_models(other.old) == describe_models(first.old)
             and all(map(may_follow, map(step.get, second), second.values()))
-            # A constraint needs its field, and docs/limits.rst names the other one.
+            # Don't remove a field that a constraint needs, or one that was just made
+            # nullable, which docs/limits.rst advises against.
             and not (
                 None in second.values()
                 and ("Product" in step or first.id == "required-to-null")
@@ -688,13 +700,16 @@ def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
 
 
 def may_follow(one: Any, other: Any) -> bool:
-    """Return whether a field may become another one: it keeps its kind of values."""
+    """Return whether ``one`` can change into ``other``.
+
+    That's always the case unless they're fields that hold different kinds of values.
+    """
     both_fields = isinstance(one, Field) and isinstance(other, Field)
     return not both_fields or find_common(one, other) is not None
 
 
 def describe_models(models: dict[str, Any]) -> str:
-    """Return a text that is the same for equal fields."""
+    """Return a string for comparing models by their fields' definitions."""
     fields = {
         k: v.deconstruct()[1:] if isinstance(v, Field) else v for k, v in models.items()
     }
@@ -715,7 +730,7 @@ PAIRS = [
 
 
 def changed(state: ProjectState, step: dict[str, Any]) -> ProjectState:
-    """The models after a step."""
+    """Return the project state that results from applying ``step`` to ``state``."""
     state = ProjectState({key: model.clone() for key, model in state.models.items()})
     for key, value in step.items():
         app_label, path = (
@@ -734,14 +749,14 @@ def changed(state: ProjectState, step: dict[str, Any]) -> ProjectState:
             del state.models[app_label, name.lower()]
         else:
             model.options.update(value)
-    # As Django sees models that are written in Python.
+    # Rebuild the state from model classes, as Django does for those in models.py.
     return ProjectState.from_apps(state.apps)
 
 
 def develop(
     project: Project, state: ProjectState, step: Step, disable_syzygy: bool = True
 ) -> ProjectState:
-    """Write the migrations of a pull request; return the models after it."""
+    """Write a pull request's migrations and return the resulting project state."""
     if isinstance(step, list):
         number = len(list(project.path("shop", "").parent.glob("0*.py"))) + 1
         project.add("shop", f"{number:04}_by_hand", step)

@@ -1,6 +1,7 @@
-"""Stops Python's clock, so that a time from the server's clock stands out.
+"""Freeze Python's clock so that times taken from the database server stand out.
 
-``uuid4()``, the other default that differs between runs, is made predictable here too.
+This module also makes ``uuid4()`` predictable, since it's the other field default that
+varies between runs.
 """
 
 import datetime as dt
@@ -16,15 +17,15 @@ from django.db.backends.base import schema
 from django.db.models import Field
 from django.utils import timezone
 
-# East of Greenwich, the next day has begun.
+# This is late enough in the day that it's already tomorrow in time zones east of UTC.
 FROZEN_TIME = dt.datetime(2001, 2, 3, 23, 30, 15, 123456, tzinfo=dt.UTC)
 
 
 @contextmanager
 def frozen_clock(seconds: int = 0) -> Iterator[None]:
-    """Freeze ``timezone.now()``, and the clock of Django's schema editor.
+    """Freeze ``timezone.now()`` and the clock that Django's schema editor uses.
 
-    They stand still this many ``seconds`` after ``FROZEN_TIME``.
+    Both return ``FROZEN_TIME`` plus ``seconds``.
     """
 
     def now(tz: dt.tzinfo | None = None) -> dt.datetime:
@@ -41,9 +42,10 @@ def frozen_clock(seconds: int = 0) -> Iterator[None]:
 
 @contextmanager
 def frozen_defaults() -> Iterator[None]:
-    """Freeze the clock whenever Django computes the value for the existing rows.
+    """Freeze the clock whenever Django computes a field's default for existing rows.
 
-    The journal and ``django_migrations`` keep the real clock, which orders rollouts.
+    The journal and ``django_migrations`` still use the real clock, because their
+    timestamps determine the order of deployments.
     """
     editor: Any = schema.BaseDatabaseSchemaEditor
     get_default = editor._effective_default
@@ -59,12 +61,14 @@ def frozen_defaults() -> Iterator[None]:
 
 @contextmanager
 def ascending_uuids() -> Iterator[None]:
-    """Make ``uuid4()`` count, so that its values have a fixed place among other keys.
+    """Make ``uuid4()`` count upward so that its values sort predictably among keys.
 
-    A seed wouldn't do that, because Syzygy and Django don't call it equally often.
+    A seeded random generator wouldn't be enough, because Syzygy and Django don't call
+    ``uuid4()`` the same number of times.
     """
     numbers = itertools.count(0xB << 124)
     source = mock.Mock(wraps=os, urandom=lambda size: next(numbers).to_bytes(size))
-    # The function itself stays, because migrations name it, and Syzygy recognizes it.
+    # Patch the source of randomness rather than uuid4() itself, because migrations
+    # refer to that function and Syzygy recognizes it.
     with mock.patch.object(uuid, "os", source):
         yield

@@ -1,4 +1,4 @@
-"""Processes that migrate one database at once, and the servers they need."""
+"""Run concurrent ``migrate`` processes on one database, and the servers they need."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from tests.support.processes import Process, wait_until
 from tests.support.project import Project
 from tests.support.servers import free_port, is_listening, running
 
-# Notes who runs it, waits while the file "hold" exists, and fails if there is one named
-# "fail".
+# This migration logs the ID of the process that runs it, waits for as long as a file
+# named "hold" exists, and then fails if a file named "fail" exists.
 MIGRATION = """
 import os, time
 from pathlib import Path
@@ -62,7 +62,7 @@ class Migrate:
         return self._log.read_text()
 
     def says(self, text: str) -> None:
-        """Wait until it says that."""
+        """Wait until the process prints ``text``, and fail if it exits first."""
         wait_until(lambda: text in self.output or self._process.is_over())
         assert text in self.output, self.output
 
@@ -70,21 +70,25 @@ class Migrate:
         self._process.signal(signal.SIGKILL)
 
     def stop(self) -> None:
-        """Send SIGTERM. During a statement of most drivers, that kills the process."""
+        """Send SIGTERM and wait for the process to exit.
+
+        With most drivers, the signal kills the process outright if it arrives during a
+        statement.
+        """
         self._process.signal(signal.SIGTERM)
         assert self.end() in {1, -signal.SIGTERM}, self.output
 
     def interrupt(self, number: signal.Signals) -> str:
-        """Send a signal, and return what it still says."""
+        """Send a signal and return what the process prints from then until it exits."""
         before = len(self.output)
         self._process.signal(number)
-        # It takes less than a second, unless the machine is busy.
+        # Exiting takes less than a second unless the machine is busy.
         assert self.end(5) == 1, self.output
         return self.output[before:]
 
 
 class Clusters:
-    """Starts processes that migrate one database."""
+    """Start ``migrate`` processes that share one database."""
 
     def __init__(self, project: Project) -> None:
         self._project = project
@@ -93,9 +97,9 @@ class Clusters:
         self._processes: list[Migrate] = []
 
     def start(self, *options: str, **settings: object) -> Migrate:
-        """Run ``migrate`` with some settings that differ from those of the tests."""
+        """Start ``migrate`` in a new process, overriding the given settings."""
         number = len(self._processes)
-        # With fewer apps a process starts sooner.
+        # Install as few apps as possible so that the process starts faster.
         settings = {"INSTALLED_APPS": ["syzygy", "tests.shop"], **settings}
         lines = [
             "from tests.settings import *",
@@ -114,19 +118,22 @@ class Clusters:
         return self._processes[-1]
 
     def mark(self, name: str) -> Path:
-        """Have the migration "hold" or "fail" until the file is removed."""
+        """Create the "hold" or "fail" file and return its path.
+
+        The migration waits or fails, respectively, until the file is removed.
+        """
         path = self._folder / name
         path.touch()
         return path
 
     @property
     def runs(self) -> list[int]:
-        """The processes that ran the migration, in their order."""
+        """The IDs of the processes that ran the migration, in order."""
         path = self._folder / "runs"
         return [int(line) for line in path.read_text().split()] if path.exists() else []
 
     def close(self) -> None:
-        """End the processes; pytest shows what they said if the test has failed."""
+        """Kill the processes and print their output for pytest to show on failure."""
         for process in self._processes:
             process.kill()
             sys.stdout.write(
@@ -136,7 +143,7 @@ class Clusters:
 
 @contextmanager
 def server(port: int, program: str, *arguments: str) -> Iterator[None]:
-    """Run a server such as Redis on the port, until the end of the block."""
+    """Run a server such as Redis on ``port`` for the duration of the block."""
     with running([require_program(program), *arguments], lambda: is_listening(port)):
         yield
 
@@ -145,7 +152,7 @@ def server(port: int, program: str, *arguments: str) -> Iterator[None]:
 def pgbouncer(
     folder: Path, mode: str = "transaction", size: int = 20
 ) -> Iterator[dict[str, object]]:
-    """Run PgBouncer, and provide the settings of a database that lead through it."""
+    """Run PgBouncer and yield the database settings for connecting through it."""
     port = free_port()
     file = folder / "pgbouncer.ini"
     file.write_text(

@@ -1,4 +1,4 @@
-"""Create, empty and drop the databases of ``tests.settings``."""
+"""Create, empty and drop the databases defined in ``tests.settings``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.settings import VENDOR
 
 
 def create_database(alias: str) -> None:
-    """Make the database anew, empty."""
+    """Create an empty database, dropping the existing one if there is one."""
     connection = connections[alias]
     name = str(connection.settings_dict["NAME"])
     connection.close()
@@ -32,7 +32,7 @@ def drop_database(alias: str) -> None:
 
 
 def empty_database(alias: str) -> None:
-    if VENDOR == "postgresql":  # To make it anew takes four times as long.
+    if VENDOR == "postgresql":  # Recreating the database takes four times as long.
         with connections[alias].cursor() as cursor:
             cursor.execute("DROP SCHEMA public CASCADE; CREATE SCHEMA public")
     else:

@@ -1,6 +1,7 @@
-"""Finds the diagnostics in an output, so that other tests needn't know their layout.
+"""Extract errors, warnings and notes from a command's output.
 
-``tests/management/test_diagnostics.py`` verifies that each kind is found.
+These helpers keep other tests from depending on how diagnostics are laid out.
+``tests/management/test_diagnostics.py`` checks that they find every kind.
 """
 
 import json
@@ -14,13 +15,13 @@ import pytest
 from syzygy.diagnostics import DiagnosedError, Level
 from syzygy.diagnostics.codes import CODES
 
-# A heading, and the lines that are indented below it.
+# Match a heading such as "error[code]: ..." and the indented lines below it.
 _DIAGNOSTIC = r"^( *)({levels})(?:\[([\w-]+)\])?: .*(?:\n\1(?:  --> |    ).*)*"
 
 
 @contextmanager
 def refused_with(identifier: str) -> Iterator[pytest.ExceptionInfo[DiagnosedError]]:
-    """Expect the error of a finding with this code, or of a guard with this name."""
+    """Assert that the block raises an error with this check code or guard name."""
     with pytest.raises(DiagnosedError) as raised:
         yield raised
     errors = [each for each in raised.value.diagnostics if each.level is Level.ERROR]
@@ -28,9 +29,9 @@ def refused_with(identifier: str) -> Iterator[pytest.ExceptionInfo[DiagnosedErro
 
 
 def find_diagnostics(output: str, level: str = "", code: str = "") -> list[str]:
-    """Return the text of each diagnostic of a level and a code, by default of any.
+    """Return the text of each diagnostic, optionally filtered by level and code.
 
-    An unknown level or code is an error, because no output would ever have it.
+    Raise an error if the level or code doesn't exist, since it could never match.
     """
     assert code in {"", *CODES}, code
     pattern = _DIAGNOSTIC.format(levels=Level(level) if level else "|".join(Level))
@@ -44,29 +45,29 @@ def find_diagnostics(output: str, level: str = "", code: str = "") -> list[str]:
 
 
 def find_warnings(output: str, code: str = "") -> list[str]:
-    """Return the text of each warning with a code, by default with any."""
+    """Return the text of each warning, optionally filtered by code."""
     return find_diagnostics(output, Level.WARNING, code)
 
 
 def read_warnings(output: str, code: str = "") -> str:
-    """Return these warnings as one text, for a test of what they name."""
+    """Return the warnings as a single string, for checking what they mention."""
     return "\n".join(find_warnings(output, code))
 
 
 def find_codes(output: str, *levels: str) -> list[str]:
-    """Return the code of each diagnostic that has one, and is of one of the levels."""
+    """Return the codes of the diagnostics at these levels, skipping any without one."""
     texts = [text for level in levels for text in find_diagnostics(output, level)]
     return [match[1] for text in texts if (match := re.match(r" *\w+\[(.+?)\]", text))]
 
 
 def find_places(output: str, level: str, code: str) -> list[str]:
-    """Return the places of these diagnostics, such as "0002_a.py:7: Add field ..."."""
+    """Return the matching diagnostics' locations, like "0002_a.py:7: Add field ..."."""
     text = "\n".join(find_diagnostics(output, level, code))
     return re.findall(r"--> (?:\S*/)?(.*)", text)
 
 
 def find_queries(output: str) -> list[str]:
-    """Return the queries with which a message tells the user to find rows."""
+    """Return the SELECT queries that a message suggests for finding rows."""
     return re.findall(r"^ +(SELECT .*)", output, re.MULTILINE)
 
 
@@ -76,7 +77,11 @@ def find_statements(output: str) -> list[str]:
 
 
 def read_offer(output: str) -> tuple[str, dict[int, str]]:
-    """Return the price of accepting errors, and the lines for each file, by number."""
+    """Parse the note that explains how to deploy without fixing the errors.
+
+    Return the part that describes the consequences, and a dictionary that maps each
+    migration's number to the lines to add to its file.
+    """
     [offer] = [
         each for each in find_diagnostics(output, "note") if "this price" in each
     ]
@@ -86,7 +91,7 @@ def read_offer(output: str) -> tuple[str, dict[int, str]]:
 
 
 def assert_same_diagnostics(text: str, document: str) -> None:
-    """Assert that an output in JSON has the diagnostics of the text, and no others."""
+    """Assert that the text output and the JSON output have the same diagnostics."""
     diagnostics = json.loads(document)["diagnostics"]
     printed = find_diagnostics(text)
     for each in diagnostics:

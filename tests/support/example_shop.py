@@ -1,4 +1,4 @@
-"""The project in ``docs/examples/shop``, and the docs' code blocks that change it."""
+"""Run the documentation's code blocks against the project in ``docs/examples/shop``."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ BLOCK = re.compile(
     r"(?P<text>(?:\n|(?P=indent)   .*\n)+)",
     re.MULTILINE,
 )
-# A comment in the first line of a block, which has only the name of a file.
+# Match a comment that gives only a file name, on the first line of a code block.
 FILE_NAME = re.compile(r"# (?P<name>Procfile|[\w./-]*\.\w+)\n")
 
 
 def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
-    """Yield the language, the name of the file or "", and the code of each block."""
+    """Yield the language, file name (or "") and code of each code block."""
     for block in BLOCK.finditer(story):
         text = dedent(block["text"]).strip() + "\n"
         if comment := FILE_NAME.match(text):
@@ -37,7 +37,7 @@ def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
 
 
 class Shop:
-    """A copy of the shop."""
+    """A temporary copy of the example project."""
 
     def __init__(self, source: Path, folder: Path, processes: ForkServer) -> None:
         self.folder = shutil.copytree(source, folder / "shop")
@@ -45,7 +45,7 @@ class Shop:
         self.start = timezone.now().isoformat()
 
     def run(self, command: str) -> tuple[str, int]:
-        """Run a command of ``manage.py``. Return what it prints, and the exit code."""
+        """Run a ``python manage.py`` command and return its output and exit code."""
         command = command.replace("2026-12-23 18:00", self.start)
         python, script, *arguments = shlex.split(command, comments=True)
         assert (python, script) == ("python", "manage.py"), command
@@ -66,7 +66,12 @@ class Shop:
         return "\n".join(lines), code
 
     def write(self, name: str, text: str) -> None:
-        """Write a whole file, with the Django imports that it needs, or change one."""
+        """Write a code block to a file.
+
+        If the file is new or the block has a ``from django.db import`` line, the block
+        becomes the whole file. Otherwise, it's merged in: classes replace those of the
+        same name, ``from`` imports go at the top, and anything else is appended.
+        """
         path = self.folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         (path.parent / "__init__.py").touch()
@@ -90,14 +95,14 @@ class Shop:
 
 
 def succeed(shop: Shop, command: str) -> str:
-    """Run a command of ``manage.py``, and return what it prints."""
+    """Run a management command, assert that it succeeds, and return its output."""
     output, code = shop.run(f"python manage.py {command}")
     assert code == 0, output
     return output
 
 
 def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
-    """Write the files of a text, run its commands, and compare their output."""
+    """Write the files that ``story`` shows, run its commands and check their output."""
     for language, path, text in find_blocks(story):
         if language == "python":
             if path:
@@ -117,7 +122,7 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
 
 
 def follow_page(shop: Shop, part: int) -> None:
-    """Write the files of a part of the page."""
+    """Write the files shown in one part of ``docs/other-packages.rst``."""
     page = (ROOT / "docs" / "other-packages.rst").read_text()
     for _, path, text in find_blocks(page.split("\n.. A fresh shop.\n")[part]):
         if path:

@@ -1,4 +1,4 @@
-"""Short ways to write the fields that many tests use."""
+"""Shorthands for the fields that many tests use."""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
-"""Install the first release of a package, with rows in its tables.
+"""Set up a database for a package's first release and put rows in its tables.
 
     python -m tests.support.first_release PACKAGE [APP.MIGRATION...]
 
 This applies the first migration of each app in the package, all migrations of other
-apps, and those that the arguments name. No signal is sent, because its receivers may
-need the package's current tables.
+apps, and any migrations given as arguments. It doesn't send the migration signals,
+because their receivers may need tables from the package's current version.
 """
 
 import sys
@@ -23,12 +23,12 @@ from tests.support.old_release import FILLED_BY_MIGRATE
 
 @register_values("viewflow.Task.token")
 def make_token(field: Field, number: int) -> object:
-    """Return a value for a text field that saves only objects of its own class."""
+    """Return a value for viewflow's token field, which can't save a plain string."""
     return field.to_python(f"start/{number}")
 
 
 def install(package: str, *migrations: str) -> StateApps:
-    """Apply the migrations of the release, and return its models."""
+    """Apply the first release's migrations and return its historical models."""
     executor = MigrationExecutor(connection)
     graph = executor.loader.graph
     targets = []
@@ -40,7 +40,8 @@ def install(package: str, *migrations: str) -> StateApps:
     for migration in migrations:
         app_label, _, name = migration.partition(".")
         targets.append((app_label, name))
-    # Django would migrate back to a target that an earlier one depends on.
+    # List the targets in dependency order. If a target came after one that depends on
+    # it, Django would migrate backwards to it.
     keys = dict.fromkeys(key for each in targets for key in graph.forwards_plan(each))
     state = executor.migrate(list(keys))
     state.clear_delayed_apps_cache()
@@ -49,14 +50,14 @@ def install(package: str, *migrations: str) -> StateApps:
 
 def create_permissions(release: StateApps) -> None:
     """Create the release's permissions and content types, as ``migrate`` does."""
-    from django.contrib.auth import management  # It needs Django to be set up.
+    from django.contrib.auth import management  # Requires django.setup().
 
     for config in apps.get_app_configs():
         management.create_permissions(config, verbosity=0, apps=release)
 
 
 def insert_rows(release: StateApps) -> None:
-    """Give each table two rows with all values, and two with only the required ones."""
+    """Insert two rows per table with only required values, and two with all values."""
     factory = RowFactory(connection.alias)
     for model in release.get_models(include_auto_created=True):
         if model._meta.label in FILLED_BY_MIGRATE:
@@ -68,7 +69,7 @@ def insert_rows(release: StateApps) -> None:
                 with transaction.atomic():
                     factory.create(model, next(factory.numbers), full=full)
             except (CannotMakeRow, DatabaseError) as error:
-                # "pytest -s" shows this.
+                # Run "pytest -s" to see this.
                 sys.stdout.write(f"No row for {model._meta.label}: {error}\n")
 
 

@@ -1,4 +1,4 @@
-"""Lets a client act at a chosen statement of a command that runs in this process."""
+"""Interfere with a command running in this process when it reaches some statement."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from django.db import OperationalError, connection
 
 @contextmanager
 def before_statement(pattern: str, action: Callable[[], object]) -> Iterator[None]:
-    """Do something once, before the first statement that begins with this pattern."""
+    """Call ``action`` once, before the first statement that starts with ``pattern``."""
     actions = [action]
 
     def wrap(run: Any, sql: str, *args: Any) -> Any:
@@ -30,7 +30,7 @@ def before_statement(pattern: str, action: Callable[[], object]) -> Iterator[Non
 
 @contextmanager
 def after_each_statement(pattern: str, action: Callable[[], object]) -> Iterator[None]:
-    """Do something after each statement outside a transaction that has this pattern."""
+    """Call ``action`` after each matching statement that runs outside a transaction."""
 
     def wrap(run: Any, sql: str, *args: Any) -> Any:
         result = run(sql, *args)
@@ -43,9 +43,10 @@ def after_each_statement(pattern: str, action: Callable[[], object]) -> Iterator
 
 
 def leave_prebuilt_objects() -> None:
-    """End ``migrate`` on PostgreSQL before the first migration's own transaction.
+    """Abort ``migrate`` on PostgreSQL just before the first migration's transaction.
 
-    As after a kill, it doesn't clean up.
+    The command doesn't clean up, so whatever it has prebuilt is left behind, as if it
+    had been killed.
     """
     with (
         before_statement("LOCK TABLE .*django_migrations", sys.exit),
@@ -60,7 +61,7 @@ def press_ctrl_c() -> None:
 
 @contextmanager
 def other_session() -> Iterator[Callable[[str], list[Any]]]:
-    """Provide a function that runs SQL in a second connection, from any thread."""
+    """Yield a function that runs SQL on a second connection, from any thread."""
     with closing(connection.copy()) as other:
         other.inc_thread_sharing()
 
@@ -77,4 +78,4 @@ def cancel() -> None:
 
 
 class Killed(BaseException):
-    """Stands for a kill: nothing handles it, and the server rolls back."""
+    """Simulate a killed process: nothing handles this, and the server rolls back."""

@@ -1,7 +1,8 @@
-"""``kill -9`` before each lasting change that "migrate" makes, until it gets through.
+"""Kill ``migrate`` before each durable change, and rerun it until it finishes.
 
-That is a commit, or a statement outside of a transaction. Wherever else a process ends,
-the server undoes the transaction: the kill before its commit stands for all of them.
+A durable change is a commit or a statement outside a transaction. There's no need to
+send SIGKILL anywhere else: the server rolls back an open transaction, so dying partway
+through one has the same effect as dying just before its commit.
 """
 
 from __future__ import annotations
@@ -24,20 +25,21 @@ from django.db.migrations.loader import MigrationLoader
 if TYPE_CHECKING:
     from tests.support.project import Project
 
-# Those that change a table, and those that change rows. MySQL commits the former at
-# once.
+# The keywords of statements that change tables and rows, respectively. MySQL commits
+# table changes immediately.
 TABLES = "ALTER", "COMMENT", "CREATE", "DROP", "RENAME"
 ROWS = "DELETE", "INSERT", "REPLACE", "UPDATE"
-# Numbers, temporary names, and the digests and signatures in the journal on MySQL.
+# Ignore these when comparing statements: numbers, temporary names, and the digests and
+# signatures that are stored in the journal on MySQL.
 INCIDENTAL = re.compile(r'[0-9a-f]{12,}|\d|"signature": "[^"]*"')
 
 
 @contextmanager
 def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
-    """Call ``see`` before each lasting change, with its statements.
+    """Call ``see`` with the SQL of each durable change, just before it takes effect.
 
-    Their numbers and temporary names are left out, so that one text stands for one
-    change.
+    Numbers and temporary names are stripped from the SQL so that the same change always
+    produces the same string.
     """
     connection = connections["default"]
     commit, rollback = connection.commit, connection.rollback
@@ -75,18 +77,18 @@ def before_each_change(see: Callable[[str], None]) -> Iterator[None]:
 
 
 def run_killed(project: Project, *arguments: str) -> None:
-    """Run "migrate", kill it before each lasting change in turn, and restart it."""
+    """Run ``migrate``, killing and restarting it before each durable change in turn."""
     done = project.run(*arguments, script=__file__)
     assert done.returncode == 0, f"{done.stdout}\n{done.stderr}"
     assert done.stdout
 
 
 def main(*arguments: str) -> None:
-    """Do that, and print the change before each kill."""
-    # That saves half of the time.
+    """Run the kill-and-restart loop, printing the last statement before each kill."""
+    # Leaving out this app halves the running time.
     settings.INSTALLED_APPS.remove("django.contrib.auth")
     django.setup()
-    MigrationLoader(None)  # It imports them once.
+    MigrationLoader(None)  # Import the migrations once, before forking.
     seen: set[str] = set()
 
     def kill(change: str) -> None:

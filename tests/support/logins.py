@@ -1,4 +1,4 @@
-"""Connect to the test's database in another way, or with fewer privileges."""
+"""Connect to the test database with different settings or fewer privileges."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.books import Books, execute
 
 @contextmanager
 def connecting_with(books: Books, changes: Mapping[str, object]) -> Iterator[None]:
-    """Reconnect with other settings of the database."""
+    """Reconnect with ``changes`` applied to the database settings."""
     with books.monkeypatch.context() as patch, closing(connection):
         connection.close()
         for name, value in changes.items():
@@ -21,13 +21,13 @@ def connecting_with(books: Books, changes: Mapping[str, object]) -> Iterator[Non
 
 
 def get_user() -> str:
-    """Return the name of the login of :func:`as_user` and :func:`as_role`."""
+    """Return the user name that :func:`as_user` and :func:`as_role` log in with."""
     return f"user_{connection.settings_dict['NAME']}"[-32:]
 
 
 @contextmanager
 def as_user(books: Books, privileges: str, limits: str = "") -> Iterator[None]:
-    """On MySQL, connect with only these privileges, only on the test's database."""
+    """Connect to MySQL as a user with only ``privileges``, on the test database."""
     database = connection.settings_dict["NAME"]
     user = get_user()
     execute(f"CREATE USER '{user}' IDENTIFIED BY 'secret' {limits}")
@@ -41,9 +41,9 @@ def as_user(books: Books, privileges: str, limits: str = "") -> Iterator[None]:
 
 @contextmanager
 def as_role(books: Books, *withheld: str, limits: str = "") -> Iterator[None]:
-    """On PostgreSQL, connect as a login that owns the tables, and is no superuser.
+    """Connect to PostgreSQL as a role that owns the tables but isn't a superuser.
 
-    ``withheld`` has privileges such as "SELECT ON pg_locks".
+    ``withheld`` lists privileges to revoke, such as "SELECT ON pg_locks".
     """
     user = get_user()
     execute(f"CREATE ROLE {user} LOGIN PASSWORD 'secret' {limits}")

@@ -1,4 +1,4 @@
-"""Let something happen at one chosen statement of a command."""
+"""Run code at the moment a command sends a particular statement."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from django.db.backends.utils import CursorWrapper
 
 @contextmanager
 def before(pattern: str, act: Callable[[], object]) -> Iterator[None]:
-    """Call ``act`` once, just before the server gets a statement that matches.
+    """Call ``act`` once, just before a matching statement is sent to the server.
 
-    That is after all execute wrappers. In the pattern, a dot stands for a quote.
+    By then, the statement has passed through all execute wrappers. ``pattern`` is a
+    regular expression, so use a dot to match any database's quote character.
     """
     execute = CursorWrapper._execute  # type: ignore[attr-defined]
     has_acted = False
@@ -36,7 +37,7 @@ def before(pattern: str, act: Callable[[], object]) -> Iterator[None]:
 
 @contextmanager
 def client(*statements: str) -> Iterator[CursorWrapper]:
-    """Provide a cursor of another session, which has run these statements."""
+    """Run ``statements`` on a second connection and yield its cursor."""
     with closing(connection.copy()) as other, other.cursor() as cursor:
         other.inc_thread_sharing()
         for statement in statements:

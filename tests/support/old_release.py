@@ -1,12 +1,13 @@
-"""Act as an old release of a project, of which only the migrations are known.
+"""Simulate an old release of a project using nothing but its migrations.
 
     python -m tests.support.old_release install APP.MIGRATION...
     python -m tests.support.old_release serve APP.MIGRATION...
 
-The arguments name the last migrations of the release; other apps are taken as they are
-now. ``install`` applies the migrations of the release. ``serve`` reads, inserts,
-updates and deletes rows with each of its historical models. It writes the same rows to
-databases that have the same contents, so that the databases can be compared afterwards.
+The arguments are the release's last migrations. Apps that aren't listed use their
+latest one. ``install`` applies the release's migrations, and ``serve`` reads, inserts,
+updates and deletes rows through each of its historical models. Given two databases with
+the same contents, ``serve`` writes the same rows to both, so they can still be compared
+afterward.
 """
 
 from __future__ import annotations
@@ -23,12 +24,13 @@ from django.core.management.sql import emit_post_migrate_signal
 from django.db import connection, models
 from django.db.migrations.executor import MigrationExecutor
 
-# Each "migrate" may add rows to these tables, so their sequences depend on when it ran.
+# Any run of "migrate" may add rows to these tables, so the next value of their
+# sequences depends on when it ran.
 FILLED_BY_MIGRATE = {"auth.Permission", "contenttypes.ContentType"}
 
 
 def example_value(field: Any, number: int) -> object:
-    """Return a value for the field, if possible a different one for each number."""
+    """Return a value for ``field`` that's different for each number, if possible."""
     if isinstance(field, models.BooleanField):
         return False
     if isinstance(field, models.IntegerField | models.FloatField):
@@ -43,7 +45,7 @@ def example_value(field: Any, number: int) -> object:
 
 
 def create_row(model: Any, numbers: Iterator[int]) -> Any:
-    """Insert a row with all required values, and the rows that it refers to."""
+    """Insert a row with all required values, along with the rows it refers to."""
     values: dict[str, object] = {}
     if model._meta.label in FILLED_BY_MIGRATE:
         values["pk"] = -next(numbers)
@@ -58,8 +60,8 @@ def create_row(model: Any, numbers: Iterator[int]) -> Any:
 
 
 def serve(release_models: list[Any]) -> None:
-    """Use each model, and leave a new row in its table."""
-    # Start above the numbers of an earlier run, because some columns are unique.
+    """Read and write through each model, leaving a new row in its table."""
+    # Start above the numbers that earlier runs used, because some columns are unique.
     row_count = sum(
         model._base_manager.count()
         for model in release_models

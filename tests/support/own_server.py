@@ -1,4 +1,4 @@
-"""A server for the tests that change what all its databases share."""
+"""A separate database server for tests that change server-wide state."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.support.servers import (
 
 
 def get_server_kind() -> str:
-    """Return the kind of the server that the other tests use."""
+    """Return the kind of server that the other tests use, such as "postgresql17"."""
     server: Any = connection
     if VENDOR == "postgresql":
         return f"postgresql{server.pg_version // 10000}"
@@ -31,7 +31,7 @@ def get_server_kind() -> str:
 
 @contextmanager
 def own_server(*options: str) -> Iterator[None]:
-    """Move this process's databases to a new server, which has these options."""
+    """Start a new server with ``options`` and point this process's databases at it."""
     with ExitStack() as stack:
         try:
             port = stack.enter_context(throwaway_server(get_server_kind(), options))

@@ -1,4 +1,4 @@
-"""Runs ``migrate``, and checks that it sends only the DDL that ``--plan`` listed."""
+"""Run ``migrate`` and check that it only sends the DDL that ``--plan`` listed."""
 
 import json
 import re
@@ -14,8 +14,8 @@ from django.db import connection
 _DDL = re.compile(
     r"\s*(ALTER|COMMENT|CREATE|DROP|GRANT|RENAME|REVOKE)\b", re.IGNORECASE
 )
-# The statements on temporary tables, by which Syzygy asks the server what a statement
-# does.
+# Match the statements that Syzygy runs on temporary tables to find out what the real
+# statement would do.
 _PROBE = re.compile(r"syzygy_probe|pg_temp\.")
 
 Step = dict[str, Any]
@@ -31,13 +31,13 @@ def read_plan(*arguments: str) -> list[Step]:
 
 
 def read_long_locks(*arguments: str) -> list[dict[str, Any]]:
-    """Return the warnings about long locks in the plan of ``migrate``."""
+    """Return the long-lock warnings that ``migrate --plan`` reports."""
     diagnostics = read_document(*arguments)["diagnostics"]
     return [each for each in diagnostics if each["code"] == "long-lock"]
 
 
 def read_document(*arguments: str) -> dict[str, list[dict[str, Any]]]:
-    """Return the JSON of a plan. Planning must not send any DDL."""
+    """Return the plan as parsed JSON, asserting that planning didn't send any DDL."""
     output = StringIO()
     with recording_ddl() as sent:
         _migrate(*arguments, "--plan", "--format", "json", stdout=output)
@@ -47,7 +47,7 @@ def read_document(*arguments: str) -> dict[str, list[dict[str, Any]]]:
 
 @contextmanager
 def recording_ddl() -> Iterator[list[str]]:
-    """Provide a list of the DDL statements that the server accepts."""
+    """Yield a list that collects each DDL statement that succeeds within the block."""
     sent = []
 
     def record(execute: Callable[..., Any], sql: str, params: Any, *rest: Any) -> Any:
@@ -62,7 +62,7 @@ def recording_ddl() -> Iterator[list[str]]:
 
 
 def migrate_as_planned(*arguments: str, **options: Any) -> list[Step]:
-    """Run ``migrate`` and return its plan. Raises ``AssertionError`` if they differ."""
+    """Run ``migrate``, assert that it follows its plan, and return the plan's steps."""
     try:
         steps = read_plan(*arguments)
     except CommandError as refusal:
@@ -90,13 +90,16 @@ def _compare(steps: list[Step], sent: list[str]) -> None:
 
 
 def _rebuilds_several_tables(step: Step) -> bool:
-    """On SQLite, Django rebuilds the tables that refer to a key in a random order."""
+    """Return whether a step rebuilds more than one SQLite table.
+
+    Django rebuilds the tables that refer to a changed key in an unpredictable order.
+    """
     tables = re.findall(r'CREATE TABLE "new__(\w+)"', " ".join(step["sql"]))
     return len(set(tables)) > 1
 
 
 def _may_send(step: Step, sql: str) -> bool:
-    """Return whether a statement may be one of a step whose SQL the plan can't know."""
+    """Return whether ``sql`` could come from a step whose SQL can't be predicted."""
     reasons = " ".join(step["unknown"])
     tables = [effect["table"] for effect in step["tables"]]
     tables += re.findall(r"constraints of (\S+)", reasons)

@@ -1,4 +1,4 @@
-"""Reach PostgreSQL through either driver, also without Django's connections."""
+"""PostgreSQL helpers that work with either driver and without Django's connections."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ IS_PSYCOPG2 = driver.__name__ == "psycopg2"
 
 @contextmanager
 def connect(database: str) -> Iterator[Any]:
-    """Provide a cursor of a new connection, which commits each statement."""
+    """Open a new connection in autocommit mode and yield a cursor."""
     server = settings.DATABASES["default"]
     connection = driver.connect(
         host=server["HOST"],

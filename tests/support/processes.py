@@ -1,7 +1,7 @@
-"""Commands of Django in processes of their own.
+"""Run management commands in separate processes.
 
-Importing Django takes longer than most commands do. So one process does it, and forks
-for each.
+Importing Django takes longer than most commands do, so a single server process imports
+it once and then forks for each command.
 """
 
 from __future__ import annotations
@@ -21,9 +21,10 @@ import django
 from tests.settings import DATABASES, VENDOR
 from tests.support import ROOT
 
-# It does what "manage.py" does.
+# Django's __main__.py, which is equivalent to manage.py.
 MANAGE = f"{Path(django.__file__).parent}/__main__.py"
-# Prints the number of each process, and notes the exit code in a file of that name.
+# The fork server's source code. It prints each child's process ID, and writes the
+# child's exit code to a file named after that ID.
 PROGRAM = """
 import atexit, functools, gc, importlib, json, os, runpy, signal, sys
 import django.contrib.auth, django.db.models.sql.compiler, django.urls
@@ -97,15 +98,15 @@ class Process:
             text = self._path.read_text()
             if text.endswith("\n"):
                 self._code = text
-                # In a long run, a later process gets the same number.
+                # Delete the file, because process IDs get reused in a long test run.
                 self._path.unlink()
         return bool(self._code)
 
     def end(self, seconds: float = 1800) -> int:
-        """Wait for its end, and return the exit code.
+        """Wait for the process to exit and return its exit code.
 
-        On a busy machine, killing a command at each of MySQL's statements takes more
-        than ten minutes.
+        The default timeout is long because a test that kills a command at every MySQL
+        statement takes more than ten minutes on a busy machine.
         """
         wait_until(self.is_over, seconds)
         return int(self._code)
@@ -116,7 +117,7 @@ class Process:
 
 
 class ForkServer:
-    """Starts processes. Each appends to the files for its output and its errors."""
+    """Start processes that append their stdout and stderr to the given files."""
 
     def __init__(self, server: subprocess.Popen[str], codes: Path) -> None:
         self._server, self._codes = server, codes
@@ -151,7 +152,7 @@ def fork_server() -> Iterator[ForkServer]:
         f"{DATABASES['default']['ENGINE']}.base",
         f"syzygy.database.backends.{VENDOR}.backend",
     ]
-    if python == sys.executable:  # Another environment may lack the extra "test".
+    if python == sys.executable:  # Other environments may not have the "test" extra.
         modules.append("redis")
     with (
         tempfile.TemporaryDirectory() as codes,
@@ -169,5 +170,5 @@ def fork_server() -> Iterator[ForkServer]:
 
 
 def say(line: str) -> None:
-    """Print a line at once, so that a forked process doesn't inherit it in a buffer."""
+    """Print a line and flush it so that a forked process can't inherit the buffer."""
     print(line, flush=True)  # noqa: T201

@@ -1,4 +1,4 @@
-"""A project whose migrations a test writes, and whose commands it runs."""
+"""A temporary project in which a test can write migrations and run commands."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ _numbers = itertools.count()
 
 
 class Project:
-    """The migrations of the apps "shop" and "press", as files."""
+    """The migration files of the "shop" and "press" apps."""
 
     def __init__(self, folder: Path, settings: Any, processes: ForkServer) -> None:
         self.folder, self.processes = folder, processes
-        # Python keeps what it imported, so each test has packages of other names.
+        # Python caches imported modules, so each test needs its own package names.
         number = f"{os.getpid()}_{next(_numbers)}"
         self.packages = {app: f"{app}_migrations_{number}" for app in ("shop", "press")}
         for package in self.packages.values():
@@ -39,19 +39,20 @@ class Project:
         return self.folder / self.packages[app_label] / f"{name}.py"
 
     def write(self, app_label: str, name: str, source: str) -> None:
-        """Write a migration as text."""
+        """Write a migration file from source code."""
         self.path(app_label, name).write_text(source)
         importlib.invalidate_caches()
 
     def forget(self, app_label: str, name: str) -> None:
-        """Make the next command import a migration again, because it was edited."""
+        """Make the next command reimport a migration that has been edited."""
         sys.modules.pop(f"{self.packages[app_label]}.{name}", None)
-        # Python can't tell two versions apart that have the same size and second.
+        # Delete the bytecode too. Python would consider it current if the new file has
+        # the same size and was written within the same second.
         for path in self.folder.glob(f"*/__pycache__/{name}.*"):
             path.unlink()
 
     def close(self) -> None:
-        """Forget the imports, which would slow down all later tests."""
+        """Clear the project from the import caches, or it would slow later tests."""
         packages = {package for package in self.packages.values() if package}
         for name in list(sys.modules):
             if name.partition(".")[0] in packages:
@@ -60,7 +61,7 @@ class Project:
             sys.path_importer_cache.pop(str(folder), None)
 
     def accept_gaps(self) -> None:
-        """Let the migrations of "shop" replace a constraint with a gap."""
+        """Add a comment that ignores ``constraint-gap`` to each migration of "shop"."""
         self.ignore("constraint-gap")
 
     def ignore(self, code: str) -> None:
@@ -75,7 +76,7 @@ class Project:
         operations: Sequence[Operation],
         **attributes: object,
     ) -> None:
-        """Write a migration that follows the app's last one, unless told otherwise."""
+        """Write a migration that, by default, depends on the app's latest one."""
         names = sorted(
             path.stem for path in self.path(app_label, "").parent.glob("0*.py")
         )
@@ -95,7 +96,7 @@ class Project:
     def run(
         self, *arguments: str, script: str = MANAGE, **environment: str
     ) -> CompletedProcess[str]:
-        """Run a command of ``manage.py``, or another script, in a new process."""
+        """Run a management command, or another script, in a new process."""
         number = next(_numbers)
         outputs = self.folder / f"{number}.out", self.folder / f"{number}.err"
         environment = self.environment(**environment)

@@ -1,4 +1,4 @@
-"""The server's query statistics, which ``migrate --wait`` reads."""
+"""Set up the server's query statistics, which ``migrate --wait`` relies on."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.support.plugin import IN_CI
 
 
 def is_counted() -> bool:
-    """Let the server count queries, and return whether it can."""
+    """Prepare the server to collect query statistics, and return whether it does."""
     counters = "performance_schema.events_statements_summary_by_digest"
     if connection.vendor == "sqlite":
         return False
@@ -20,8 +20,8 @@ def is_counted() -> bool:
             cursor.execute("CREATE EXTENSION pg_stat_statements")
             counters = "pg_stat_statements"
         else:
-            # Other tests may have filled the table. It isn't emptied without need,
-            # because a test in another process may be reading it.
+            # Other tests may have filled the table. Only truncate it when it's nearly
+            # full, because a test in another process may be reading it.
             cursor.execute(
                 "SELECT count(*) > @@performance_schema_digests_size * 0.8 "
                 f"FROM {counters}"

@@ -1,4 +1,4 @@
-"""The settings of real projects, as source code, without their databases."""
+"""Source code for the settings of real projects, excluding ``DATABASES``."""
 
 COMMON_SETTINGS = """
 SECRET_KEY = "not a secret"
@@ -50,7 +50,7 @@ from pretix.settings import *
 
 
 def make_settings(*apps: str, **settings: object) -> str:
-    """Return the settings of a project that has these apps, and Django's usual ones."""
+    """Return the settings for a project with ``apps`` and the usual contrib apps."""
     contrib = ["auth", "contenttypes", "sessions", "sites"]
     installed = [*(f"django.contrib.{name}" for name in contrib), *apps]
     settings = {"INSTALLED_APPS": installed, "SITE_ID": 1, **settings}
@@ -58,7 +58,7 @@ def make_settings(*apps: str, **settings: object) -> str:
 
 
 def install_with_cms(*apps: str) -> str:
-    """Return the settings of a project that has these apps, and django CMS."""
+    """Return the settings for a project with ``apps`` and django CMS."""
     admin = "django.contrib.admin.apps.SimpleAdminConfig"
     templates = {
         "BACKEND": "django.template.backends.django.DjangoTemplates",
@@ -79,7 +79,7 @@ def install_with_cms(*apps: str) -> str:
     )
 
 
-# The settings for each package of the dependency group "released-apps".
+# The settings for each package in the "released-apps" dependency group.
 RELEASED_APPS = {
     "admin_interface": make_settings("admin_interface", "colorfield"),
     "auditlog": make_settings("auditlog"),
@@ -115,8 +115,8 @@ RELEASED_APPS = {
     "todo": make_settings("todo"),
     "viewflow": make_settings("viewflow", "viewflow.workflow"),
 }
-# For each of these packages, the migrations that drop what an earlier one may copy.
-# "migrate --pre-deploy" refuses them, unless MIGRATION_IGNORED_CHECKS names them.
+# The migrations in these packages that drop data an earlier migration may have copied.
+# "migrate --pre-deploy" refuses them unless they're in MIGRATION_IGNORED_CHECKS.
 ACCEPTED_COPIES = {
     "cms": [
         "cms.0028_remove_page_placeholders",

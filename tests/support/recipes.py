@@ -1,7 +1,7 @@
-"""Deploy the recipes of ``docs/data-migrations.rst`` while two releases write.
+"""Deploy the recipes in ``docs/data-migrations.rst`` while both releases are writing.
 
-During a rollout, the old and the new release take turns. There is one product for each
-sequence of their writes, and a ledger has the value that each product should have.
+During a rollout, the old and new releases take turns writing. Each possible sequence of
+writes gets its own product, and a ledger tracks the value each product should have.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ operations = [
     RunSQL([f"INSERT INTO shop_tag VALUES ({number})" for number in range(20)], ""),
 ]
 """
-# Other pull requests of the first rollout, which precede and follow the recipe.
+# Unrelated pull requests that go before and after the recipe in the first deployment.
 EARLIER_REQUEST = 'operations = [RemoveField("product", "obsolete")]'
 LATER_REQUEST = 'operations = [AddField("tag", "weight", IntegerField(default=0))]'
 
 
 class Write(Enum):
-    """What a release does to a product in its turn."""
+    """What a release does to a product during its turn."""
 
     NOTHING = auto()
     SAVE_UNCHANGED = auto()
@@ -67,38 +67,38 @@ class Write(Enum):
 
 @dataclass(frozen=True)
 class ReleaseCode:
-    """The code of a release."""
+    """A release's migrations and application code."""
 
-    # The class bodies of its new migrations, and the methods of its Product.
+    # The class bodies of the release's new migrations, and its Product methods.
     files: Sequence[str] = ()
     methods: str = ""
-    # How its views get the "value" of a "row", and set and save it. Without "read", the
-    # release doesn't know the value.
+    # The code that the release's views use to get the value from "row", and to set and
+    # save "value". If "read" is empty, the release doesn't know about the value.
     read: str = "row.price"
     write: str = "assign(row, 'price', value)"
 
     def edited(self, old: str, new: str) -> ReleaseCode:
-        """Return the release with a replacement in its migrations."""
+        """Return a copy with ``old`` replaced by ``new`` in the migrations."""
         assert old in "".join(self.files)
         return replace(self, files=[file.replace(old, new) for file in self.files])
 
 
 @dataclass(frozen=True)
 class Recipe:
-    """Successive releases, of which the first is deployed."""
+    """A series of releases, the first of which is already deployed."""
 
     releases: Sequence[ReleaseCode]
-    # How to get the final value of a "row", if not as the last release does.
+    # An expression for the final value of "row". Defaults to the last release's "read".
     result: str = ""
     values: Sequence[Write] = (Write.VALUE, Write.ZERO, Write.NULL)
-    # The value for the key of a row that no release has given one.
+    # Given a row's primary key, return the value it has until a release sets one.
     initial: Callable[[int], int] | None = None
     has_writes_during_rollout: bool = True
     has_new_foreign_key: bool = False
 
 
 def read_release(heading: str, block: int = 0, **views: str) -> ReleaseCode:
-    """Return the release that a code block below a heading of the page shows."""
+    """Return the release shown in a code block under ``heading`` in the recipes."""
     _, _, code = list(find_blocks(PAGE[PAGE.index(f"\n{heading}\n") :]))[block]
     migrations, _, methods = code.partition("# Product\n")
     return ReleaseCode(migrations.split("# Migration\n")[1:], methods, **views)
@@ -107,7 +107,10 @@ def read_release(heading: str, block: int = 0, **views: str) -> ReleaseCode:
 def make_sequences(
     length: int, values: Sequence[Write], *, exists: bool = False
 ) -> Iterator[tuple[Write, ...]]:
-    """Yield all that can happen to a row in so many turns. A value inserts the row."""
+    """Yield every possible sequence of writes to a row over ``length`` turns.
+
+    If the row doesn't exist yet, the first write of a value inserts it.
+    """
     if not length:
         yield ()
         return
@@ -123,13 +126,16 @@ def make_sequences(
 
 
 def assign(row: Any, name: str, value: object) -> None:
-    """Save a value. Some updates name the field, as ``update_or_create()`` does."""
+    """Set a field and save the row.
+
+    Some updates pass ``update_fields``, as ``update_or_create()`` does.
+    """
     setattr(row, name, value)
     row.save(update_fields=[name] if value and not row._state.adding else None)
 
 
 class RecipeClient:
-    """A running release, with the fields of the migrations that are written so far."""
+    """A running release, whose models match the migrations written so far."""
 
     def __init__(self, release: ReleaseCode, alias: str = "default") -> None:
         self.release = release
@@ -148,7 +154,7 @@ class RecipeClient:
         self.write = self.names["write"]
 
     def make(self, key: int) -> Any:
-        """Return an unsaved product, which belongs to the client's database."""
+        """Return an unsaved product that's bound to the client's database."""
         row = self.model(pk=key)
         row._state.db = self.alias
         return row
@@ -167,7 +173,7 @@ class RecipeClient:
 
 
 class RecipeDeployment:
-    """Runs the commands of a recipe's rollouts, and the writes in between."""
+    """Run the commands that deploy a recipe, and the releases' writes in between."""
 
     def __init__(
         self,
@@ -184,7 +190,7 @@ class RecipeDeployment:
         self.examples = examples or Examples()
         self.names: list[str] = []
         self.ledger: dict[int, object] = {}
-        self.latest_keys = range(100)  # On PostgreSQL, a seed gets one of these.
+        self.latest_keys = range(100)  # On PostgreSQL, a seeded row gets one of these.
         self.wrong_rows: list[str] = []
         self.write_files([INITIAL])
         migrate("--database", alias)
@@ -200,7 +206,7 @@ class RecipeDeployment:
             self.project.write("shop", self.names[-1], text)
 
     def develop(self, release: ReleaseCode) -> None:
-        """Write the next release, about which the checks have nothing to say."""
+        """Write the next release and assert that it has no errors or warnings."""
         files = release.files
         if len(self.names) == 1:
             files = [EARLIER_REQUEST, *files, LATER_REQUEST]
@@ -210,7 +216,7 @@ class RecipeDeployment:
         assert "0 errors, 0 warnings" in report, report
 
     def check_out(self, bodies: Sequence[str]) -> None:
-        """Keep only the first migration, and write these after it."""
+        """Replace every migration after the first with ``bodies``."""
         while len(self.names) > 1:
             name = self.names.pop()
             self.project.path("shop", name).unlink()
@@ -229,17 +235,17 @@ class RecipeDeployment:
 
     def end_rollback(self) -> None:
         self.finish(self.old, "--undo")
-        if self.recipe.initial:  # The values were dropped with their field.
+        if self.recipe.initial:  # Dropping the field discarded its values.
             self.ledger = {key: self.recipe.initial(key) for key in self.ledger}
 
     def take_turns(
         self, leaving: RecipeClient, arriving: RecipeClient, *options: str
     ) -> None:
-        """Let one release write before a command, and both in turns after it."""
+        """Let ``leaving`` write, run ``migrate``, then let both releases take turns."""
         turns = self.turns if self.recipe.has_writes_during_rollout else 0
         sequences = list(make_sequences(1 + turns, self.recipe.values))
         sequences = self.examples.choose(sequences, count=10)
-        start = self.latest_keys.stop + 1  # A seed may have taken the next key.
+        start = self.latest_keys.stop + 1  # A seeded row may have taken the next key.
         keys = self.latest_keys = range(start, start + len(sequences))
         writes = [
             dict(zip(keys, each, strict=True)) for each in zip(*sequences, strict=True)
@@ -247,7 +253,7 @@ class RecipeDeployment:
         self.take_turn(leaving, writes[0], value=10)
         migrate("--database", self.alias, *options)
         for turn in range(1, 1 + turns):
-            # The last turn is always that of the release that is leaving.
+            # The outgoing release always gets the last turn.
             client = arriving if (turns - turn) % 2 else leaving
             self.take_turn(client, writes[turn], value=10 + turn)
 
@@ -281,15 +287,15 @@ class RecipeDeployment:
             del self.ledger[key]
 
     def finish(self, client: RecipeClient, *options: str) -> None:
-        """Run ``migrate`` between the loading and the saving of the latest rows."""
+        """Load the latest rows, run ``migrate``, then save them and check values."""
         rows = client.load(self.latest_keys.start)
         migrate("--database", self.alias, "--wait", "0", *options)
         self.compare(client)
-        # This is rolled back, so that it repairs no row for the next rollout.
+        # Roll these writes back so that they can't repair rows before the next rollout.
         with transaction.atomic(self.alias):
             for row in rows.values():
                 row.save()
-            # One row changes, and a client with an older copy then saves another field.
+            # Change one row, then save a different field from a stale copy of it.
             key = max(rows)
             value = self.ledger[key]
             write = self.recipe.values[0]

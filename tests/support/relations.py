@@ -1,4 +1,4 @@
-"""Operations that create related models of the shop, and a watch on their rendering."""
+"""Helpers for creating related models in "shop" and tracking when they're rendered."""
 
 from __future__ import annotations
 
@@ -28,7 +28,10 @@ def link_to(model: str, **options: Any) -> Any:
 
 @contextmanager
 def watching_renders() -> Iterator[list[tuple[str, bool]]]:
-    """Provide each rendered model's name, and whether a transaction was open."""
+    """Yield a list that records each time a "shop" model is rendered.
+
+    Each entry has the model's name and whether a transaction was open at the time.
+    """
     renders = []
 
     def receive(sender: Any, **arguments: Any) -> None:

@@ -1,4 +1,4 @@
-"""Reads the refusal to resume an interrupted migration, as a user would."""
+"""Parse the error ``migrate`` raises when it can't resume an interrupted migration."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ _OPTION = re.compile(r"--resume-at (\S+):PLACE")
 
 
 class ResumeRefusal:
-    """``statuses`` has the status of each place, in their order."""
+    """The parsed error message.
+
+    ``statuses`` maps each place in the migration to its status, in order. A place is an
+    operation ("2") or one of its statements ("2.1").
+    """
 
     def __init__(self, message: str) -> None:
         assert "can't resume automatically" in message, message
@@ -27,6 +31,6 @@ class ResumeRefusal:
         return unfinished[0]
 
     def resume_at(self, place: str) -> list[str]:
-        """Return the arguments that the refusal names, for a place."""
+        """Return the ``--resume-at`` arguments the message suggests, for ``place``."""
         [label] = _OPTION.findall(self.message)
         return ["--resume-at", f"{label}:{place}"]

@@ -1,4 +1,4 @@
-"""Take one model through a rollout, with the managers of both releases at hand."""
+"""Deploy changes to one model while using it through both releases' managers."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def migrate_quietly(*arguments: str) -> None:
 
 
 class BothReleases:
-    """Both releases of the model ``Product``, with rows written by the old one."""
+    """The old and new releases of ``Product``, with rows written by the old one."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class BothReleases:
         migrate_quietly("--pre-deploy")
 
     def end(self) -> None:
-        """After the rollout, the schema is that of plain Django."""
+        """Run the post-deploy stage and assert that the schema matches Django's."""
         migrate_quietly()
         executor = MigrationExecutor(connections["other"])
         executor.migrate(executor.loader.graph.leaf_nodes())

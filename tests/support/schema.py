@@ -1,4 +1,4 @@
-"""Describe the schema of a database, to compare it with plain Django's."""
+"""Describe a database's schema so that it can be compared with plain Django's."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from syzygy.database.journal.tables import ENTRIES_TABLE, RELEASES_TABLE, ROLLOU
 
 JOURNAL = ENTRIES_TABLE, RELEASES_TABLE, ROLLOUTS_TABLE
 
-# The tables, and the definitions of their columns, constraints and indexes.
+# Queries for each table's column, constraint and index definitions.
 SCHEMA = {
     "sqlite": "SELECT tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL",
     "postgresql": """
@@ -40,7 +40,7 @@ SCHEMA = {
 
 
 def schema(alias: str = "default") -> list[str]:
-    """The columns, constraints and indexes of all tables but the journal."""
+    """Return the columns, constraints and indexes of all tables but the journal's."""
     with connections[alias].cursor() as cursor:
         if connection.vendor == "mysql":
             return sorted(
@@ -50,7 +50,7 @@ def schema(alias: str = "default") -> list[str]:
             )
         cursor.execute(SCHEMA[connection.vendor])
         found = cursor.fetchall()
-    if connection.vendor == "sqlite":  # Those of a table are one text there.
+    if connection.vendor == "sqlite":  # Split each CREATE statement into its parts.
         found = [
             (table, part)
             for table, sql in found
@@ -60,28 +60,29 @@ def schema(alias: str = "default") -> list[str]:
 
 
 def describe_on_mysql(cursor: Any) -> Iterator[str]:
-    """Yield the table definitions, without two known differences from Django's."""
+    """Yield the table definitions, hiding two known differences from Django's."""
     cursor.execute("SHOW TABLES")
     for (table,) in cursor.fetchall():
         cursor.execute(f"SHOW CREATE TABLE `{table}`")
         text = re.sub(r" AUTO_INCREMENT=\d+", "", cursor.fetchone()[1])
         # The collation implies the character set, which MySQL doesn't always show.
         text = re.sub(r" CHARACTER SET \w+(?= COLLATE )", "", text)
-        # When MySQL alters a table, it may give the literals of a check another prefix.
+        # Altering a table may change the character set prefix of literals in a CHECK.
         text = text.replace("_utf8mb3'", "_utf8mb4'")
-        # Django leaves the DEFAULTs of JSON, TEXT and BLOB. Syzygy doesn't.
+        # Django leaves DEFAULTs behind on JSON, TEXT and BLOB columns. Syzygy doesn't.
         text = re.sub(
             r"(?m)((?:json|text|blob)\b.*?) DEFAULT .*?(?=,?$| CHECK)", r"\1", text
         )
-        # Each foreign key needs an index. For one that comes back, Syzygy makes it
-        # before the constraint, as both releases use it. Django makes both at once, and
-        # they have one name.
+        # Ignore the index that every foreign key needs, because its name can differ.
+        # When a foreign key is restored, Syzygy creates the index before the
+        # constraint, since both releases use it. Django creates the two at once, under
+        # the same name.
         for columns in re.findall(r"FOREIGN KEY (\(.*?\))", text):
             text = re.sub(rf"\n  KEY `.*` {re.escape(columns)}", "", text)
         yield from (f"{table} {line.strip(' ,')}" for line in text.splitlines())
 
 
 def snapshot(alias: str = "default") -> list[str]:
-    """The schema, and which migrations are applied."""
+    """Return the applied migrations and the schema."""
     applied = MigrationRecorder(connections[alias]).applied_migrations()
     return [*map(str, sorted(applied)), *schema(alias)]

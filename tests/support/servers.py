@@ -1,8 +1,8 @@
 """Throwaway servers for the tests and the benchmarks.
 
-Each server listens on a free port of the loopback interface, and runs until the end of
-a ``with`` block. A script gets the database server that ``SYZYGY_TEST_DB`` selects like
-this::
+Each server listens on a free port on the loopback interface and runs for the duration
+of a ``with`` block. To use the database server that ``SYZYGY_TEST_DB`` selects in a
+script, write::
 
     with database_server():
         create_database("default")
@@ -35,8 +35,8 @@ USER = "syzygy"
 PASSWORD = "syzygy"
 STARTUP_TIMEOUT = 120  # seconds
 
-# The data is thrown away, so the servers don't wait for the disk. The tests of "migrate
-# --wait" need pg_stat_statements or the Performance Schema.
+# The data is disposable, so the servers don't wait for writes to reach the disk. The
+# tests of "migrate --wait" need pg_stat_statements or the Performance Schema.
 POSTGRESQL_OPTIONS = [
     "--fsync=off",
     "--full_page_writes=off",
@@ -51,7 +51,7 @@ MYSQL_OPTIONS = [
     "--skip-log-bin",
     "--skip-name-resolve",
 ]
-# A replica has the account already, so it stays out of the binary log.
+# Keep the account out of the binary log, because a replica already has it.
 MYSQL_ACCOUNT = f"""\
 SET sql_log_bin = 0;
 CREATE USER {USER} IDENTIFIED BY '{PASSWORD}';
@@ -69,10 +69,11 @@ class ServerUnavailable(Exception):
 def database_server() -> Iterator[None]:
     """Provide the database server that ``SYZYGY_TEST_DB`` selects.
 
-    If the variable names a kind of server, start one. Within the block,
-    ``settings.DATABASES`` points to that server, and the variable holds its URL, so
-    that subprocesses share the server. Django may be set up before the block or within
-    it. Raise ``ServerUnavailable``.
+    If the variable names a kind of server rather than a URL, start one. Within the
+    block, ``settings.DATABASES`` points to that server and the variable holds its URL,
+    so subprocesses use it too. Django can be set up before or within the block.
+
+    Raise ``ServerUnavailable`` if the server can't be started or reached.
     """
     if settings.VENDOR == "sqlite":
         yield
@@ -90,7 +91,7 @@ def database_server() -> Iterator[None]:
 
     with interrupt_on_termination(), throwaway_server(selection) as port:
         url = f"{settings.VENDOR}://{USER}:{PASSWORD}@{HOST}:{port}"
-        # Django's connections hold these dictionaries, so they are changed in place.
+        # Update these dictionaries in place, since Django's connections refer to them.
         for database in settings.DATABASES.values():
             database.update(settings.parse_url(url))
         os.environ["SYZYGY_TEST_DB"] = url
@@ -115,7 +116,7 @@ def throwaway_server(
 ) -> AbstractContextManager[int]:
     """Return a context manager that runs a server of this kind and yields its port.
 
-    ``options`` are more arguments for MySQL and MariaDB.
+    ``options`` are extra command-line arguments, and only apply to MySQL and MariaDB.
     """
     if kind.startswith("mysql"):
         return mysql_server(options, kind.removeprefix("mysql"))
@@ -130,7 +131,7 @@ def postgresql_server(
 ) -> Iterator[int]:
     """Run PostgreSQL and yield its port. An empty ``major_version`` means any.
 
-    With ``primary_port`` it is a standby of the server there.
+    If ``primary_port`` is given, run it as a standby of the server on that port.
     """
     postgres = find_server(
         f"PostgreSQL {major_version}".strip(),
@@ -141,7 +142,7 @@ def postgresql_server(
     port = free_port()
 
     def is_ready() -> bool:
-        # PostgreSQL listens before it accepts connections.
+        # An open port isn't enough, as PostgreSQL listens before accepting connections.
         check: Command = [
             programs / "pg_isready",
             "--quiet",
@@ -178,15 +179,15 @@ def postgresql_server(
 
 def isolate_mysqld(directory: Path) -> list[str]:
     """Return the options that confine MySQL or MariaDB to a directory."""
-    # A server that starts deletes all temporary tables in its tmpdir, also those of
-    # another server.
+    # Give each server its own tmpdir. On startup, a server deletes all the temporary
+    # tables there, including those of other servers.
     return ["--no-defaults", f"--datadir={directory}/data", f"--tmpdir={directory}"]
 
 
 @contextmanager
 def mysql_server(options: Sequence[str] = (), major_version: str = "") -> Iterator[int]:
     """Run MySQL and yield its port."""
-    # MariaDB installs a program of the same name.
+    # Check the version string, because MariaDB also installs a program named mysqld.
     mysqld = find_server(
         f"MySQL {major_version}".strip(),
         program="mysqld",
@@ -244,14 +245,14 @@ def running_mysqld(
 
 @dataclass(frozen=True)
 class Replication:
-    """The ports of a primary and of its replica, and the kind of both servers."""
+    """A primary server and its replica, which are of the same kind."""
 
     kind: str
     primary_port: int
     replica_port: int
 
     def pause(self) -> None:
-        """Stop the replica from replaying. It goes on answering queries."""
+        """Pause replay on the replica, which continues to answer queries."""
         if settings.VENDOR == "mysql":
             self.execute(self.replica_port, "STOP REPLICA SQL_THREAD")
             return
@@ -270,7 +271,11 @@ class Replication:
         self.execute(self.replica_port, sql)
 
     def enable_gtids(self) -> None:
-        """Turn MySQL's GTIDs on. A server may be only one mode ahead of the other."""
+        """Turn on MySQL's GTIDs.
+
+        The servers go through the modes together, because neither may be more than one
+        mode ahead of the other.
+        """
         modes = [
             f"gtid_mode = {mode}" for mode in ("OFF_PERMISSIVE", "ON_PERMISSIVE", "ON")
         ]
@@ -281,7 +286,7 @@ class Replication:
     def has_on_replica(self, name: str, sql: str) -> bool:
         """Return whether a query finds a row on the replica.
 
-        The replica may still lack the database.
+        Return ``False`` if the database hasn't reached the replica yet.
         """
         try:
             return self.execute(self.replica_port, sql, name) is not None
@@ -289,7 +294,7 @@ class Replication:
             return False
 
     def get_settings(self, port: int, name: str = "") -> dict[str, Any]:
-        """Return an entry of ``DATABASES``, by default for the system database."""
+        """Return a ``DATABASES`` entry, by default for the system database."""
         own_database = "mysql" if settings.VENDOR == "mysql" else "postgres"
         url = f"{settings.VENDOR}://{USER}:{PASSWORD}@{HOST}:{port}"
         return settings.get_database(url, name or own_database)
@@ -316,7 +321,7 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
         ):
             yield Replication(kind, primary, replica)
         return
-    # MySQL 9.6 has them by default.
+    # MySQL 9.6 enables GTIDs by default.
     options = ["--gtid-mode=OFF"] if kind == "mysql" else []
     with (
         throwaway_server(
@@ -343,7 +348,10 @@ def replicated_servers(kind: str) -> Iterator[Replication]:
 
 
 def find_programs(name: str) -> list[Path]:
-    """Return the programs of this name: on the PATH, then those that Debian hides."""
+    """Return the paths of all programs with this name.
+
+    Search the PATH first, and then the directories where Debian installs servers.
+    """
     directories: list[str | Path] = [
         *os.get_exec_path(),
         "/usr/sbin",
@@ -356,7 +364,7 @@ def find_programs(name: str) -> list[Path]:
 def find_server(title: str, program: str, version_pattern: str = "") -> Path:
     """Return the first program whose ``--version`` matches.
 
-    Raises ``ServerUnavailable`` if there is none.
+    Raise ``ServerUnavailable`` if there isn't one.
     """
     for path in find_programs(program):
         if not version_pattern:
@@ -374,7 +382,7 @@ def find_server(title: str, program: str, version_pattern: str = "") -> Path:
 
 
 def unprivileged(directory: Path) -> dict[str, Any]:
-    """Return ``Popen`` arguments that run a program in the directory, not as root.
+    """Return ``Popen`` arguments to run a program in ``directory`` as a non-root user.
 
     PostgreSQL and MySQL refuse to run as root.
     """
@@ -401,7 +409,7 @@ def server_directory() -> Iterator[Path]:
 
 
 def initialize_data(command: Command, directory: Path) -> None:
-    """Run the program that creates the data directory of a server."""
+    """Run the program that creates a server's data directory."""
     result = subprocess.run(
         command, capture_output=True, text=True, check=False, **unprivileged(directory)
     )
@@ -418,7 +426,7 @@ def running(
 ) -> Iterator[None]:
     """Start a server, wait until it is ready, and stop it at the end of the block.
 
-    Raise ``ServerUnavailable`` with the log of the server if it doesn't become ready.
+    If it never becomes ready, raise ``ServerUnavailable`` with the server's log.
     """
     with tempfile.TemporaryFile("w+") as log:
         process = subprocess.Popen(
@@ -444,7 +452,7 @@ def running(
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Treat SIGTERM and SIGHUP like Ctrl+C, so that they stop the servers, too."""
-    # A signal that is ignored, as under nohup, stays ignored.
+    # Leave ignored signals alone, such as SIGHUP under nohup.
     fatal_signals = [
         number
         for number in (signal.SIGTERM, signal.SIGHUP)

@@ -1,4 +1,4 @@
-"""Write migrations of the books as text, and read what the commands say about them."""
+"""Write ``Book`` migrations as source code and read what commands report about them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class Migration(m.Migration):
 def write(
     books: Books, number: int, operations: str, attributes: str = "", head: str = ""
 ) -> None:
-    """Write the migration of this number, or replace it."""
+    """Write or replace the migration with this number."""
     name = f"{number:04}_step"
     source = SOURCE.format(
         head=head, attributes=attributes, previous=number - 1, operations=operations
@@ -36,13 +36,13 @@ def write(
 
 
 def remove(books: Books, *numbers: int) -> None:
-    """Delete the migrations of these numbers, as checking out an older commit does."""
+    """Delete the migrations with these numbers, as if checking out an older commit."""
     for number in numbers:
         books.project.path("shop", f"{number:04}_step").unlink()
 
 
 def check_migrations(*arguments: str) -> str:
-    """Return the report of the command."""
+    """Run ``check_migrations`` and return its output, even if it finds errors."""
     output = StringIO()
     with suppress(SystemExit):
         call_command("check_migrations", *arguments, stdout=output)
@@ -50,7 +50,7 @@ def check_migrations(*arguments: str) -> str:
 
 
 def refusal() -> str:
-    """Return the message with which ``migrate --pre-deploy`` applies nothing."""
+    """Assert that ``migrate --pre-deploy`` applies nothing, and return its error."""
     before = applied()
     with pytest.raises(CommandError) as error:
         migrate("--pre-deploy")
@@ -61,7 +61,7 @@ def refusal() -> str:
 def split_as_advised(
     books: Books, message: str, operations: list[str], head: str = ""
 ) -> None:
-    """Replace the second migration with the files that a message lists."""
+    """Replace the second migration with the files that ``message`` suggests."""
     files = read_files(message)
     assert files, message
     for number, (attributes, positions) in enumerate(files, start=2):
@@ -76,7 +76,7 @@ def check() -> str:
 
 
 def run_plan(*arguments: str) -> tuple[str, str, int]:
-    """Return the output of a plan, its error, and its exit status."""
+    """Run ``migrate --plan`` and return its output, error message and exit status."""
     output = StringIO()
     try:
         call_command("migrate", "--plan", *arguments, stdout=output, short_errors=True)

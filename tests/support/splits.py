@@ -1,7 +1,7 @@
-"""Carry out the advised split of each mixed migration of a project, and judge it.
+"""Split each of a project's mixed migrations as Syzygy advises, and check the result.
 
-``python -m tests.support.splits NAME`` prints the figures, and fails if the files of a
-split are refused. Only the files are judged, as if all tables were large.
+``python -m tests.support.splits NAME`` prints the outcomes and their totals, and fails
+if any split is rejected. It only looks at the files, and treats all tables as large.
 """
 
 import re
@@ -28,7 +28,11 @@ from syzygy.stages.schedule import make_schedule
 
 
 def read_files(message: str) -> list[tuple[list[str], list[int]]]:
-    """Return the attributes of each advised file, and its operations' positions."""
+    """Parse the advice on how to split a migration.
+
+    Return a tuple for each suggested file, with the class attributes it should declare
+    and the indexes of its operations in the original migration.
+    """
     files = []
     pattern = r"File \d+, (.*):((?:\s+operation .*)+)"
     for remark, lines in re.findall(pattern, message):
@@ -38,7 +42,7 @@ def read_files(message: str) -> list[tuple[list[str], list[int]]]:
 
 
 def make_advised_files(whole: Migration, advice: str) -> Iterator[Migration]:
-    """Yield the advised files."""
+    """Yield the migrations that ``advice`` suggests splitting ``whole`` into."""
     for number, (attributes, positions) in enumerate(read_files(advice)):
         operations = [whole.operations[position] for position in positions]
         is_pre_deploy = "stage = Stage.PRE_DEPLOY" in attributes
@@ -52,7 +56,10 @@ def make_advised_files(whole: Migration, advice: str) -> Iterator[Migration]:
 
 
 def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
-    """Return the errors and the long locks of one rollout. Modifies ``state``."""
+    """Return the errors and long locks from deploying ``files`` together.
+
+    This modifies ``state``.
+    """
     graph = MigrationGraph()
     for number, file in enumerate(files):
         key = file.app_label, file.name
@@ -70,7 +77,7 @@ def find_refusals(files: list[Migration], state: ProjectState) -> list[str]:
 
 
 def try_splits() -> Iterator[tuple[Migration, str]]:
-    """Yield each mixed migration with the outcome of its advice."""
+    """Yield each mixed migration and the outcome of splitting it as advised."""
     graph = MigrationLoader(None).graph
     state = State()
     for key in get_ancestry(graph, graph.leaf_nodes()):

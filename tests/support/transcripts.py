@@ -1,8 +1,8 @@
-"""Records what each command prints, raises and sends to the database.
+"""Record what each command prints, raises and sends to the database.
 
-``pytest --transcripts FOLDER`` writes a file for each test. A change that keeps the
-behaviour leaves these files as they are, so ``diff -r`` compares two commits. The
-processes that a test starts append to its file, as each of their commands ends.
+``pytest --transcripts FOLDER`` writes one file per test. A change that preserves
+behavior doesn't affect these files, so you can compare two commits with ``diff -r``.
+Processes that a test starts append to the same file whenever a command finishes.
 """
 
 import os
@@ -24,12 +24,12 @@ from django.db.backends.utils import CursorWrapper
 
 from tests.support import ROOT
 
-# The environment variable with the file of the current test.
+# The environment variable that holds the path of the current test's transcript.
 FILE = "SYZYGY_TEST_TRANSCRIPT"
-# If this one is set, each stream claims to be a terminal, and gets colors.
+# If this variable is set, all output streams pretend to be terminals and use color.
 TERMINAL = "SYZYGY_TEST_TERMINAL"
 
-# Only what differs between two runs of one commit.
+# Only mask text that varies between two runs of the same commit.
 _MASKS = {
     r"(?:/tmp|/dev/shm)/pytest-of-\w+/pytest-\d+(?:/popen-gw\d+)?/[^/\s\"']+": "TMP",
     r"(?:/tmp|/dev/shm)/(?:tmp|[a-z-]+-)\w{8}\b": "TMP",
@@ -50,7 +50,7 @@ _MASKS = {
 
 
 class _Current(threading.local):
-    """What the outermost command of a thread has done so far, or ``None``."""
+    """The transcript so far of this thread's outermost command, if one is running."""
 
     pieces: list[str] | None = None
 
@@ -79,7 +79,7 @@ def _save(pieces: list[str]) -> None:
 
 @contextmanager
 def _recording_command(heading: str) -> Iterator[None]:
-    """Record a command, unless it is a part of another one."""
+    """Start a transcript for a command, unless another command is calling it."""
     if _current.pieces is not None:
         yield
         return
@@ -102,7 +102,7 @@ def _recording_command(heading: str) -> Iterator[None]:
 
 
 def _print_at_terminal(error: CommandError) -> None:
-    """Record an error of ``call_command()`` as the command line would print it."""
+    """Record an error from ``call_command()`` as the command line would print it."""
     from syzygy.management.base import SyzygyCommand
 
     class Failing(SyzygyCommand):
@@ -156,13 +156,14 @@ def _record_sql(execute: Callable[..., Any]) -> Callable[..., Any]:
         _add(f"[{self.db.alias}] {sql} {parameters!r}\n")
         return execute(self, sql, parameters, *args)
 
-    # An error's message names the innermost frame that isn't Django's or Syzygy's.
+    # Disguise the wrapper as Django code. Otherwise it would show up in error messages,
+    # which point to the innermost frame outside Django and Syzygy.
     as_django = {**globals(), "__name__": "django"}
     return FunctionType(wrapper.__code__, as_django, closure=wrapper.__closure__)
 
 
 def get_path(folder: Path, test_id: str) -> Path:
-    """Return the file for a test, whose parameters may have any characters."""
+    """Return a safe path for a test's transcript, whatever characters its ID has."""
     module, _, name = test_id.partition(".py::")
     short_name = re.sub(r"\W+", "-", name)[:120]
     return folder / module / f"{short_name}-{crc32(name.encode()):08x}.txt"
@@ -170,7 +171,7 @@ def get_path(folder: Path, test_id: str) -> Path:
 
 @cache
 def start() -> None:
-    """From now on, append each command to the file that the environment names."""
+    """Start appending each command to the file named by ``SYZYGY_TEST_TRANSCRIPT``."""
     from syzygy.management.base import DropInCommand, SyzygyCommand
 
     wrappers: list[tuple[type, str, Callable[..., Any]]] = [
