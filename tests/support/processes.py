@@ -34,13 +34,13 @@ for module in sys.argv[2:]:
 from syzygy.management.commands import (
     backfill, check_migrations, makemigrations, migrate, rehearse
 )
-# The commands import these modules only when they run.
+# Preload the modules that the commands only import when they run.
 import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
 import syzygy.management.deployment
-# As in tests/settings.py, for the projects that have settings of their own.
+# Repeat this from tests/settings.py, since some projects have their own settings.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
-# As in tests/conftest.py. The first call compiles the patterns of the lexer.
+# Cache parsing as tests/conftest.py does. The first call compiles the lexer's patterns.
 sqlparse.parse = functools.cache(sqlparse.parse)
 sqlparse.parse("SELECT 1")
 
@@ -52,8 +52,8 @@ def note(*_):
     except ChildProcessError:
         pass
 
-# A garbage collection would copy all pages of memory that the processes share.
-# Those at the end of a process take longer than most commands.
+# Avoid garbage collections, which would copy all the memory pages that the processes
+# share. The collections that run when a process exits take longer than most commands.
 gc.freeze()
 gc.set_threshold(50_000)
 atexit.register(gc.freeze)
