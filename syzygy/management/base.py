@@ -1,4 +1,4 @@
-"""The base classes of Syzygy's commands."""
+"""Base classes for Syzygy's management commands."""
 
 import os
 import shutil
@@ -23,10 +23,11 @@ from syzygy.utils.output import at_verbosity, escaping_characters, get_layout
 
 
 class _Screen(OutputWrapper):
-    """A stream for people, which has a layout, and wraps plain messages at a terminal.
+    """An output stream that wraps plain messages to fit the terminal.
 
-    Of an error, only the first line is red. A message that has a style or an ending of
-    its own, such as the open line of a step, is written as it is.
+    It also provides the ``Layout`` used to format errors and warnings. On stderr, only
+    the first line of a message is red. A message written with its own ``style_func`` or
+    ``ending``, such as "Applying shop.0002_order...", is passed through unchanged.
     """
 
     def __init__(
@@ -35,9 +36,10 @@ class _Screen(OutputWrapper):
         super().__init__(stream)  # type: ignore[arg-type]
         self.style_func = stream.style_func
         self.stream = stream
-        # Django sets its style later, from --no-color and --force-color.
+        # Keep the command rather than its style, which Django replaces later if
+        # --no-color or --force-color is given.
         self._command = command
-        # The indentation of the rest of a long first line.
+        # How far to indent the continuation lines when a message's first line wraps.
         self._hanging = hanging
 
     @property
@@ -53,7 +55,8 @@ class _Screen(OutputWrapper):
         style_func: Callable[[str], str] | None = None,
         ending: str | None = None,
     ) -> None:
-        # An indented message belongs to a step, and may be a script with any content.
+        # Don't wrap indented messages. They're part of a step's output and may contain
+        # arbitrary SQL.
         if style_func is None and ending is None and not msg.startswith(" "):
             first, *others = msg.split("\n")
             headline = self.style_func(self._wrap(first, self._hanging))
@@ -61,36 +64,41 @@ class _Screen(OutputWrapper):
         self.stream.write(msg, style_func or str, ending)
 
     def _wrap(self, line: str, hanging: int = 0) -> str:
-        if "\x1b" in line:  # It has colors, so it is laid out already.
+        if "\x1b" in line:  # A line with color codes has already been laid out.
             return line
-        # Other lines may end with a path or a command, which people copy.
+        # Only wrap prose. Other lines may end in a path or command that users copy.
         is_sentence = hanging or line.endswith((".", ":", "?"))
         return self.layout.wrap(line, hanging=hanging) if is_sentence else line
 
 
 class SyzygyCommand(BaseCommand):
-    """A command that can print any character, and whose long errors stay legible."""
+    """A command that formats long errors readably and can print any character."""
 
-    # Whether it was started at the command line, and not by call_command().
+    # True if run from the command line rather than through call_command().
     is_own_process = False
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run the command. Exit with status 1 if the reader of its output has left."""
+        """Run the command, exiting with status 1 if its output pipe is closed."""
         self.is_own_process = True
         try:
             super().run_from_argv(argv)
             self.stdout.flush()
         except BrokenPipeError as error:
             if find_origin(error).operation is not None:
-                raise  # The pipe may be one that a data migration has opened.
+                raise  # The pipe may belong to a data migration rather than stdout.
             # Python flushes the output again when it exits. See "Note on SIGPIPE" in
             # the documentation of the signal module.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit("The command has stopped, because its output was closed.")
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. Its output may name tables and quote rows in any script."""
-        # An earlier call of this instance may have had other options.
+        """Set up the output streams and run the command.
+
+        Table names and row values can be in any language, so characters that a stream
+        can't encode are escaped.
+        """
+        # Start from the plain streams, in case this instance ran before with different
+        # options.
         self.stdout = _unwrap(self.stdout)
         self.stderr = _unwrap(self.stderr)
         stdout = _get_stream(options.get("stdout"), default=self.stdout)
@@ -98,7 +106,7 @@ class SyzygyCommand(BaseCommand):
         forces_color = options.get("force_color")
         if stderr.isatty() or forces_color:
             self.stderr = _Screen(stderr, self, DETAILS_INDENT)
-            # Django would replace a stream that is still among the options.
+            # Clear the option, or Django would use it to overwrite self.stderr.
             options["stderr"] = None
         is_text = options.get("format") in {None, "text"}
         if is_text and (stdout.isatty() or forces_color):
@@ -114,18 +122,19 @@ class SyzygyCommand(BaseCommand):
             return super().execute(*args, **options)
 
     def explaining(self, options: Mapping[str, Any]) -> AbstractContextManager[None]:
-        """Enclose the command, to turn its error into a better one."""
+        """Return a context manager that lets subclasses rewrite the command's error."""
         return nullcontext()
 
     @contextmanager
     def _laying_out_error(self, options: Mapping[str, Any]) -> Iterator[None]:
-        """At the command line, raise an error with the text that Django is to print."""
+        """Format a ``DiagnosedError`` for stderr when run from the command line."""
         try:
             yield
         except DiagnosedError as error:
             if not self.is_own_process or options.get("traceback"):
                 raise
-            # Django prints the name of the class.
+            # Django prints the class name, so show the familiar "CommandError" instead
+            # of "DiagnosedError".
             kind = CommandError if type(error) is DiagnosedError else type(error)
             printed = kind(error.format(get_layout(self.stderr)))
             printed.returncode = error.returncode
@@ -144,7 +153,7 @@ class InterruptibleCommand(SyzygyCommand):
     """A command that cleans up on SIGTERM and Ctrl+C, and exits without a traceback."""
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Run the command."""
+        """Run the command, exiting with status 1 if it's interrupted."""
         with handling_signals():
             try:
                 super().run_from_argv(argv)
@@ -158,21 +167,21 @@ class InterruptibleCommand(SyzygyCommand):
 class ValidatingCommand(SyzygyCommand):
     """A command that also validates the keyword arguments of ``call_command()``."""
 
-    # The "dest" of each option that Syzygy defines, unless it is true or false.
+    # The "dest" of every option that Syzygy adds, except for boolean flags.
     own_options: tuple[str, ...] = ()
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. Raises ``CommandError`` first if an option is invalid."""
+        """Run the command, or raise ``CommandError`` if an option is invalid."""
         parser = self.create_parser("", "")
         return super().execute(*args, **clean(parser, options, self.own_options))
 
 
 class DropInCommand(ValidatingCommand):
-    """A command that takes the place of one of Django's, also for callers in Python.
+    """A replacement for a Django command that stays compatible with Python callers.
 
-    With the option ``short_errors``, which is the default at the command line, an error
-    that Syzygy can explain becomes a ``CommandError``. Otherwise it keeps its type, and
-    gets the explanation as a note.
+    The ``short_errors`` option, which is on by default at the command line, turns any
+    exception that Syzygy can explain into a ``CommandError``. Without it, the exception
+    keeps its type so that callers can catch it, and the explanation is added as a note.
     """
 
     stealth_options: tuple[str, ...] = ("short_errors",)
@@ -180,27 +189,27 @@ class DropInCommand(ValidatingCommand):
     def create_parser(
         self, prog_name: str, subcommand: str, **kwargs: Any
     ) -> CommandParser:
-        """Return the parser, with the default of ``short_errors``."""
+        """Return the parser, with ``short_errors`` enabled at the command line."""
         parser = super().create_parser(prog_name, subcommand, **kwargs)
         parser.set_defaults(short_errors=bool(parser.called_from_command_line))
         return parser
 
     def explaining(self, options: Mapping[str, Any]) -> AbstractContextManager[None]:
-        """Enclose the command, to explain its error."""
+        """Return a context manager that adds an explanation to the command's error."""
         return explained() if options.get("short_errors") else explained_in_notes()
 
     def check(self, *args: Any, **options: Any) -> None:
-        """Run the system checks, except that of the stages.
+        """Run the system checks, except for the check on migration stages.
 
-        The command judges the migrations that it applies or writes, and an old
-        migration mustn't block it.
+        The command checks the migrations it applies or writes by itself, and a problem
+        in some old migration shouldn't block it.
         """
         with without_stages():
             super().check(*args, **options)
 
 
 class OptionalCommand(BaseCommand):
-    """One of Django's commands, to which Syzygy only adds information.
+    """An override of a Django command that only adds information to its output.
 
     If another app overrides the same command, that app's version runs instead,
     whatever the order of ``INSTALLED_APPS``.
@@ -209,9 +218,10 @@ class OptionalCommand(BaseCommand):
     def __new__(cls, *args: Any, **options: Any) -> Any:
         """Return the other app's command if there is one, and otherwise Syzygy's."""
         own_app, _, name = cls.__module__.partition(".management.commands.")
-        if own_app == "syzygy":  # A project's subclass never steps aside.
+        if own_app == "syzygy":  # A project's own subclass is always used as is.
             installed = find_apps_with_command(name)
-            # An earlier app already takes precedence, and may be what is calling us.
+            # Skip the apps listed before Syzygy. They already take precedence, and one
+            # of them may be what's calling us.
             for app in dropwhile(lambda app: app != own_app, installed):
                 other = import_module(f"{app}.management.commands.{name}").Command
                 if other is not cls:

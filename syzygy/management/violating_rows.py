@@ -1,4 +1,8 @@
-"""Says what the existing rows mean for the migrations that are postponed."""
+"""Warn about existing rows that will cause trouble for postponed migrations.
+
+For example, if a postponed migration adds a check constraint that some rows violate,
+``migrate --pre-deploy`` says so before the rollout begins.
+"""
 
 from collections.abc import Iterator, Sequence
 from itertools import product
@@ -26,9 +30,10 @@ from syzygy.operations import Backfill, is_backfill_of
 
 
 def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diagnostic]:
-    """Yield what the existing rows mean for each postponed migration.
+    """Yield warnings and notes about rows that a postponed migration rejects or rounds.
 
-    ``planner`` is that of ``migrate --pre-deploy``, which ``has_run`` or is previewed.
+    ``planner`` belongs to ``migrate --pre-deploy``. ``has_run`` is true if that command
+    has actually run, and false if it's only being previewed.
     """
     schedule = planner.schedule
     if schedule.is_backward or not schedule.postponed:
@@ -55,13 +60,14 @@ def _count_rows(
     state: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Iterator[CountedRows]:
-    """Count the violating rows, except for those that an earlier backfill is for."""
+    """Count the violating rows, ignoring those that an earlier backfill should fix."""
     backfills = [
         cast("Backfill", other.operation)
         for other, field in product(earlier, _find_fields(info))
         if is_backfill_of(other, field)
     ]
-    # Without "where", a backfill changes only the NULLs.
+    # A backfill without "where" only replaces NULLs, so other violations still count.
+    # One with "where" could change any row, so don't count at all in that case.
     if info.model and all(backfill.where is None for backfill in backfills):
         yield from count_violations(
             info.app_label,
@@ -76,7 +82,7 @@ def _find_fields(info: OperationInfo) -> list[FieldOrModel]:
     if info.model is None:
         return []
     names = find_restricted_fields(info.operation)
-    # A constraint can also name a foreign key by its column.
+    # A constraint can also refer to a foreign key by its attname, such as "author_id".
     names |= {name.removesuffix("_id") for name in names}
     return [FieldOrModel(info.model, name) for name in names]
 
@@ -110,10 +116,10 @@ def _diagnose(
 
 
 def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
-    """Return whether Django applies an operation's constraint to the existing rows."""
+    """Return whether the existing rows are checked when an operation is applied."""
     if info.is_instance("AddConstraintNotValid"):
         return False
-    # If the operation only changes the state, any SQL may stand for it.
+    # A state-only operation doesn't run, and the SQL that replaces it may do anything.
     return any(
         running.operation is info.operation
         for each in analyze(migration.operations, migration.app_label)

@@ -1,4 +1,4 @@
-"""``backfill``: runs the postponed ``Backfill`` operations before ``migrate`` does."""
+"""The ``backfill`` command, which runs postponed backfills ahead of ``migrate``."""
 
 from importlib.util import find_spec
 from typing import Any
@@ -32,7 +32,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
     own_options = ("database", "enqueue")
 
     def add_arguments(self, parser: CommandParser) -> None:
-        """Add the options."""
+        """Add the ``--database`` and ``--enqueue`` options."""
         parser.add_argument(
             "--database",
             choices=connections,
@@ -52,12 +52,12 @@ class Command(InterruptibleCommand, ValidatingCommand):
         )
 
     def get_check_kwargs(self, options: Any) -> Any:
-        """Check only the command's database, as ``migrate`` does."""
+        """Run system checks on the selected database only, as ``migrate`` does."""
         return {"databases": [options["database"]]}
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run one job after the other."""
+        """Run or enqueue the postponed backfills in order."""
         connection = connections[options["database"]]
         queue = options["enqueue"]
         if queue:
@@ -78,8 +78,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
                 except NotPostponed as reason:
                     self.stdout.write(f"\n{reason}")
                     return
-                # "migrate" runs the operation again for these rows. It must not see the
-                # values of a later Backfill then.
+                # Stop if any rows are still NULL. "migrate" will rerun this backfill on
+                # them, and it mustn't see values that a later Backfill has written.
                 if job is not jobs[-1] and job.find_rows() is not None:
                     why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break
@@ -92,7 +92,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
         self._print_next_command(planner)
 
     def _enqueue(self, job: Job, queue: str) -> int:
-        """Enqueue the tasks of a job, and return their number."""
+        """Enqueue the tasks for a job and return how many there are."""
         from syzygy.migrate import workers
 
         count = workers.enqueue(job, queue)
@@ -109,8 +109,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
         return count
 
     def _print_next_command(self, planner: PostDeployPlanner) -> None:
-        """Print the stage of ``migrate`` that takes over the work."""
-        # Another process may have migrated in the meantime.
+        """Print the ``migrate`` command to run next, if any migrations are pending."""
+        # Reload the history, since another process may have migrated in the meantime.
         loader = History(planner.connection).loader
         pending = {get_key(migration) for migration in loader.get_unapplied()}
         if not pending:
@@ -125,7 +125,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
 
 
 def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
-    """Raise ``CommandError`` unless workers can run tasks for a database."""
+    """Raise ``CommandError`` if ``--enqueue`` can't work with this setup."""
     if django.VERSION < (6, 0) and not find_spec("django_tasks"):
         raise CommandError(
             "On Django 5.2, --enqueue needs django-tasks: "

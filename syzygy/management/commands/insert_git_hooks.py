@@ -1,4 +1,4 @@
-"""``insert_git_hooks``: check migrations when they are committed."""
+"""The ``insert_git_hooks`` command, which sets up migration checks on each commit."""
 
 import os
 import re
@@ -17,10 +17,10 @@ BEGIN = "# >>> syzygy: written by insert_git_hooks. You can delete these lines.\
 END = "# <<< syzygy\n"
 # A commit whose message contains this text isn't checked.
 SKIP_MARKER = "[allow-unsafe-migrations]"
-# Git runs the hook in the root of the work tree, and passes the file with the commit
-# message. The first commit is skipped because nothing is deployed yet, and a merge
-# because its migrations were checked when they were committed. A commit without a
-# Python file changes neither a model nor a migration.
+# Git runs the hook from the root of the work tree, with the commit message file as $1.
+# Skip the first commit, since nothing has been deployed yet, and merges, since their
+# migrations were checked when they were committed. Also skip commits that don't touch a
+# Python file, since they can't change a model or a migration.
 SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
@@ -43,7 +43,7 @@ class Command(SyzygyCommand):
     requires_system_checks = ()
 
     def handle(self, **options: Any) -> None:
-        """Write the hook, and preserve any other commands in it."""
+        """Write the hook, preserving any other commands that are already in it."""
         hook = _find_hook()
         command = _get_check_command()
         shebang, _, other_commands = _read_hook(hook).partition("\n")
@@ -53,8 +53,7 @@ class Command(SyzygyCommand):
             )
         script = SCRIPT.format(command=command, marker=SKIP_MARKER)
         block = BEGIN + script + END
-        # The check comes first, because the other commands may end with "exit" or
-        # "exec".
+        # Put the check first, since the existing script may end with "exit" or "exec".
         hook.parent.mkdir(parents=True, exist_ok=True)
         hook.write_text(f"{shebang}\n{block}{other_commands}", encoding="utf-8")
         hook.chmod(hook.stat().st_mode | EXECUTABLE)
@@ -68,7 +67,7 @@ def _find_hook() -> Path:
 
 
 def _read_hook(hook: Path) -> str:
-    """Return the hook without the lines of an earlier run, or an empty shell script."""
+    """Return the hook's script without Syzygy's block, or a blank script if none."""
     try:
         text = hook.read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -81,7 +80,7 @@ def _read_hook(hook: Path) -> str:
 
 
 def _get_check_command() -> str:
-    """Return the shell command that checks a commit from the root of the work tree."""
+    """Return the shell command for the hook to run from the root of the work tree."""
     arguments = ["check_migrations", "--since", "HEAD"]
     program = Path(sys.argv[0]).resolve()
     if program.name == "manage.py":

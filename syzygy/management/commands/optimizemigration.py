@@ -1,4 +1,4 @@
-"""``optimizemigration``: Django's command, which keeps the stage of the migration."""
+"""Extend Django's ``optimizemigration`` to preserve the migration's stage."""
 
 from typing import Any
 
@@ -18,18 +18,20 @@ class Command(DropInCommand, optimizemigration.Command):
     """
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Rewrite the migration. Exit with status 3 if a declaration would be lost."""
+        """Rewrite the migration, or exit with status 3 if that would lose something."""
         self._original: Migration | None = None
         with internals.using_writer(optimizemigration, self._make_writer):
             super().handle(*args, **options)
 
     def _make_writer(self, migration: Migration) -> StageWriter:
         if self._original is None:
-            # Django has replaced the operations of the instance, not of its class.
+            # Django has already optimized this instance's operations, but the class
+            # still has the originals, so create a fresh instance to compare against.
             self._original = type(migration)(migration.name, migration.app_label)
             refuse_optimization(self._original, migration)
         else:
-            # Functions have to be ported by hand, so Django writes a second migration.
+            # Django calls this again if functions have to be ported by hand, this time
+            # with a new migration that doesn't have the original's attributes.
             migration.stage = getattr(self._original, "stage", None)  # type: ignore[attr-defined]
             migration.atomic = self._original.atomic  # type: ignore[misc]
         return StageWriter(migration)

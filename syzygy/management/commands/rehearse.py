@@ -1,4 +1,4 @@
-"""``rehearse``: run the next deployment in a scratch database."""
+"""The ``rehearse`` command, which tries the next deployment in a scratch database."""
 
 import sys
 from contextlib import redirect_stdout
@@ -61,9 +61,10 @@ class Command(InterruptibleCommand, ValidatingCommand):
 
     @explained()
     def handle(self, *args: Any, **options: Any) -> None:
-        """Run the rehearsal, and print its report."""
+        """Run the rehearsal and print its report."""
         alias = options["database"]
-        # Keep the progress, and the output of data migrations, out of the report.
+        # Send progress and anything data migrations print to stderr, so that stdout
+        # contains only the report.
         with (
             redirect_stdout(sys.stderr),
             printing_to(OutputWrapper(sys.stderr)),
@@ -72,8 +73,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
             deployed = find_deployed(alias, options["since"])
             rehearsal = rehearse(alias, deployed, rollback=options["rollback"])
             if options["since"] is None:
-                # The real database may have columns or policies that no migration
-                # creates.
+                # Check the real database too. Unlike the scratch database, it may have
+                # columns or policies that weren't created by a migration.
                 rehearsal.add_refusal(find_refusal(connections[alias]))
             rehearsal.findings += find_missing_migrations()
 
