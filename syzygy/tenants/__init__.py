@@ -1,7 +1,7 @@
-"""The app that makes ``migrate`` work with django-tenants.
+"""An app that makes Syzygy's ``migrate`` work with django-tenants.
 
-``management/commands/migrate_schemas.py`` is the command for all schemas. ``survey.py``
-tells it which tenants have work to do, and ``running.py`` hands these to an executor of
-django-tenants, which runs the command in ``schema.py`` for each. No other package
-imports from here.
+``management/commands/migrate_schemas.py`` is the command that migrates all schemas. It
+uses ``survey.py`` to find the tenants that have work to do, and ``running.py`` to pass
+them to a django-tenants executor, which runs the command in ``schema.py`` for each one.
+Nothing else in Syzygy imports this package.
 """

@@ -1,10 +1,10 @@
-"""The Django app."""
+"""App configuration for the django-tenants integration."""
 
 from django.apps import AppConfig
 
 
 class TenantsConfig(AppConfig):
-    """Has a label of its own, because many projects have an app "tenants"."""
+    """Uses a custom label, since many projects already have an app called "tenants"."""
 
     name = "syzygy.tenants"
     label = "syzygy_tenants"

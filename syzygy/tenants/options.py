@@ -1,4 +1,8 @@
-"""Passes on the options of Syzygy's ``migrate``, whichever it has."""
+"""Forward Syzygy's ``migrate`` options from ``migrate_schemas`` to each schema.
+
+The options are read from the command's parser, so any that a subclass adds are
+forwarded too.
+"""
 
 import json
 from argparse import Action
@@ -14,7 +18,7 @@ from syzygy.utils import internals
 
 
 def get_schema_command_class() -> type[schema.Command]:
-    """Return the command for one schema. A project's subclass may have more options."""
+    """Return the single-schema command class, which may be the project's subclass."""
     command_class: type = get_tenant_base_migrate_command_class()
     if issubclass(command_class, schema.Command):
         return command_class
@@ -22,7 +26,7 @@ def get_schema_command_class() -> type[schema.Command]:
 
 
 def find_own_options(*, is_command_line: bool) -> list[Action]:
-    """Return the options that Django's ``migrate`` doesn't have.
+    """Return the options that the single-schema command adds to Django's ``migrate``.
 
     Some defaults depend on whether the command is called from the command line.
     """
@@ -44,7 +48,7 @@ def _list_options(command: BaseCommand, is_command_line: bool) -> list[Action]:
 
 
 def as_arguments(options: Mapping[str, Any]) -> list[str]:
-    """Return the arguments that ``--executor=subprocess`` doesn't pass on by itself."""
+    """Return the command-line arguments that ``--executor=subprocess`` would omit."""
     targets = options["app_label"], options["migration_name"]
     arguments = [target for target in targets if target]
     for option in find_own_options(is_command_line=True):
@@ -58,19 +62,19 @@ def as_arguments(options: Mapping[str, Any]) -> list[str]:
 
 
 def _format_option(option: Action, value: object) -> list[str]:
-    """Return the arguments that give an option this value."""
+    """Return the command-line arguments that set ``option`` to ``value``."""
     name = option.option_strings[0]
     if value == option.default:
         return []
     if value == option.const:
         return [name]
     if option.nargs == 0:
-        # Another option with the same destination has set the value.
+        # The value came from a different flag with the same "dest".
         return []
     if option.nargs in {"+", "*"} and isinstance(value, Iterable):
         items = [str(item) for item in value]
         return [name, *items]
     if isinstance(value, list):
-        # The option may be repeated.
+        # Repeat the option for each item, as with action="append".
         return [f"{name}={item}" for item in value]
     return [f"{name}={value}"]

@@ -1,4 +1,4 @@
-"""The ``migrate`` of one schema, which ``TENANT_BASE_MIGRATE_COMMAND`` names."""
+"""The single-schema ``migrate`` that ``TENANT_BASE_MIGRATE_COMMAND`` points to."""
 
 import traceback
 from typing import TYPE_CHECKING, Any
@@ -25,19 +25,23 @@ __all__ = ["Command"]
 
 
 def get_connection(alias: str) -> "DatabaseWrapper":
-    """Return the connection of a database that has tenants."""
+    """Return the connection for ``alias``, typed as a django-tenants connection."""
     return connections[alias]
 
 
 class SchemaFailed(CommandError):
-    """One tenant among many has failed, and the reason has been printed."""
+    """One of several tenants failed to migrate. The error has already been printed."""
 
 
 class Command(migrate.Command):
-    """Migrates the schema that the connection is set to."""
+    """Migrates the connection's current schema."""
 
     def execute(self, *args: Any, **options: Any) -> Any:
-        """Run the command. For one tenant among many, print an error with its name."""
+        """Run the command.
+
+        If this is one of several tenants and it fails, print the error along with the
+        schema's name, and raise :class:`SchemaFailed` instead.
+        """
         connection = get_connection(options["database"])
         schema_name = connection.schema_name
         if schema_name != get_public_schema_name():
@@ -49,25 +53,26 @@ class Command(migrate.Command):
         except Exception as error:
             if not options.get("progress_file"):
                 raise
-            # An executor passes on only the first error, and only if it can be pickled.
+            # Print the error here, because django-tenants' executors only propagate the
+            # first one, and only if it can be pickled.
             if isinstance(error, CommandError):
                 reason = str(error)
             else:
                 reason = "".join(traceback.format_exception(error))
             self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
             if not connection.in_atomic_block:
-                # The connection may be broken, and the next tenant would use it.
+                # The connection may be broken, so don't let the next tenant reuse it.
                 connection.close()
             message = f'The migrations of "{schema_name}" have failed.'
             raise SchemaFailed(message) from None
 
     def get_deployment_class(self) -> type[Deployment]:
-        """Return the class that carries out the command."""
+        """Return the ``Deployment`` class that does the command's work."""
         return _SchemaDeployment
 
     @explained()
     def find_removals(self, options: Options) -> Removals:
-        """Return the columns that the command drops, and those that lose a default."""
+        """Return the tables, columns and defaults that the command would drop."""
         deployment = self.make_deployment(options)
         deployment.select_silently(options)
         planner = deployment.planner
@@ -78,7 +83,7 @@ class Command(migrate.Command):
 
 
 class _SchemaDeployment(Deployment):
-    """The deployment of one schema, whose rollout stays open if anything fails."""
+    """A deployment to one schema, which stays marked unfinished if anything fails."""
 
     def take_turn(self) -> None:
         try:
@@ -87,7 +92,7 @@ class _SchemaDeployment(Deployment):
             try:
                 self._reopen_rollout()
             except (CommandError, Error) as failure:
-                # The first error matters more.
+                # Don't let this failure hide the original error.
                 error.add_note(
                     f"The journal can't be updated: {get_reason(failure)}\n"
                     'If "migrate --status" calls this schema up to date, it still '
@@ -98,22 +103,22 @@ class _SchemaDeployment(Deployment):
     def _reopen_rollout(self) -> None:
         """Keep the next run from skipping a tenant whose ``post_migrate`` failed."""
         if not hasattr(self, "executor"):
-            # Nothing has changed.
+            # The command failed before it could change anything.
             return
         if self.executor.connection.in_atomic_block:
-            # The owner of the transaction rolls it back.
+            # The caller opened this transaction and will roll it back.
             return
         tracker = self.executor.rollout_recorder.rollouts
         if tracker.current is None:
             return
-        # The tracker's copy of the rollout may be out of date.
+        # Reread the deployment, since the tracker's copy may be out of date.
         rollouts = tracker.journal.get_since(tracker.current.id)
         if rollouts and rollouts[0].status is Status.COMPLETE:
             tracker.set_status([tracker.current], Status.APPLYING)
 
 
 class _NoChanges(MigrationAutodetector):
-    """Skips comparing the models with the migrations. The public schema does that."""
+    """An autodetector that skips its work, since the public schema already does it."""
 
     def changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
         return {}

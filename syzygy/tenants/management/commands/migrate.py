@@ -1,4 +1,4 @@
-"""``migrate`` is another name of ``migrate_schemas``, as in django-tenants."""
+"""Make ``migrate`` an alias for ``migrate_schemas``, as django-tenants does."""
 
 from syzygy.tenants.management.commands.migrate_schemas import Command
 
