@@ -1,7 +1,8 @@
-"""Finds the postponed ``Backfill`` operations that can run before ``migrate`` does.
+"""Find the postponed ``Backfill`` operations that can run ahead of ``migrate``.
 
-They need no lock: a batch locks its rows, and changes only those that are still NULL.
-``migrate`` runs each operation again, for the rows that remain.
+They don't need the migration lock, because each batch locks its rows and only updates
+those that are still NULL. ``migrate`` later reruns each operation on any rows that are
+left.
 """
 
 from copy import copy
@@ -33,11 +34,11 @@ from syzygy.utils.output import format_migration
 
 
 class NotPostponed(CommandError):
-    """The migration of a backfill was applied, or its rollout is being rolled back."""
+    """The backfill's migration has since been applied or is being rolled back."""
 
 
 def require_postponed(journal: Journal, key: MigrationKey) -> None:
-    """Raise :class:`NotPostponed` unless a migration still waits for ``migrate``."""
+    """Raise :class:`NotPostponed` unless a migration is still awaiting ``migrate``."""
     applied = MigrationRecorder(journal.connection).applied_migrations()
     if key in applied or key not in journal.get_postponed_by_deployed():
         raise NotPostponed(
@@ -47,13 +48,13 @@ def require_postponed(journal: Journal, key: MigrationKey) -> None:
 
 @dataclass(frozen=True)
 class Job:
-    """The ``Backfill`` at a ``position`` of a postponed migration."""
+    """One ``Backfill`` operation, at index ``position`` in a postponed migration."""
 
     loader: Loader
     migration: Migration
     position: int
     operation: Backfill
-    # The pending backfills before this one, whose values it may read.
+    # The pending backfills that come before this one. It may read the values they set.
     earlier: "tuple[Job, ...]"
 
     @property
@@ -63,11 +64,11 @@ class Job:
 
     @cached_property
     def state(self) -> ProjectState:
-        """The models before the migration."""
+        """The project state just before the migration."""
         return self.loader.project_state(get_key(self.migration), at_end=False)
 
     def find_rows(self) -> "Rows | None":
-        """Return the remaining rows, or ``None`` if there are none."""
+        """Return the rows that still need backfilling, or ``None`` if none do."""
         connection = self.loader.journal.connection
         app_label = self.migration.app_label
         rows = self.operation.find_rows(connection, app_label, self.state)
@@ -76,16 +77,17 @@ class Job:
         return rows
 
     def run(self, within: KeyRange = ALL_KEYS) -> None:
-        """Backfill the remaining rows whose primary keys are ``within`` a range.
+        """Backfill the remaining rows whose primary keys are in the range ``within``.
 
-        Raises :class:`NotPostponed` between two batches, and ``CommandError`` as
-        ``Backfill.update_rows()`` does.
+        Raise :class:`NotPostponed` if the migration is no longer postponed, which is
+        checked between batches. ``Backfill.update_rows()`` may also raise
+        ``CommandError``.
         """
         journal = self.loader.journal
         check = partial(require_postponed, journal, get_key(self.migration))
         operation = copy(self.operation)
-        # A client may have inserted a row since the earlier backfills have run. That
-        # row is left for "migrate", which keeps their order.
+        # Skip rows that the earlier backfills haven't filled in, such as those inserted
+        # since they ran. "migrate" will run all the backfills on those rows in order.
         operation.where = Q((f"{operation.name}__isnull", True))
         fields = self.state.models[self.model].fields
         for other in self.earlier:
@@ -99,11 +101,13 @@ class Job:
                 journal.connection, self.migration.app_label, self.state, within, check
             )
         except DatabaseError:
-            check()  # A later migration may just have dropped a column.
+            # If "migrate" has run in the meantime, a later migration may have dropped a
+            # column. Report that as NotPostponed rather than as a database error.
+            check()
             raise
 
     def steps(self) -> Steps:
-        """Yield the step that backfills all rows in this process."""
+        """Yield a step that runs the whole backfill in the current process."""
         table = self.state.apps.get_model(*self.model)._meta.db_table
         yield Step(
             kind=StepKind.BACKFILL,
@@ -118,8 +122,8 @@ class Job:
 def find_jobs(planner: Planner) -> tuple[list[Job], str]:
     """Return the backfills that can run now, and why the next data migration can't.
 
-    ``planner`` is that of a plain ``migrate``. The reason is "" if no such migration is
-    pending. Raises ``InconsistentMigrationHistory``.
+    The reason is "" if there are no other pending data migrations. ``planner`` must be
+    for a plain ``migrate``. This may raise ``InconsistentMigrationHistory``.
     """
     loader = planner.loader
     loader.check_consistent_history(planner.connection)

@@ -1,9 +1,10 @@
-"""Lets the live release pass the slow ``migrate --pre-deploy`` of a newer release.
+"""Keep a newer release's slow ``migrate --pre-deploy`` from blocking the live one.
 
-That work is meant to run beside the live release. Any other command is waited for, even
-if nothing is pending: it may drop a column, or have ``post_migrate`` still to send.
-Each command records what it is about to do before its first change, so the journal
-decides.
+Pre-deploy work is meant to run alongside the live release, so if that release's
+``migrate`` has nothing to do, it can finish without the migration lock. If any other
+command holds the lock, wait even when no migrations are pending: it may be dropping a
+column or may not have sent ``post_migrate`` yet. The journal tells the two cases apart,
+since every command records its intent there before changing anything.
 """
 
 import time
@@ -18,12 +19,13 @@ from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.records import Entry, Rollout, Status
 from syzygy.database.journal.tables import Journal
 
-# Work is slow if it records nothing for this many seconds. Other work is waited for.
+# Treat the lock holder as slow once it has recorded no progress for this long. Until
+# then, just wait for it.
 SLOW_SECONDS = 3.0
 
 
 class _Records(NamedTuple):
-    """What the commands have recorded in a database so far."""
+    """A snapshot of the journal and ``django_migrations``."""
 
     open_rollouts: list[Rollout]
     reversals: list[Entry]
@@ -32,9 +34,10 @@ class _Records(NamedTuple):
 
 
 class LockWatcher:
-    """Watches the holder of the migration lock, for a command that waits for it.
+    """Decides whether a command that's waiting for the migration lock can skip it.
 
-    ``has_nothing_to_do`` plans the waiting command, and may raise its refusals.
+    ``has_nothing_to_do`` should plan the waiting command and return whether it would
+    change nothing. It may raise an error if the command would refuse to run.
     """
 
     def __init__(
@@ -55,11 +58,11 @@ class LockWatcher:
         try:
             return self._judge_records()
         except Exception:  # noqa: BLE001 - a real error is raised again under the lock
-            # The other command changes the schema while this command plans, which can
-            # cause any error.
+            # The lock holder may be changing the schema while we plan, so any kind of
+            # error is possible.
             return False
         finally:
-            self.connection.close()  # The server may close it while it is idle.
+            self.connection.close()  # The server might drop an idle connection.
             self._next_look = time.monotonic() + SLOW_SECONDS
 
     def _judge_records(self) -> bool:
@@ -87,5 +90,8 @@ class LockWatcher:
 
 
 def _is_newer_pre_deploy(rollout: Rollout, known: set[MigrationKey]) -> bool:
-    """Return whether a rollout is in its pre-deploy stage, with unknown migrations."""
+    """Return whether a deployment is running a newer release's pre-deploy stage.
+
+    It counts as newer if none of its migrations are ``known`` to this release.
+    """
     return rollout.status is Status.EXPANDING and known.isdisjoint(rollout.migrations)

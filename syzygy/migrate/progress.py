@@ -1,7 +1,7 @@
-"""Reports the progress of a slow statement.
+"""Report the progress of a slow SQL statement.
 
-The session that runs the statement is busy until it ends, so a second connection polls
-the server.
+The connection running the statement is busy until it finishes, so a second connection
+polls the server.
 """
 
 import time
@@ -24,12 +24,12 @@ POLL_SECONDS = 1.0
 
 @contextmanager
 def watching(backend: Backend, table: str) -> Iterator[None]:
-    """Report the progress of the statements that the block runs on ``table``.
+    """Report the progress of statements that run on ``table`` inside the block.
 
     A thread polls the server through its own connection.
     """
     watcher = _ProgressWatcher(backend, table)
-    # The thread needs the context variable that says where say() prints.
+    # Copy the context so that say() prints to the same stream from the new thread.
     context = copy_context()
     thread = Thread(target=context.run, args=[watcher.run], daemon=True)
     thread.start()
@@ -37,7 +37,7 @@ def watching(backend: Backend, table: str) -> Iterator[None]:
         yield
     finally:
         watcher.has_ended.set()
-        # A connection that hangs must not hold up the migration.
+        # Use a timeout so that a hung polling connection can't hold up the migration.
         thread.join(POLL_SECONDS)
 
 
@@ -59,7 +59,8 @@ class _ProgressWatcher:
                     self._poll(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            # A pool may answer only after the step has released its own connection.
+            # Ignore errors that arrive after the step is over. A connection pool may
+            # not respond until the step has released its own connection.
             if not self.has_ended.is_set():
                 message = "The step continues, but its progress can't be read"
                 say_once("progress", f"{message}: {get_reason(error)}")

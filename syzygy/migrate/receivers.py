@@ -1,7 +1,8 @@
-"""Names the receivers of ``post_migrate`` that are lost when a command fails.
+"""Warn about ``post_migrate`` receivers that never run because ``migrate`` failed.
 
-A data migration may leave its work to a receiver that it connects. A command that fails
-doesn't send the signal, and the next command doesn't repeat that migration.
+A data migration may defer its work by connecting a ``post_migrate`` receiver. If the
+command then fails, the signal isn't sent. The next ``migrate`` won't connect the
+receiver again, since that migration has already been applied.
 """
 
 from collections.abc import Iterator
@@ -17,16 +18,16 @@ from syzygy.utils.internals import get_receivers
 
 
 class ReceiverWatcher:
-    """Notes which migration of a command has connected which receiver."""
+    """Tracks the ``post_migrate`` receivers that each migration connects."""
 
     def __init__(self, connection: BaseDatabaseWrapper) -> None:
         self.connection = connection
-        # Who has connected each receiver, by the signal's key for the receiver.
+        # Maps each receiver's lookup key to the migration that connected it.
         self._origins: dict[object, str] = {}
 
     @contextmanager
     def watching(self, step: Step) -> Iterator[None]:
-        """Note the receivers that the step in the block connects."""
+        """Record any receivers that are connected while ``step`` runs."""
         if step.migration_run is None:
             yield
             return
@@ -34,7 +35,8 @@ class ReceiverWatcher:
         try:
             yield
         except BaseException:
-            # Only without transactional DDL is a migration resumed where it stopped.
+            # With transactional DDL, a failed migration is rerun from the start and
+            # reconnects its receivers. Without it, it resumes where it stopped.
             if not self.connection.features.can_rollback_ddl:
                 origin = f"{step.migration}, unless the next command repeats that code"
                 self._note(known, origin)
@@ -47,7 +49,7 @@ class ReceiverWatcher:
 
     @contextmanager
     def naming_lost(self) -> Iterator[None]:
-        """Add to any error of the block which receivers will never be called."""
+        """If the block raises, add a note listing the receivers that will never run."""
         try:
             yield
         except BaseException as error:
@@ -62,7 +64,7 @@ class ReceiverWatcher:
 
 
 def _get_name(receiver: object) -> str:
-    # A partial has no name of its own.
+    # A functools.partial has no name, so use the function it wraps.
     function = getattr(receiver, "func", receiver)
     name = getattr(function, "__qualname__", type(function).__qualname__)
     return f"{function.__module__}.{name}"

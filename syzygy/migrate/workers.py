@@ -1,7 +1,7 @@
-"""``backfill --enqueue``: backfill a field in workers, with one task per key range.
+"""Implement ``backfill --enqueue``, which creates one task per primary key range.
 
-The queue schedules the tasks, and nothing about them is in the journal. The rows that
-are still NULL are the work that remains.
+Scheduling is left to the task queue, and the journal doesn't track the tasks. The
+remaining work is simply whichever rows are still NULL.
 
 The module isn't called ``tasks``, because Celery and Huey import the ``tasks`` module
 of every installed app, and Django 5.2 has no ``django.tasks``.
@@ -36,11 +36,11 @@ else:
 
 
 class CodeMismatch(Exception):
-    """A worker's source of a migration differs from the source that was enqueued."""
+    """The worker's copy of a migration differs from the one that was enqueued."""
 
 
 def check_backend(queue: str) -> None:
-    """Raise ``CommandError`` unless workers are going to run the tasks of a queue."""
+    """Raise ``CommandError`` if the task backend has no workers or no such queue."""
     backend = task_backends["default"]
     if isinstance(backend, (DummyBackend, ImmediateBackend)):
         backend_name = type(backend).__name__
@@ -56,7 +56,7 @@ def check_backend(queue: str) -> None:
 
 
 def enqueue(job: Job, queue: str) -> int:
-    """Enqueue a task for each range of the remaining rows. Return their number."""
+    """Enqueue a task for each range of remaining rows, and return how many."""
     rows = job.find_rows()
     if rows is None:
         return 0
@@ -74,13 +74,12 @@ def enqueue(job: Job, queue: str) -> int:
 
 
 def _get_source_digest(job: Job) -> str:
-    """Return a digest of a migration's file, and of the function of a ``Backfill``."""
+    """Return a hash of the source of the job's migration and backfill function."""
     module = sys.modules[job.migration.__module__]
     function = job.operation.get_function()
     digest = sha256()
     for definition in (module, function):
-        # getsource() fails for None and builtins, and if only compiled files are
-        # deployed.
+        # getsource() fails on None, on builtins, and when only .pyc files are deployed.
         with suppress(OSError, TypeError):
             source = inspect.getsource(definition)
             digest.update(source.encode())
@@ -94,9 +93,9 @@ def backfill_range(
 ) -> str:
     """Backfill the rows with ``keys[0] < pk <= keys[1]``, and describe the outcome.
 
-    ``migration`` is "app_label.name", and ``position`` is the index of its
-    ``Backfill``. Raises :class:`CodeMismatch` if ``digest`` differs from that of this
-    worker's source.
+    ``migration`` is "app_label.name", and ``position`` is the index of the ``Backfill``
+    in its operations. Raise :class:`CodeMismatch` if ``digest`` doesn't match this
+    worker's copy of the source.
     """
     connection = connections[database]
     planner = PostDeployPlanner(connection, Request())

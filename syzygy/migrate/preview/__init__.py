@@ -1,6 +1,6 @@
-"""Lists the steps of a command with their SQL and their locks, and runs none.
+"""Preview a command's steps, with their SQL and locks, without running them.
 
-Begin with ``dry_run.py``. ``reports.py`` and ``verdicts.py`` make the output of
-``migrate --plan``. ``long_locks.py`` uses the plan to refuse a long lock before the
-first step of ``migrate``.
+Start with ``dry_run.py``, which builds the plan. ``reports.py`` and ``verdicts.py``
+format it for ``migrate --plan``. ``long_locks.py`` uses it to refuse long locks before
+``migrate`` runs its first step.
 """

@@ -1,4 +1,4 @@
-"""The plan of a command: its steps, and their effects on tables. No step is run."""
+"""Work out a command's steps and how they affect each table, without running them."""
 
 import re
 import threading
@@ -47,18 +47,20 @@ _WRITES = re.compile(
 
 
 class WriteWhilePlanning(DatabaseError):
-    """Project code, such as a field's default, has tried to write during a preview."""
+    """Project code, such as a field's default, tried to write during a preview."""
 
 
 @dataclass(frozen=True)
 class TableEffect:
-    """What a step does to one table: its strongest lock, and how much it reads.
+    """How a step affects one table: its strongest lock, and any scan or rewrite.
 
-    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock that
-    blocks other clients for as long as the step scans or rewrites a table, if there is
-    one. For ``assumption``, see ``Access``. ``obstacles`` has the first statement that
-    meets each obstacle. ``statement`` is the first one that scans or rewrites the table
-    while the step holds a blocking lock.
+    ``size`` is ``None`` if the table doesn't exist yet. ``long_lock`` is the lock, if
+    any, that blocks other clients for as long as the step scans or rewrites a table.
+    If ``work`` is only a worst-case guess, ``assumption`` says why.
+
+    ``obstacles`` maps each reason why the work can't be done online to the first
+    statement it applies to. ``statement`` is the first statement that scans or rewrites
+    the table while the step holds a blocking lock.
     """
 
     table: str
@@ -78,23 +80,23 @@ class TableEffect:
 class LongLock:
     """A lock that blocks clients while a step scans or rewrites a large table.
 
-    ``remedy`` says how to avoid the lock. If ``is_refused`` is true, ``migrate``
-    refuses to take the lock.
+    ``remedy`` says how to avoid the lock, and ``is_refused`` says whether ``migrate``
+    will refuse to take it.
     """
 
     tables: tuple[str, ...]
-    # The table that is scanned or rewritten, or "" if the locked tables themselves are.
+    # The table being scanned or rewritten, or "" if that's the locked tables.
     other_table: str
     work: Work
     cause: str
     remedy: Prose
     is_refused: bool
-    # What the operation that needs the lock does, if that is known.
+    # The schema change that needs the lock, if known.
     change: TableChange | None = field(compare=False)
 
     @property
     def sentence(self) -> str:
-        """The locked tables, and the cause."""
+        """A sentence that says which tables are locked and why."""
         locked, slow = f"{format_names(self.tables)} is", "it is"
         if len(self.tables) > 1:
             locked, slow = f"{format_names(self.tables)} are", "they are"
@@ -104,7 +106,7 @@ class LongLock:
         return f"{locked} locked while {slow} {verb}: {self.cause}."
 
     def diagnose(self) -> Diagnostic:
-        """Return the warning about the lock, without its place."""
+        """Return a warning about the lock. The caller fills in its location."""
         return Diagnostic(
             Level.WARNING, code="long-lock", reason=self.sentence, advice=self.remedy
         )
@@ -112,9 +114,9 @@ class LongLock:
 
 @dataclass(frozen=True)
 class PlannedStep:
-    """A step with its ``effects``, of which the first is the most important.
+    """A step and its ``effects`` on tables, with the most important effect first.
 
-    ``caveats`` are the reasons why the SQL may differ when the step runs.
+    ``caveats`` lists reasons why the SQL may be different when the step really runs.
     """
 
     step: Step
@@ -124,7 +126,7 @@ class PlannedStep:
 
     @property
     def is_refused(self) -> bool:
-        """Whether ``migrate`` refuses the step, because of a long lock."""
+        """Whether ``migrate`` will refuse to run the step because of a long lock."""
         return any(lock.is_refused for lock in self.long_locks)
 
     @property
@@ -134,9 +136,10 @@ class PlannedStep:
 
     @property
     def is_non_blocking(self) -> bool:
-        """Whether clients can write to all tables while the step takes its time.
+        """Whether clients can keep writing to every table if the step is slow.
 
-        That isn't so if the step's only work is to take a lock for a moment.
+        This is false for a step that does nothing but take a brief blocking lock, since
+        any delay there would hold up clients.
         """
         if self.step.runs_python or not self.effects:
             return False
@@ -148,7 +151,7 @@ class PlannedStep:
 
     @property
     def slowest_effect(self) -> TableEffect | None:
-        """The effect on the table with the most rows that is scanned or rewritten."""
+        """The effect on the largest table (by rows) that's scanned or rewritten."""
         rows_by_effect = {}
         for effect in self.effects:
             if effect.work and effect.size:
@@ -156,7 +159,7 @@ class PlannedStep:
         return max(rows_by_effect, key=lambda each: rows_by_effect[each], default=None)
 
 
-# Listing the steps of a command.
+# Listing a command's steps.
 
 
 @dataclass(frozen=True)
@@ -164,16 +167,16 @@ class Plan:
     """The steps that a command would run."""
 
     steps: list[PlannedStep]
-    # A copy of the command's planner, which is as if the steps had run.
+    # A copy of the command's planner, in the state it would have after the steps.
     preview: Planner
 
 
 def make_plan(planner: Planner, *, validates: bool = True, waits: bool = True) -> Plan:
-    """Return the plan of a command.
+    """Return a command's plan, without making changes or needing write privileges.
 
-    This changes nothing, and needs no write privilege. It raises the errors with which
-    the command would be refused, unless ``validates`` is false. Without ``waits``, it
-    omits the steps of ``--wait``, which take no lock and are slow to plan.
+    If the command would refuse to run, raise the same error, unless ``validates`` is
+    false. If ``waits`` is false, leave out the steps for ``--wait``, which don't take
+    locks and are slow to plan.
     """
     preview = planner.for_preview()
     if not waits:
@@ -184,7 +187,7 @@ def make_plan(planner: Planner, *, validates: bool = True, waits: bool = True) -
 def plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
     """Return the steps of the ``migrate`` that follows ``migrate --pre-deploy``.
 
-    ``pre_deploy`` has run its steps, or is the ``preview`` of a :class:`Plan`.
+    ``pre_deploy`` must either have run its steps or be a :class:`Plan`'s ``preview``.
     """
     request = replace(pre_deploy.request, wait=0)
     post_deploy = PostDeployPlanner(pre_deploy.connection, request)
@@ -210,7 +213,9 @@ def has_pending_changes(planner: Planner) -> bool:
     """Return whether a command would apply a migration, or change a table or a row."""
     if planner.schedule.migration_plan:
         return True
-    # An optional step has to have run once, for the rows from before its rollout.
+    # An optional step, such as backfilling rows that the old release keeps inserting,
+    # has to run once to cover the rows that predate the deployment. So it only counts
+    # as pending until the pre-deploy stage has succeeded.
     unfinished = {
         key
         for rollout in planner.journal.get_open()
@@ -226,7 +231,7 @@ def has_pending_changes(planner: Planner) -> bool:
 
 
 def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:
-    """Yield the steps of a planner, which continues as if each step had run."""
+    """Yield a planner's steps, letting it carry on as if each one had run."""
     forecast = planner.database.forecast
     has_skipped_changes = False
     with _refusing_writes():
@@ -247,8 +252,9 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
         except Exception as error:
             if is_cancellation(error):
                 raise
-            # The default of a field may be any function. It may write, or need the
-            # result of an earlier step, which the preview hasn't run.
+            # A field's default can be any function. It may try to write, or rely on an
+            # earlier step that the preview skipped. In those cases, list the remaining
+            # migrations without their SQL instead of failing.
             has_tried_to_write = isinstance(error, WriteWhilePlanning)
             if not has_skipped_changes and not has_tried_to_write:
                 raise
@@ -260,7 +266,7 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
 def _add_to_forecast(forecast: Forecast, step: Step) -> None:
     for statement in step.statements:
         forecast.add(statement)
-    # A check reports no caveats, so they are kept for the next step.
+    # CHECK steps don't report caveats, so carry them over to the next step.
     if step.kind is not StepKind.CHECK:
         forecast.caveats.clear()
 
@@ -269,8 +275,8 @@ def _add_to_forecast(forecast: Forecast, step: Step) -> None:
 def _refusing_writes() -> Iterator[None]:
     """Make this thread's connections raise ``WriteWhilePlanning`` instead of writing.
 
-    No alias is loaded for that, because its driver may be missing. An alias that the
-    project's code loads is guarded when it connects.
+    Don't load any new database aliases to do this, since their drivers may not be
+    installed. If the project's code loads one later, guard it when it connects.
     """
     thread = threading.current_thread()
 
@@ -280,7 +286,8 @@ def _refusing_writes() -> Iterator[None]:
         for connection in connections.all(initialized_only=True):
             wrappers = connection.execute_wrappers
             if _execute_unless_write not in wrappers:
-                # Not at the end, where execute_wrapper() expects its own function.
+                # Insert at the front, since execute_wrapper() pops the last wrapper on
+                # exit and expects it to be its own.
                 wrappers.insert(0, _execute_unless_write)
                 stack.callback(wrappers.remove, _execute_unless_write)
 
@@ -308,7 +315,7 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
         key = migration.app_label, migration.name
         is_applied = key in planner.loader.applied_migrations
         if is_applied != is_backward:
-            # The preview has already applied or reverted this migration.
+            # The preview has already applied or unapplied this migration.
             continue
         descriptions = [operation.describe() for operation in migration.operations]
         yield Step(
@@ -334,9 +341,9 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
 def find_destructive_operations(
     planner: Planner, migration: Migration, state: ProjectState
 ) -> list[str]:
-    """Describe the operations that destroy data in a migration that has no steps yet.
+    """Describe the operations that destroy data in a migration that isn't planned yet.
 
-    ``state`` has the models without the migration.
+    ``state`` is the project state without the migration applied.
     """
     context = StrategyContext(
         connection=planner.connection,
@@ -357,7 +364,7 @@ def find_destructive_operations(
 
 
 def assess(database: Database, step: Step) -> PlannedStep:
-    """Return a step with its effects on tables.
+    """Work out a step's effects on tables, and return it as a ``PlannedStep``.
 
     In a preview, ``database.forecast`` must contain the steps before this one.
     """
@@ -371,7 +378,7 @@ def assess(database: Database, step: Step) -> PlannedStep:
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
-    # The step itself may rename a table.
+    # Include the step's own statements in the forecast, since they may rename a table.
     forecast = database.forecast.copy()
     for statement in step.statements:
         forecast.add(statement)
@@ -397,7 +404,7 @@ def _find_effects(database: Database, step: Step) -> list[TableEffect]:
 
 
 class _EffectTracker:
-    """Adds up the accesses of a step by table, and tracks the locks that it holds."""
+    """Builds a ``TableEffect`` for each table, tracking the locks that a step holds."""
 
     def __init__(self, backend: Backend, forecast: Forecast) -> None:
         self.backend = backend
@@ -408,7 +415,7 @@ class _EffectTracker:
     def add_access(
         self, table: str, access: Access, source: Statement | None = None
     ) -> None:
-        """Add a statement's access to the effect on a table, and hold its lock."""
+        """Merge a statement's access into a table's effect, and mark its lock held."""
         effect = self.effects.get(table)
         if effect is None:
             effect = self._measure(table)
@@ -430,7 +437,7 @@ class _EffectTracker:
         self.held_locks.clear()
 
     def mark_locks_as_long(self) -> None:
-        """Record that the blocking locks are held during a scan or a rewrite."""
+        """Mark the blocking locks held right now as lasting for a scan or rewrite."""
         for table, lock in self._get_blocking_locks().items():
             effect = self.effects[table]
             self.effects[table] = replace(effect, long_lock=lock)
@@ -442,14 +449,17 @@ class _EffectTracker:
             self.effects[table] = replace(effect, statement=statement)
 
     def assume_the_worst(self, assumption: str) -> None:
-        """Count work of unknown duration as a scan of each table that is locked."""
+        """Treat work of unknown duration as a scan of every table that's blocked."""
         for table, lock in self._get_blocking_locks().items():
             scan = Access(table, lock, Work.SCAN, assumption=assumption)
             self.add_access(table, scan)
         self.mark_locks_as_long()
 
     def reads_existing_table(self, access: Access) -> bool:
-        """Return whether an added access scans or rewrites a table that exists."""
+        """Return whether an access scans or rewrites a table that already exists.
+
+        The access must have been passed to :meth:`add_access` first.
+        """
         if not access.table or not access.work:
             return False
         return self.effects[access.table].size is not None
@@ -462,7 +472,7 @@ class _EffectTracker:
         }
 
     def _measure(self, table: str) -> TableEffect:
-        """Return an effect that has only the size of a table."""
+        """Look up a table's size and return a ``TableEffect`` with no locks yet."""
         current_name = self.forecast.get_current_name(table)
         size = self.backend.catalog.read_size(current_name)
         is_large = size is not None and self.backend.catalog.is_large(current_name)
@@ -472,7 +482,7 @@ class _EffectTracker:
 def _analyze_statements(
     database: Database, step: Step
 ) -> Iterator[tuple[Statement, list[Access]]]:
-    """Yield each statement of a step with its accesses."""
+    """Yield each of a step's statements with the locks and scans that it needs."""
     forecast = database.forecast.copy()
     for script in step.statements:
         for statement in _split(script):
@@ -481,12 +491,13 @@ def _analyze_statements(
 
 
 def _split(script: Statement) -> list[Statement]:
-    """Return the single statements of a script.
+    """Split a SQL script into individual statements.
 
     On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
     """
     is_generated = script.template or script.placeholders or script.needs_no_scan
-    # On MySQL and SQLite, the body of a trigger has semicolons, but isn't a string.
+    # Don't split CREATE TRIGGER. On MySQL and SQLite, its body isn't quoted, so the
+    # semicolons in it would look like statement separators.
     if is_generated or script.matches(r"^CREATE TRIGGER [^;]*\b(BEGIN|THEN)\b"):
         return [script]
     statements = parse(script.sql, script.vendor)
@@ -494,7 +505,6 @@ def _split(script: Statement) -> list[Statement]:
 
 
 def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:
-    """Return the sort key of an effect."""
     blocks_large_table = effect.is_large and effect.long_lock is not None
     is_main_table = effect.table == step.table
     return blocks_large_table, is_main_table, effect.work
@@ -503,7 +513,7 @@ def _get_importance(effect: TableEffect, step: Step) -> tuple[bool, bool, Work]:
 def _find_caveats(
     database: Database, step: Step, effects: Sequence[TableEffect]
 ) -> list[str]:
-    """Return the reasons why the SQL of a step may differ when it runs, each once."""
+    """Return the distinct reasons why a step's SQL may differ when it really runs."""
     if step.kind is StepKind.CHECK:
         return []
     forecast = database.forecast
@@ -528,8 +538,8 @@ def _find_long_locks(
     scanned_and_locked = [effect for effect in scanned if effect in locked]
     pairs = [(effect, effect) for effect in scanned_and_locked]
     if not pairs:
-        # A transaction keeps the locks of its earlier statements, so a scan that blocks
-        # nothing by itself still prolongs the locks on other tables.
+        # A transaction holds on to the locks from its earlier statements, so even a
+        # scan that blocks nothing by itself prolongs the locks on other tables.
         pairs = [(effect, scanned[0]) for effect in locked]
     long_locks: list[LongLock] = []
     for locked_effect, scanned_effect in pairs:
@@ -540,7 +550,7 @@ def _find_long_locks(
 
 
 def _merge_tables(locks: Sequence[LongLock]) -> list[LongLock]:
-    """Return one lock for all those that differ only in their tables."""
+    """Merge locks that differ only in their tables."""
     tables_by_lock: dict[LongLock, tuple[str, ...]] = defaultdict(tuple)
     for lock in locks:
         tables_by_lock[replace(lock, tables=())] += lock.tables
@@ -550,7 +560,10 @@ def _merge_tables(locks: Sequence[LongLock]) -> list[LongLock]:
 def _make_long_locks(
     database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
 ) -> Iterator[LongLock]:
-    """Yield a lock on one table for each cause of scanning it, or another table."""
+    """Yield a lock on the ``locked`` table for each reason ``scanned`` is scanned.
+
+    The two may be the same table.
+    """
     is_accepted = database.allow_long_locks or step.allow_long_locks
     obstacles = scanned.obstacles or {
         _explain_long_lock(database.backend, step, scanned): scanned.statement
@@ -573,9 +586,10 @@ def _make_long_locks(
 
 
 def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
-    """Return the cause of a long lock that no access explains, and its remedy."""
+    """Return a cause and a remedy for a long lock that has no recorded obstacle."""
     statement = scanned.statement
-    # Such a statement would also block in a migration of its own.
+    # First look for a cause in the statement itself, which would make it block even in
+    # a migration of its own.
     obstacle = None
     if statement and statement.change:
         obstacle = backend.analyzer.predict_obstacle(statement.change)
@@ -601,7 +615,7 @@ def _abbreviate(statement: Statement) -> str:
 
 
 def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
-    """Return the statements of a step with the clauses that enforce online DDL.
+    """Return a step's statements, adding the clauses that enforce online DDL.
 
     See ``Database.is_guarded``.
     """

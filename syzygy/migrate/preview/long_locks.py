@@ -1,4 +1,4 @@
-"""Warns of long locks on large tables, and refuses those above the size limit."""
+"""Warn about long locks on large tables, and refuse them above the size limit."""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -34,9 +34,10 @@ _ACCEPTING = Diagnostic(
 
 
 class LongLockGuard:
-    """Checks whether the steps of one command take long locks.
+    """Checks a command's steps for long locks.
 
-    It prints one warning for each migration and table, however often it checks them.
+    A step may be checked more than once, but each combination of migration and table
+    only gets one warning.
     """
 
     def __init__(self, database: Database) -> None:
@@ -44,22 +45,23 @@ class LongLockGuard:
         self._warned_of: set[tuple[MigrationKey | None, str]] = set()
 
     def check_plan(self, planner: Planner) -> None:
-        """Raise ``CommandError`` if any step of a command takes a refused lock.
+        """Raise ``CommandError`` if any step needs a long lock that isn't allowed.
 
         Call this before the first step runs.
         """
         try:
             plan = make_plan(planner, waits=False).steps
         except (CommandError, IrreversibleError):
-            # The command is about to fail with this error, if the preview is right.
+            # If the preview is right, the real run is about to raise the same error, so
+            # there's no need to report it here.
             return
         self._raise_if_refused(plan, outcome="Nothing was applied.")
         self._warn(plan)
 
     def check_step(self, planned: PlannedStep) -> None:
-        """Raise ``CommandError`` if the next step takes a refused lock.
+        """Raise ``CommandError`` if the next step needs a long lock that isn't allowed.
 
-        That can happen after :meth:`check_plan`, as the result of an earlier step.
+        An earlier step can cause this even though :meth:`check_plan` passed.
         """
         self._raise_if_refused([planned], outcome="The steps before this one have run.")
         self._warn([planned])
@@ -85,7 +87,7 @@ class LongLockGuard:
 
 
 def diagnose_refused_locks(plan: Sequence[PlannedStep]) -> list[Diagnostic]:
-    """Return the errors for any locks above the limit, and how to accept them."""
+    """Return an error for each refused lock, plus a note on how to allow them."""
     errors = [
         replace(_diagnose(lock, planned.step), level=Level.ERROR)
         for planned in plan
@@ -98,11 +100,13 @@ def diagnose_refused_locks(plan: Sequence[PlannedStep]) -> list[Diagnostic]:
 def find_postponed_locks(
     pre_deploy: Planner, preview: Planner | None
 ) -> list[PlannedStep]:
-    """Return the steps of the postponed migrations that are going to take long locks.
+    """Return the steps of postponed migrations that will take long locks.
 
-    ``pre_deploy`` is the planner of a ``migrate --pre-deploy`` that has run, unless
-    there is the ``preview`` of its plan. Raises ``CommandError``, ``Declined`` and
-    ``IrreversibleError`` if the post-deploy stage can't be planned yet.
+    ``pre_deploy`` is the planner for ``migrate --pre-deploy``. If that command has only
+    been planned rather than run, also pass the plan's ``preview``.
+
+    Raise ``CommandError``, ``Declined`` or ``IrreversibleError`` if the post-deploy
+    stage can't be planned yet.
     """
     postponed = pre_deploy.schedule.postponed
     if not postponed:

@@ -1,4 +1,4 @@
-"""The plan as text for people, and as JSON for programs."""
+"""Format the output of ``migrate --plan`` as text or JSON."""
 
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
@@ -24,7 +24,7 @@ _BLOCKS = {
     Blocks.READS_AND_WRITES: "reads and writes",
 }
 _WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
-# A shortened list has this many operations, apart from those that destroy data.
+# How many operations a shortened list shows, in addition to any that destroy data.
 _FIRST_OPERATIONS = 2
 _DESTROYS_DATA = "DESTROYS DATA"
 
@@ -32,15 +32,16 @@ _DESTROYS_DATA = "DESTROYS DATA"
 def as_text(
     plan: Sequence[PlannedStep], layout: Layout, *, is_complete: bool
 ) -> Iterator[str]:
-    """Yield the lines of a plan's steps.
+    """Yield the lines that describe a plan's steps.
 
-    Unless ``is_complete`` is true, the statements are left out, and a step takes one
-    line if it concerns no large table. The caveats of such steps follow the last step.
+    Unless ``is_complete`` is true, leave out the SQL, and use just one line for a step
+    that has no warnings and doesn't touch a large table. The caveats for those steps
+    are collected at the end.
     """
     number_width = len(str(len(plan)))
     indent = " " * (number_width + 6)
     numbers_by_caveat = defaultdict(list)
-    # The number of the step that shows each remedy. Later steps refer to that step.
+    # Maps each remedy to the first step that showed it, so later steps can refer back.
     shown_remedies: dict[Prose, int] = {}
     for number, planned in enumerate(plan, start=1):
         step = planned.step
@@ -77,7 +78,10 @@ def _get_short_title(step: Step) -> str:
 
 
 def shorten(operations: Sequence[str], destructive: Container[str]) -> list[str]:
-    """Return the first operations, the ``destructive`` ones, and "and 7 more"."""
+    """Shorten a list of operations to the first few, followed by "and N more".
+
+    Operations in ``destructive`` are always kept.
+    """
     kept = [
         operation
         for position, operation in enumerate(operations)
@@ -103,12 +107,12 @@ def format_totals(
     *,
     is_backward: bool,
 ) -> Iterator[str]:
-    """Yield the lines that end a plan: its size, the lost data, and the long locks.
+    """Yield a plan's closing summary: the number of steps, data loss, and long locks.
 
-    ``postponed`` has the migrations that run later, each with its destructive
-    operations, and ``postponed_locks`` has their steps that take long locks. ``when``
-    says when they run, such as "after the rollout". With ``is_backward``, they are
-    reverted.
+    ``postponed`` maps each postponed migration to its destructive operations, and
+    ``postponed_locks`` lists the postponed steps that take long locks. ``when`` says
+    when those migrations run, such as "after the rollout", and ``is_backward`` says
+    whether they'll be unapplied.
     """
     counts = f"{pluralize(len(plan), 'step')} now"
     if when:
@@ -140,7 +144,7 @@ def format_totals(
 
 
 def count_warnings(plan: Sequence[PlannedStep]) -> int:
-    """Return the number of warnings about steps, including those of long locks."""
+    """Return the number of warnings on a plan's steps, including long locks."""
     return sum(len(each.long_locks) + len(each.step.warnings) for each in plan)
 
 
@@ -245,7 +249,7 @@ def _format_statements(step: Step) -> Iterator[str]:
 def describe_effect(effect: TableEffect) -> str:
     """Return one line that says what a step does to a table.
 
-    An example is "shop_order (9 rows, 8 kB): scans the table, blocks nothing".
+    For example: "shop_order (9 rows, 8 kB): scans the table, blocks nothing".
     """
     clauses = []
     if effect.work and effect.size:
@@ -280,7 +284,7 @@ def _describe_size(size: TableSize | None) -> str:
 
 
 def diagnose_steps(plan: Sequence[PlannedStep]) -> Iterator[Diagnostic]:
-    """Yield the warnings that the text has below the steps, each with its place."""
+    """Yield the warnings that :func:`as_text` shows under the steps, with locations."""
     for planned in plan:
         location = planned.step.migration or planned.step.description
         for warning in _diagnose_step(planned, shown_remedies={}):
@@ -294,8 +298,9 @@ def as_json(
 ) -> dict[str, object]:
     """Return a plan for ``json.dumps()``.
 
-    ``postponed`` has the migrations that run later, each with its destructive
-    operations. Each step also has the keys of its most affected table.
+    ``postponed`` maps each postponed migration to its destructive operations. Besides
+    listing all of its tables, each step repeats the most affected table's details as
+    top-level keys.
     """
     return {
         "steps": [_step_as_json(planned) for planned in plan],

@@ -1,4 +1,7 @@
-"""The stage and the reason that ``migrate --plan`` shows under each operation."""
+"""Build the line that ``migrate --plan`` shows under each operation.
+
+For example: "pre-deploy: The new release uses this column."
+"""
 
 from functools import cached_property
 
@@ -13,13 +16,13 @@ from syzygy.stages.rules.verdicts import FALLBACK, SPLIT, Verdict
 
 
 class StageLabels:
-    """Words the verdicts of a planner's schedule."""
+    """Describes which stage each scheduled operation runs in, and why."""
 
     def __init__(self, planner: Planner) -> None:
         self.planner = planner
 
     def describe(self, operation: Operation, *, is_backward: bool) -> str:
-        """Return an operation's stage and the reason, or "" if they're unknown."""
+        """Return an operation's stage and the reason for it, or "" if unknown."""
         verdict = self._verdicts.get(id(operation))
         if verdict is None:
             return ""
@@ -28,12 +31,13 @@ class StageLabels:
 
     @cached_property
     def _verdicts(self) -> dict[int, Verdict]:
-        """When each operation runs and why, by the operation's ``id()``."""
+        """The stage and reason for each operation, keyed by its ``id()``."""
         schedule = self.planner.schedule
         if not schedule.verdicts:
             schedule = divide_by_stage(self.planner.history, self.planner.selection)
             if schedule.problems:
-                # A plain "migrate" has a plan even if the stages are ambiguous.
+                # A plain "migrate" can run even if the stages are ambiguous, so just
+                # show its plan without them.
                 return {}
         verdicts = {}
         for judged in schedule.judged:
@@ -67,7 +71,7 @@ def _choose_reason(
 
 
 def _name_stage(stage: Stage | None, *, is_backward: bool) -> str:
-    """Return when a migration of a plan is applied or reverted."""
+    """Return a label for the stage in which an operation is applied or unapplied."""
     if stage is None:
         return "either stage"
     if not is_backward:
