@@ -1,7 +1,8 @@
-"""What the database records about its deployments, and who may write that record.
+"""The journal: Syzygy's own record of deployments, kept next to ``django_migrations``.
 
-Begin with ``records.py``, which defines a rollout and an entry. ``tables.py`` stores
-them, and ``validation.py`` checks each row that is read. ``rollouts.py`` decides which
-rollout a command belongs to, and ``releases.py`` names the releases. ``loader.py``
-combines the journal with ``django_migrations``. ``lock.py`` has the migration lock.
+Start with ``records.py``, which defines rollouts and entries. ``tables.py`` stores
+them, and ``validation.py`` checks every row that's read back. ``rollouts.py`` decides
+which rollout a command belongs to, and ``releases.py`` names the releases.
+``loader.py`` extends Django's migration loader to take the journal into account, and
+``lock.py`` makes sure that only one ``migrate`` runs at a time.
 """

@@ -1,7 +1,7 @@
-"""Ensure that one process at a time migrates a database, and each migration runs once.
+"""Make sure only one process migrates a database at a time, so nothing runs twice.
 
-A process that has lost the lock changes nothing more, because another process may have
-taken over. It never takes the lock again: its plan would be out of date.
+A process that loses the lock stops making changes, because another process may have
+taken over. It never tries to get the lock back, since its plan would be out of date.
 """
 
 import re
@@ -28,25 +28,25 @@ from syzygy.utils import internals
 T = TypeVar("T")
 
 _LOST = "This command has lost the migration lock, so another process may be migrating."
-# These statements change nothing: a read by the ORM, and the control of a session. A
-# RunSQL may have further statements after a semicolon.
+# Statements that don't change the database: ORM reads, and SET or SHOW. Match single
+# statements only, since a RunSQL could have anything after a semicolon.
 _HARMLESS = re.compile(r"""(SELECT ["`]|SET |SHOW )[^;]*""")
 _RETRY_INTERVAL = 0.3  # Seconds.
 
 
 class LockUnavailable(CommandError):
-    """A lock can't work on this host. The message names the setting that omits it."""
+    """Locking doesn't work here. The message names the setting that turns it off."""
 
 
 class _Holder(NamedTuple):
-    """A thread that works on a database."""
+    """Identifies who holds a migration lock: a thread and its database alias."""
 
     thread_id: int
     alias: str
 
 
 class _SessionLock:
-    """The migration lock, which a connection needs to change anything."""
+    """A connection's migration lock, which must still be held for every change."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -72,12 +72,12 @@ class _SessionLock:
         return self.was_taken
 
     def check(self) -> None:
-        """Raise ``CommandError`` if the lock was taken, and has been lost."""
+        """Raise ``CommandError`` if the lock was taken but has since been lost."""
         if not self.was_taken:
             return
         advice = self.backend.migration_lock.advice_if_lost
         message = f"{_LOST} The command changes nothing more. {advice}"
-        # The check may be part of the cleanup after an error, which mustn't get lost.
+        # This may be running during cleanup after a database error. Don't hide it.
         cause = sys.exception()
         if isinstance(cause, Error):
             message += f"\nBefore that, a statement has failed: {get_reason(cause)}"
@@ -93,7 +93,7 @@ class _SessionLock:
 
     @contextmanager
     def guarding(self) -> Iterator[None]:
-        """Check the lock before each lasting change, and release it after the block."""
+        """Check the lock before any change is committed, and release it on exit."""
         with (
             closing(self.attempts),
             self.connection.execute_wrapper(self._execute),
@@ -103,7 +103,7 @@ class _SessionLock:
 
     def _execute(self, execute: Callable[..., T], sql: object, *args: object) -> T:
         connection = self.connection
-        # The commit of a transaction is checked instead of its statements.
+        # If a transaction can be rolled back, it's enough to check the lock on commit.
         can_roll_back = (
             connection.in_atomic_block and connection.features.can_rollback_ddl
         )
@@ -111,12 +111,13 @@ class _SessionLock:
         if can_roll_back or is_harmless or not self.was_taken:
             return execute(sql, *args)
         self.check()
-        # The lock may still be lost, for example while the statement waits for a row.
+        # The lock could still be lost after the check, for example while the statement
+        # is waiting for a row lock.
         with self.backend.migration_lock.committing_separately(str(sql)):
             return execute(sql, *args)
 
 
-# The migration locks that are taken.
+# The migration locks that this process currently holds.
 _migration_locks: dict[_Holder, _SessionLock] = {}
 
 
@@ -130,29 +131,30 @@ def migration_lock(
     say: Callable[[str], None],
     is_needless: Callable[[], bool] = lambda: False,
 ) -> Iterator[bool]:
-    """Wait until no other process migrates this database, and take the lock.
+    """Take the migration lock, waiting for any other process to finish migrating.
 
-    ``say`` prints a line of progress. The lock is released at the end of the block, or
-    if the process dies. ``MIGRATION_LOCK = False`` turns it off.
+    ``say`` prints a progress message. The lock is released when the block exits or the
+    process dies. ``MIGRATION_LOCK = False`` turns locking off.
 
-    Provides whether the block may migrate. That is false if ``is_needless``, which is
-    called again and again while another process has the lock, has ended the wait.
+    While another process holds the lock, ``is_needless`` is polled to see whether it's
+    still worth waiting. If it returns true, stop waiting and yield ``False``, in which
+    case the block must not migrate. Otherwise, yield ``True``.
 
-    Raises :class:`LockUnavailable`. If the lock is lost, the connection's next change
-    or commit raises ``CommandError``.
+    Raise :class:`LockUnavailable` if locking doesn't work. If the lock is lost later,
+    the connection's next change or commit raises ``CommandError``.
     """
     holder = _get_holder(connection)
     # A migration that calls "migrate" runs under the lock of the outer command.
     if holder in _migration_locks or not conf.get("MIGRATION_LOCK"):
         yield True
         return
-    # A failure to connect has nothing to do with the lock.
+    # Connect first, so that a connection error isn't reported as a locking problem.
     connection.ensure_connection()
     lock = _SessionLock(get_backend(connection))
     with lock.guarding():
         if not lock.try_to_take():
             say("Another process is migrating this database. Waiting for it to finish.")
-            # The server may close the connection while it is idle.
+            # Don't keep an idle connection while waiting, as the server may close it.
             connection.close()
             while not lock.try_to_take():
                 if is_needless():
@@ -167,18 +169,19 @@ def migration_lock(
 
 
 def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None:
-    """Make sure that no other process applies or reverts a migration, or has done so.
+    """Make sure no other process is running a migration or has just run it.
 
-    ``is_applied`` is the state of the migration that the plan expects. Call this at the
-    start of the migration's transaction: it blocks other processes until that
-    transaction ends, even if the migration lock is lost in the meantime.
+    ``is_applied`` is whether the plan expects the migration to be applied at this
+    point. Call this at the start of the migration's transaction. It blocks other
+    processes until the transaction ends, even if the migration lock is lost meanwhile.
 
-    Raises ``CommandError`` if the lock is lost, or the migration is in another state.
+    Raise ``CommandError`` if the lock has been lost, or if another process has applied
+    or unapplied the migration.
     """
     connection = recorder.connection
     lock = _migration_locks.get(_get_holder(connection))
     if lock:
-        # Python code may have effects that the check of the commit can't prevent.
+        # Checking on commit would be too late for the side effects of Python code.
         lock.check()
     get_backend(connection).migration_lock.lock_history()
     is_recorded = recorder.is_recorded(migration)
