@@ -1,19 +1,19 @@
-"""Turns a ``migrate`` command into steps. Only running a step changes a table.
+"""Turn a ``migrate`` command into steps. No table changes until a step is run.
 
-Begin with ``Planner.steps()`` in ``planner.py``. It is a generator: ``migrate`` runs
-each step before it asks for the next one, and ``migrate/preview/`` takes the same
-steps, and runs none. ``pre_deploy.py`` and ``post_deploy.py`` have what the stages do
-differently.
+Start with ``Planner.steps()`` in ``planner.py``. It's a generator, so ``migrate`` runs
+each step before asking for the next one, while ``migrate/preview/`` goes through the
+same steps without running them. The differences between the two stages are in
+``pre_deploy.py`` and ``post_deploy.py``.
 
-Which migrations run
-    ``request.py``, ``selection.py`` and ``rollback.py``.
-What is refused, or pointed out
+Choosing which migrations to run
+    ``request.py``, ``selection.py``, and ``rollback.py``.
+Errors and warnings before the first step
     ``guards/``.
-The steps of the migrations
-    ``forwards.py`` and ``backwards.py``. Both use ``migration_steps.py``, and end in
-    ``alteration.py``.
-The steps around the migrations
-    ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py`` and
-    ``default_drops.py``. ``ownership.py`` decides which temporary changes end, and
-    ``replaced_constraints.py`` which constraints are never dropped temporarily.
+Applying and unapplying migrations
+    ``forwards.py`` and ``backwards.py``. Both use ``migration_steps.py`` and hand each
+    migration over to ``alteration.py``.
+Steps before, between, and after the migrations
+    ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py``, and
+    ``default_drops.py``. ``ownership.py`` decides which temporary changes to clean up,
+    and ``replaced_constraints.py`` decides which constraints can't be dropped early.
 """

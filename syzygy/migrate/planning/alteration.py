@@ -1,4 +1,4 @@
-"""Plans the steps that run one migration, or one operation of a temporary change."""
+"""Plan the steps for an *alteration*: one migration, or one temporary change."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
@@ -48,20 +48,20 @@ from syzygy.stages.ordering.replaced_constraints import Replacement
 
 @dataclass(frozen=True)
 class _Situation:
-    """What is known before the first step of an alteration."""
+    """The facts gathered before planning an alteration's steps."""
 
     entries: list[Entry]
     has_large_table: bool
-    # Whether the slow work is done online, and if it can't be, the reason.
+    # Whether the slow work is done online and, if it can't be, why not.
     is_online: bool
     obstacle: Obstacle | None
     options: EditorOptions
-    # The constraints that are missing for a time, because MySQL can't exchange them.
+    # Constraints that go missing briefly because MySQL can't swap them atomically.
     gaps: list[Replacement]
 
 
 class AlterationPlanner:
-    """Plans one alteration. Call :meth:`steps` once."""
+    """Plans one alteration. Only call :meth:`steps` once."""
 
     def __init__(self, database: Database, alteration: Alteration) -> None:
         self.database = database
@@ -70,9 +70,9 @@ class AlterationPlanner:
         self.online_planner = _make_online_planner(database, alteration)
 
     def steps(self) -> StepsToState:
-        """Yield the steps that do the slow work, and then the migration's own step.
+        """Yield the steps that do any slow work online, then the migration's own step.
 
-        Return the state of the database afterwards.
+        Return the resulting state of the database.
         """
         entries = self._read_journal()
         if _has_leftovers(entries):
@@ -90,7 +90,7 @@ class AlterationPlanner:
         yield from self._clean_up()
         return self.runner.resulting_state
 
-    # The phases, in their order.
+    # The phases of steps(), in order.
 
     def _read_journal(self) -> list[Entry]:
         database = self.database
@@ -99,7 +99,7 @@ class AlterationPlanner:
         return []
 
     def _assess(self, entries: list[Entry]) -> _Situation:
-        """Decide whether the slow work is done online."""
+        """Gather the facts and decide whether to do the slow work online."""
         alteration = self.alteration
         database = self.database
         obstacle = self._find_obstacle()
@@ -124,7 +124,7 @@ class AlterationPlanner:
             yield from self.runner.resumption.steps(situation.entries, collect_sql)
 
     def _collect_remaining_sql(self, situation: _Situation) -> CollectedSQL:
-        """Return Django's SQL, unless nothing is going to read it.
+        """Collect Django's SQL for the remaining operations, but only if it's needed.
 
         On small tables, collecting the SQL takes as long as running it.
         """
@@ -137,7 +137,7 @@ class AlterationPlanner:
     def _prebuild(
         self, situation: _Situation, collected: CollectedSQL
     ) -> StepsToTakeover:
-        """Yield the steps of the online work, and return the SQL that remains."""
+        """Yield the online steps, and return how the migration takes over from them."""
         takeover = Takeover(obstacle=situation.obstacle)
         if situation.is_online:
             takeover = yield from self.online_planner.steps(
@@ -156,12 +156,13 @@ class AlterationPlanner:
         if self.database.is_in_use and not self.alteration.is_backward:
             yield from self._analyze_expressions()
 
-    # What the phases use.
+    # Helpers.
 
     def _get_editor_options(self, *, is_online: bool) -> EditorOptions:
         alteration = self.alteration
         database = self.database
-        # The history of a new database may drop columns that its own views use.
+        # Don't check for views on a new database. Its old migrations may well drop
+        # columns that their own views use.
         find_views = database.backend.catalog.find_views if database.is_in_use else None
         return EditorOptions(
             find_views=find_views,
@@ -185,7 +186,7 @@ class AlterationPlanner:
     def _analyze_expressions(self) -> Steps:
         """Collect statistics for new indexes on expressions.
 
-        Autovacuum wouldn't collect them until enough rows have changed.
+        Autovacuum wouldn't get around to it until enough rows had changed.
         """
         database = self.database
         owner = self.alteration.owner
@@ -216,26 +217,26 @@ class AlterationPlanner:
         return self.alteration.owner in self.database.allow_long_locks_in
 
     def _is_declared(self, entry: Entry) -> bool:
-        """Return whether a model has a prebuilt column even without the migration."""
+        """Return whether a prebuilt column is in the models before the migration."""
         return find_element(self.alteration.state, entry.key) is not None
 
     def _is_obsolete(self, leftover: Entry) -> bool:
-        """Return whether an unused object was built for an older form of the migration.
+        """Return whether a leftover was built for an earlier version of the migration.
 
-        If the object belongs to this migration, and no step has used it, the
-        migration's file has been edited since.
+        If a prebuilt object belongs to this migration but no step has used it, the
+        migration file must have been edited since it was built.
         """
         alteration = self.alteration
         key = alteration.migration.app_label, alteration.migration.name
         if alteration.is_backward or leftover.owner != key:
             return False
         if leftover.key.kind is EntryKind.PREBUILT_COLUMN:
-            # A column that the migration gives to a model may already be in use.
+            # If the migration adds this column to a model, it may already be in use.
             return find_element(self.runner.resulting_state, leftover.key) is None
         return True
 
     def _find_obstacle(self) -> Obstacle | None:
-        """Return the reason why no work can be done online, or ``None``."""
+        """Return the reason the work can't be done online, or ``None`` if it can."""
         alteration = self.alteration
         if self.database.connection.in_atomic_block:
             remedy = 'Call "migrate" outside of transaction.atomic().'
@@ -245,7 +246,7 @@ class AlterationPlanner:
             return find_obstacle_in_reverse(alteration.migration)
         if obstacle is None:
             return None
-        # The remedy has to name the operations as the project has written them.
+        # The advice should refer to the operations as written, not as adapted.
         written = alteration.written_migration
         return (
             find_obstacle(written)
@@ -255,7 +256,7 @@ class AlterationPlanner:
         )
 
     def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
-        """Return an obstacle that advises separate files, unless it has a remedy."""
+        """If an obstacle has no remedy, add one that suggests splitting the file."""
         if obstacle is None or obstacle.remedy:
             return obstacle
         remedy = suggest_separate_files(
@@ -324,10 +325,11 @@ class AlterationPlanner:
         return ""
 
     def _get_isolation_sql(self) -> list[str]:
-        """Return the SQL for the isolation level that the migration begins by setting.
+        """Return SQL for the isolation level, if the migration starts by setting one.
 
-        PostgreSQL can't change the level after Syzygy's first query, but it accepts a
-        repetition. A conversion keeps its own level. See ``migrate/steps/running.py``.
+        PostgreSQL can't change the level once Syzygy has run its first query, but it
+        does allow setting the same level again, so set it up front. Conversions keep
+        their own level. See ``migrate/steps/running.py``.
         """
         migration = self.alteration.migration
         infos = analyze(migration.operations, migration.app_label)
@@ -340,15 +342,15 @@ class AlterationPlanner:
         return self.database.backend.ddl.get_isolation_sql(level)
 
     def _draft(self, statements: list[Statement]) -> None:
-        """Update a preview's journal as running the migration's step would."""
+        """Update a preview's draft journal as if the migration's step had run."""
         draft_journal(self.database, self.alteration, statements)
         self.online_planner.prebuilt.forget_all()
         self.runner.resumption.point.forget()
 
     def _remember_defaults(self) -> None:
-        """Remember the temporary defaults that are set now.
+        """Remember the temporary defaults that are in place after this alteration.
 
-        A preview can't read them from the catalog later.
+        A preview doesn't really set them, so it can't read them from the catalog later.
         """
         alteration = self.alteration
         defaults = self.database.known_defaults
@@ -358,7 +360,7 @@ class AlterationPlanner:
                 continue
             column = key.table, key.column
             if only_table and key.table != only_table and column in defaults:
-                continue  # A rollout can have hundreds of temporary changes.
+                continue  # Skip these for speed, as a rollout can have hundreds.
             defaults.pop(column, None)
             state = self.runner.resulting_state
             if key not in alteration.after:
@@ -375,14 +377,14 @@ class AlterationPlanner:
 def _make_online_planner(database: Database, alteration: Alteration) -> OnlinePlanner:
     if not database.backend.features.builds_online:
         return OnlinePlanner(database, alteration.owner)
-    # Imported here, because only PostgreSQL needs it.
+    # Import this lazily, since only PostgreSQL needs it.
     from syzygy.migrate.online.prebuild_planner import PrebuildPlanner
 
     return PrebuildPlanner(database, alteration.owner)
 
 
 def _has_leftovers(entries: Iterable[Entry]) -> bool:
-    """Return whether an earlier command has left prebuilt objects."""
+    """Return whether an earlier command left any prebuilt objects behind."""
     return any(entry.key.kind.is_prebuilt for entry in entries)
 
 

@@ -1,8 +1,8 @@
-"""The steps that drop all temporary defaults of a table with one statement.
+"""Plan the steps that drop all of a table's temporary defaults in one statement.
 
-Such a step needs no entry of ``migrate/steps/resume/``, because the server runs a
-statement completely or not at all. After an interruption, the catalog shows which it
-was.
+These steps don't need to track their progress with ``migrate/steps/resume/``. A single
+statement either runs completely or not at all, and after an interruption, the catalog
+shows which.
 """
 
 from collections import defaultdict
@@ -35,17 +35,17 @@ def drop_defaults(
     elements: Elements,
     owners: Mapping[ElementKey, MigrationKey],
 ) -> Steps:
-    """Yield a step for each table in which some of ``elements`` only lose a default.
+    """Yield a step per table for the ``elements`` that only need a default dropped.
 
-    ``owners`` has the migration that each temporary change was made for. ``schema`` is
-    updated after each step.
+    ``owners`` maps each element to the migration its temporary change was made for.
+    ``schema`` is updated after each step.
     """
     fields_by_model: dict[ModelKey, Elements] = defaultdict(dict)
     for key, element in elements.items():
         if _only_loses_default(schema, key, element):
             fields_by_model[key.model][key] = element
     for model_key, fields in fields_by_model.items():
-        # A step names a migration only if it is the owner of all the defaults.
+        # Only attribute the step to a migration if all the defaults belong to it.
         migrations = {owners[key] for key in fields}
         owner = migrations.pop() if len(migrations) == 1 else None
         yield from _drop_in_table(database, schema, model_key, fields, owner)
@@ -114,7 +114,7 @@ def _drop_in_table(
         allow_long_locks=allow_long_locks,
     )
     if database.is_preview:
-        # The statement doesn't run, so the block is empty.
+        # A preview doesn't run the statement, but still updates its draft journal.
         with recording():
             pass
     for column in columns:

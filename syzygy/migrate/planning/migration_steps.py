@@ -1,4 +1,4 @@
-"""Lets Django's executor run or fake one migration of the project, and record it."""
+"""Use Django's executor to run or fake a single migration and record it."""
 
 from collections.abc import Callable
 from functools import partial
@@ -25,9 +25,9 @@ def make_alteration(
     *,
     is_backward: bool,
 ) -> Alteration:
-    """Return the alteration that applies or reverts a migration as it is written.
+    """Return an alteration that applies or unapplies a migration exactly as written.
 
-    ``state`` is that of the database without the migration.
+    ``state`` is the state of the database without the migration.
     """
     loader = history.loader
     key = get_key(migration)
@@ -59,7 +59,7 @@ def make_alteration(
 def make_fake_step(
     history: History, migration: Migration, *, is_backward: bool
 ) -> Step:
-    """Return the step that only records a migration as applied, or as reverted."""
+    """Return a step that marks a migration applied or unapplied without running it."""
     migration_run = MigrationRun(migration, is_backward, is_fake=True)
 
     def run() -> None:

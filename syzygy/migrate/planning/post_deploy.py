@@ -1,4 +1,4 @@
-"""The steps of a plain ``migrate``, which end the transitional schema."""
+"""Plan a plain ``migrate``, which applies what's left and removes temporary changes."""
 
 from functools import partial
 
@@ -15,7 +15,7 @@ from syzygy.migrate.transitional.schema import TransitionalSchema
 
 
 class PostDeployPlanner(Planner):
-    """Plans the post-deploy stage, and makes all columns as strict as declared."""
+    """Plans the post-deploy stage, which makes the schema match the migrations."""
 
     stage = Stage.POST_DEPLOY
 
@@ -27,7 +27,7 @@ class PostDeployPlanner(Planner):
             yield from waiting.wait_until_unused(self.database, removals, request.wait)
 
     def find_removals(self, schema: TransitionalSchema) -> waiting.Removals:
-        """Return the columns that the command drops, and those that lose a default."""
+        """Return the tables, columns, and defaults that the command will drop."""
         elements = self._find_strict_elements(schema)
         migration_plan = self.schedule.migration_plan
         restorations = schema.compare(elements)
@@ -54,7 +54,7 @@ class PostDeployPlanner(Planner):
         if self.schedule.is_backward or not self.schedule.migration_plan:
             return
         keys = self.synchronizer.find_keys_to_backfill(schema)
-        # No release inserts rows without the new fields any more.
+        # By now, nothing is inserting rows without the new fields.
         yield from temporary.backfill_unique_fields(
             self.database,
             schema,
@@ -64,7 +64,7 @@ class PostDeployPlanner(Planner):
         )
 
     def _follow_migrations(self, schema: TransitionalSchema) -> Steps:
-        """Yield the steps that end the temporary changes, as far as the rows allow."""
+        """Yield the steps that remove temporary changes, where the data allows it."""
         database = self.database
         owned = self._find_ownership()
         yield from self._drop_withdrawn_triggers(owned)
@@ -83,12 +83,12 @@ class PostDeployPlanner(Planner):
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership
     ) -> Steps:
-        """Yield the steps that drop the prebuilt objects that no migration will use."""
+        """Yield the steps that drop prebuilt objects that no migration will use."""
 
         def is_abandoned(entry: Entry) -> bool:
             if not self.request.abandons_later_migrations:
                 return False
-            has_owner = all(entry.owner)  # Without an owner, the key has empty names.
+            has_owner = all(entry.owner)  # An entry without an owner has ("", "").
             return owned.owns(entry) or not has_owner
 
         yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
@@ -96,7 +96,7 @@ class PostDeployPlanner(Planner):
     def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
         """Drop the sync triggers of abandoned conversions.
 
-        The old fields of these conversions have all the data.
+        This is safe because the old fields still hold all the data.
         """
         database = self.database
         backend = database.backend
@@ -118,7 +118,7 @@ class PostDeployPlanner(Planner):
         return find_ownership(self.journal, self.loader, self.selection)
 
     def _find_strict_elements(self, schema: TransitionalSchema) -> Elements:
-        """Return the columns and constraints to restore, as they should be."""
+        """Return the columns and constraints to restore, in their final form."""
         if not schema.entries:
             return {}
         owned = self._find_ownership()

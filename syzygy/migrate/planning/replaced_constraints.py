@@ -1,7 +1,8 @@
-"""Keeps one of two constraints in effect while the other one replaces it.
+"""Keep a table protected while one constraint is being replaced by another.
 
-Any other constraint is dropped as soon as its removal is postponed, and is restored
-last in a rollback. ``stages/ordering/replaced_constraints.py`` finds the replacements.
+Normally, a constraint is dropped as soon as its removal is postponed, and a rollback
+restores it last. If it has a replacement, that could leave the table with neither one.
+``stages/ordering/replaced_constraints.py`` finds the replacements.
 """
 
 from collections.abc import Generator, Iterable, Iterator
@@ -47,7 +48,7 @@ _DROPPED = {
 
 
 def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
-    """Return the constraints that ``migrate --pre-deploy`` mustn't drop by now."""
+    """Return the constraints that ``migrate --pre-deploy`` must not drop yet."""
     pending = history.loader.get_unapplied()
     replacements = schedule.replacements
     if schedule.is_backward:
@@ -60,13 +61,13 @@ def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
             if is_added_soon or replacement.keeps_old:
                 kept.append(replacement.old)
         elif schedule.is_backward and removing not in pending:
-            # It may have taken the name of the constraint that the migration removes.
+            # The new constraint may have the same name as the one being removed.
             kept.append(replacement.new)
     return kept
 
 
 def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
-    """Return the replacements in what a rollback reverts, or leaves unapplied."""
+    """Return the replacements in migrations a rollback unapplies or leaves pending."""
     migrations = history.sort([*schedule.selected, *history.loader.get_unapplied()])
     reverting = [(migration, True) for migration in migrations]
     return find_replacements(migrations, lambda: history.get_state(reverting))
@@ -75,7 +76,11 @@ def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
 def diagnose_gaps(
     history: History, selection: Selection, stage: Stage
 ) -> Iterator[Diagnostic]:
-    """Yield a warning for each gap that a rollback leaves, whatever the rows are."""
+    """Yield a warning wherever a rollback leaves a table with neither constraint.
+
+    This covers the gaps that occur no matter what's in the table. :func:`check_rows`
+    warns about the ones caused by existing rows.
+    """
     schedule = selection.schedule
     if not schedule.is_backward:
         return
@@ -98,7 +103,7 @@ def diagnose_gaps(
 
 
 def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagnostic]:
-    """Warn of each constraint that is dropped before its field is converted back."""
+    """Warn about constraints that are dropped before their field is converted back."""
     infos = [info for each in schedule.running for info in analyze_migration(each)]
     converted = {field for info in infos for field in info.converted_fields}
     for info, field in product(infos, sorted(converted)):
@@ -120,7 +125,7 @@ def restore(
     replacement: Replacement,
     stage: Stage,
 ) -> Steps:
-    """Restore an old constraint that is temporarily dropped, if the rows allow it."""
+    """Restore an old constraint that was temporarily dropped, if the rows allow it."""
     keys = locate_constraints([replacement.old], schema.changed_keys, schema.models)
 
     def is_ending(entry: Entry) -> bool:
@@ -141,10 +146,11 @@ def check_rows(
     exchanges: Iterable[Replacement],
     stage: Stage,
 ) -> Generator[Step, None, list[Constraint]]:
-    """Return the old constraints that reverting a migration can create at once.
+    """Check the rows, and return the old constraints that can be restored right away.
 
-    The others are restored last, so that the rollback doesn't fail on them. But the
-    second command raises ``CommandError`` for duplicates, to keep the replacement.
+    The rest are restored last so that they don't make the rollback fail. The exception
+    is when the rollback's second command finds duplicates. It raises ``CommandError``
+    so that the table keeps the new constraint.
     """
     satisfied = []
     for replacement in exchanges:
@@ -156,7 +162,8 @@ def check_rows(
                 _warn(database, replacement, str(error))
                 continue
             migration = replacement.addition.migration
-            # Reverse code may correct the rows, in the transaction of the exchange.
+            # The migration's reverse code may fix the rows in the same transaction that
+            # swaps the constraints.
             is_atomic = (
                 migration.atomic and database.backend.ddl.can_enclose_migrations()
             )
@@ -183,7 +190,7 @@ def require_restored(
 ) -> Steps:
     """Raise ``CommandError`` if duplicates leave a table with neither constraint.
 
-    That happens if the first command of a rollback had to revert the replacement.
+    This can happen if the rollback's first command had to remove the new constraint.
     """
     for replacement in reverted:
         old = replacement.old
@@ -206,7 +213,7 @@ def require_restored(
 def _check_constraint(
     database: Database, schema: TransitionalSchema, replacement: Replacement
 ) -> Iterator[Step]:
-    """Yield a step that raises ``IntegrityError`` if the old constraint would."""
+    """Yield a step that raises ``IntegrityError`` if rows break the old constraint."""
     old = replacement.old
     if is_unsupported(old.declaration, database.connection):
         return

@@ -1,4 +1,5 @@
-"""What ``migrate`` refuses, or warns of, before its first step.
+"""Checks that make ``migrate`` stop or print a warning before its first step.
 
-Begin with ``refusals.py`` and ``warnings.py``. The other modules each find one problem.
+Start with ``refusals.py`` and ``warnings.py``. Each of the other modules detects one
+kind of problem.
 """

@@ -1,4 +1,8 @@
-"""Finds the ``Backfill`` operations that can select no row, whatever the data."""
+"""Find ``Backfill`` operations that can't match any rows, whatever is in the table.
+
+For example, a ``Backfill`` without ``where`` only fills in NULLs, so it does nothing on
+a NOT NULL field.
+"""
 
 from collections.abc import Collection, Iterator
 from typing import NamedTuple
@@ -46,7 +50,7 @@ _CLEARED = "If you do mean NULLs that are written later, select them with where.
 
 
 class _NoRows(NamedTuple):
-    """Why a ``Backfill`` selects no row, and what to write instead."""
+    """Why a ``Backfill`` can't match any rows, and how to fix it."""
 
     cause: str
     fix: Prose
@@ -55,9 +59,9 @@ class _NoRows(NamedTuple):
 def find_empty_backfills(
     graph: MigrationGraph, keys: Collection[MigrationKey], *, each_alone: bool = False
 ) -> Iterator[StageError]:
-    """Yield an error for each such operation in the migrations with these keys.
+    """Yield an error for each ``Backfill`` in these migrations that can't match a row.
 
-    They are deployed together, unless ``each_alone``.
+    The migrations are assumed to be deployed together unless ``each_alone`` is true.
     """
     rollout = () if each_alone else keys
     checked = []
@@ -105,9 +109,9 @@ def _find_default(
     graph: MigrationGraph,
     rollout: Collection[MigrationKey],
 ) -> _NoRows | None:
-    """Return a cause if the field is new, and its rows get a value in place of NULL.
+    """Return a cause if the field is new and existing rows get a default, not NULL.
 
-    Clients may have written NULL to an older field, even if it has a default.
+    Older fields don't count, since clients may have written NULL despite the default.
     """
     if backfill.where is not None:
         return None
@@ -117,10 +121,11 @@ def _find_default(
         # A squashed migration spans many releases, so its fields may be old.
         if not get_migration(graph, dependency).replaces:
             recent.add(dependency)
-    # The history of an app that is being installed spans many releases, and no rows.
+    # Don't count the whole rollout as recent if it installs the app. Those migrations
+    # span many releases, and there are no rows yet.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
-    # An AddField of the state counts too, because it describes what SQL has added.
+    # A state-only AddField counts too, since it describes a column added by SQL.
     infos = []
     for ancestor in graph.forwards_plan(key):
         if ancestor in recent:
@@ -140,9 +145,9 @@ def _find_default(
 
 
 def _find_added_field(target: FieldOrModel, infos: list[OperationInfo]) -> Field | None:
-    """Return a field as one of these operations adds it, under whichever name."""
+    """Return the field as one of these operations added it, following any renames."""
     lineage = Lineage(infos)
-    # A foreign key can also be named by its column.
+    # A foreign key can also be referred to with its "_id" suffix.
     for name in (target.name, target.name.removesuffix("_id")):
         addition = lineage.find(target._replace(name=name)).addition
         if addition and isinstance(addition.operation, AddField):
@@ -151,7 +156,7 @@ def _find_added_field(target: FieldOrModel, infos: list[OperationInfo]) -> Field
 
 
 def _find_field(model: ModelKey, name: str, state: State) -> Field | None:
-    """Return a field of a model or of its parents, also by the name of its column."""
+    """Look up a field on a model or its parents, with or without an "_id" suffix."""
     if model not in state.models:
         return None
     fields = state.models[model].fields

@@ -1,8 +1,8 @@
-"""Finds the invalid indexes that the concurrent builds of migrations have left.
+"""Find invalid indexes left behind when a migration's concurrent build failed.
 
-If CREATE INDEX CONCURRENTLY fails, PostgreSQL keeps the index, and marks it as invalid.
-The same statement then fails on the name, or with IF NOT EXISTS accepts that index.
-Syzygy hasn't created the index, so it doesn't drop it.
+If CREATE INDEX CONCURRENTLY fails, PostgreSQL keeps the index but marks it as invalid.
+Running the statement again then fails because the name is taken or, with IF NOT EXISTS,
+silently accepts the invalid index. Syzygy didn't create the index, so it won't drop it.
 """
 
 from collections.abc import Iterator, Sequence
@@ -26,14 +26,15 @@ def find_invalid(
     *,
     is_backward: bool,
 ) -> list[InvalidIndex]:
-    """Return the invalid indexes that these migrations would build, and not repair.
+    """Return the invalid indexes that these migrations would try to build again.
 
-    ``migrations`` are in the order in which they run, and ``state`` has the current
-    tables. Sends a query only for a concurrent build.
+    Skip any that the migrations repair by dropping them first or by reindexing.
+    ``migrations`` must be in the order they run, and ``state`` is the current state.
+    The database is only queried if there's a concurrent build.
     """
     if backend.connection.vendor != "postgresql":
         return []
-    builds: dict[str, str] = {}  # The table of each index.
+    builds: dict[str, str] = {}  # Maps index names to their tables.
     dropped = set()
     for info in _get_operations(migrations, is_backward=is_backward):
         for action in _find_actions(info, state, backend, is_backward=is_backward):
@@ -78,9 +79,9 @@ def _find_actions(
 
 
 def advise_on_invalid(indexes: Sequence[InvalidIndex]) -> Prose:
-    """Return what has to happen before the command can be repeated."""
+    """Return advice on what to do before rerunning the command."""
     for index in indexes:
-        # A second build would deadlock with the first, which then leaves it invalid.
+        # A second build would deadlock with the first and leave the index invalid.
         if index.builder:
             return (
                 f"Process {index.builder} is still building {index.name}. Wait until "

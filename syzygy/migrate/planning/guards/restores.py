@@ -1,12 +1,12 @@
-"""Notices that the tables lack what the journal has on record.
+"""Detect when the tables don't match what the journal says about them.
 
-That happens if the tables are restored from a backup without the journal, or are
-changed by hand. The catalog is asked about each temporary change, and about the columns
-and tables that a partially applied migration has added. The error has the SQL that
-makes the journal match the catalog.
+This happens when the tables are restored from a backup without the journal, or changed
+by hand. Each temporary change is checked against the database's catalog, as are the
+columns and tables added by partially applied migrations. The error includes SQL that
+brings the journal back in line.
 
-``django_migrations`` isn't compared with the catalog. As in Django, they may differ,
-for example after a switch to another branch.
+``django_migrations`` isn't checked. As in Django, it's allowed to differ from the
+tables, for example after switching branches.
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -52,7 +52,10 @@ _SAFEST_FIX = (
 def _find_added(
     app_label: str, operations: Iterable[Operation], state: ProjectState
 ) -> Names:
-    """Return the columns of ``state`` that operations add: one for each new table."""
+    """Return the columns in ``state`` that these operations add.
+
+    A new table is represented by its first column.
+    """
     names = set()
     for info in analyze(operations, app_label):
         # A subclass may skip its work, for example on some databases.
@@ -69,7 +72,7 @@ def _find_added(
 
 
 class _DamagedPart(NamedTuple):
-    """The first part of a migration, of which the catalog lacks a column or a table."""
+    """A partially applied migration that added a column or table that's now missing."""
 
     key: MigrationKey
     existing: Names
@@ -101,9 +104,9 @@ class _Catalog:
         return backend.catalog.read_column(table, column) is not None
 
     def select_migrated(self, names: Names) -> Names:
-        """Return the columns that Django creates in this database.
+        """Return those of ``names`` that Django would create in this database.
 
-        This renders the models, so it is only for columns that look wrong.
+        This has to render the models, so only use it for columns that look wrong.
         """
         return {name for name in names if name in self._migrated}
 
@@ -111,8 +114,8 @@ class _Catalog:
     def _migrated(self) -> Names:
         names = set()
         for model in self.models.apps.get_models(include_auto_created=True):
-            # A join table is created with the model that has the field. The stubs don't
-            # know that auto_created is that model.
+            # A join table is created along with the model that has the field.
+            # django-stubs doesn't know that auto_created is that model.
             creator: Any = model._meta.auto_created or model
             if not Operation().allow_migrate_model(self.connection.alias, creator):
                 continue
@@ -123,7 +126,7 @@ class _Catalog:
 
 
 def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_DamagedPart]:
-    """Yield the first parts that the catalog contradicts.
+    """Yield the partially applied migrations whose columns or tables are missing.
 
     ``models`` is the state of the applied migrations and first parts.
     """
@@ -154,7 +157,7 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
 
 
 def _name_tables(names: Names, first_columns: Names) -> Names:
-    """Return columns, with each new table in place of its columns."""
+    """Return ``names``, replacing the columns of each new table with the table."""
     tables = {column.table for column in first_columns}
     return {
         ColumnOrTable(name.table) if name.table in tables else name for name in names
@@ -162,7 +165,7 @@ def _name_tables(names: Names, first_columns: Names) -> Names:
 
 
 def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list[str]:
-    """Return the statements that remove first parts from the journal."""
+    """Return SQL that marks these migrations as no longer partially applied."""
     statements = []
     for rollout in journal.get_open():
         corrected = deepcopy(rollout)
@@ -176,7 +179,7 @@ def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list
 
 
 def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | None:
-    """Return an error with the fix if the catalog contradicts the journal."""
+    """Return an error, with advice, if the database doesn't match the journal."""
     journal = loader.journal
     if not journal.exists():
         return None
@@ -217,7 +220,10 @@ def _make_mismatch_error(problems: Iterable[str], advice: Prose) -> CommandError
 
 
 def _advise_on_partial(part: _DamagedPart) -> str:
-    """Advise on a first part that can count neither as applied nor as pending."""
+    """Return advice for a migration's first part when only some of it is missing.
+
+    It can't be treated as either applied or pending, so the tables need fixing by hand.
+    """
     return (
         f"Otherwise, the database has only some columns of "
         f"{format_migration(part.key)}. Either create {describe_names(part.missing)} "
