@@ -43,7 +43,7 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
     if not has_run:
         state = planner.database.read_schema(planner.history.get_state()).state
         earlier = [
-            info for each in schedule.running for info in analyze_migration(each)
+            info for running in schedule.running for info in analyze_migration(running)
         ]
     for migration in schedule.postponed:
         for info in analyze_migration(migration):
@@ -122,8 +122,8 @@ def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
     # A state-only operation doesn't run, and the SQL that replaces it may do anything.
     return any(
         running.operation is info.operation
-        for each in analyze(migration.operations, migration.app_label)
-        for running in each.running_operations
+        for outer in analyze(migration.operations, migration.app_label)
+        for running in outer.running_operations
     )
 
 

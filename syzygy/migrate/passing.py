@@ -75,7 +75,7 @@ class LockWatcher:
         if records.reversals or not records.open_rollouts:
             return False
         known = Loader(None).get_known()
-        if not all(_is_newer_pre_deploy(each, known) for each in records.open_rollouts):
+        if not all(_is_newer_pre_deploy(row, known) for row in records.open_rollouts):
             return False
         return self.has_nothing_to_do() and self._read_records() == records
 

@@ -156,7 +156,7 @@ class PlannedStep:
         for effect in self.effects:
             if effect.work and effect.size:
                 rows_by_effect[effect] = effect.size.rows
-        return max(rows_by_effect, key=lambda each: rows_by_effect[each], default=None)
+        return max(rows_by_effect, key=lambda key: rows_by_effect[key], default=None)
 
 
 # Listing a command's steps.

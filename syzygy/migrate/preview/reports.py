@@ -145,7 +145,7 @@ def format_totals(
 
 def count_warnings(plan: Sequence[PlannedStep]) -> int:
     """Return the number of warnings on a plan's steps, including long locks."""
-    return sum(len(each.long_locks) + len(each.step.warnings) for each in plan)
+    return sum(len(planned.long_locks) + len(planned.step.warnings) for planned in plan)
 
 
 def _runs_python(migration: Migration) -> bool:
@@ -154,7 +154,7 @@ def _runs_python(migration: Migration) -> bool:
 
 def _may_hide_locks(migration: Migration) -> bool:
     infos = analyze(migration.operations, migration.app_label)
-    flattened = [info for each in infos for info in each.running_operations]
+    flattened = [info for outer in infos for info in outer.running_operations]
     return any(info.runs_project_code or explain_sql(info.sql) for info in flattened)
 
 

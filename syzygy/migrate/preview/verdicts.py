@@ -46,27 +46,27 @@ class StageLabels:
                 key = judged.key
                 if position in first_part:
                     key = get_first_part_key(key)
-                own = item.verdict.reverse() if schedule.is_backward else item.verdict
+                alone = item.verdict.reverse() if schedule.is_backward else item.verdict
                 scheduled = schedule.verdicts[key]
-                verdicts[id(item.operation)] = _choose_reason(own, scheduled, judged)
+                verdicts[id(item.operation)] = _choose_reason(alone, scheduled, judged)
         return verdicts
 
 
 def _choose_reason(
-    own: Verdict, scheduled: Verdict, judged: JudgedMigration
+    alone: Verdict, scheduled: Verdict, judged: JudgedMigration
 ) -> Verdict:
     """Return the verdict that explains why an operation runs in its scheduled stage.
 
-    ``own`` is the verdict on the operation alone, and ``scheduled`` is the one on its
-    migration. A reason that concerns the whole migration, such as a declared stage or a
-    postponed dependency, applies to every operation in it.
+    ``alone`` is the verdict on the operation by itself, and ``scheduled`` is the one on
+    its migration. A reason that concerns the whole migration, such as a declared stage
+    or a postponed dependency, applies to every operation in it.
     """
-    agrees = own.stage is scheduled.stage
+    agrees = alone.stage is scheduled.stage
     if any(item.verdict.reason == scheduled.reason for item in judged.operations):
-        reason = own.reason if agrees else "It runs with the rest of its migration."
+        reason = alone.reason if agrees else "It runs with the rest of its migration."
         return scheduled._replace(reason=reason)
     if agrees and scheduled.code in {SPLIT.code, FALLBACK}:
-        return own
+        return alone
     return scheduled
 
 
