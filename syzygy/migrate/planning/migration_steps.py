@@ -31,7 +31,7 @@ def make_alteration(
     """
     loader = history.loader
     key = get_key(migration)
-    first, *others = [each.describe() for each in migration.operations] or [""]
+    first, *others = [op.describe() for op in migration.operations] or [""]
     run_and_record: Callable[..., ProjectState]
     if is_backward:
         first = f"Revert: {first}"

@@ -104,7 +104,7 @@ def diagnose_gaps(
 
 def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagnostic]:
     """Warn about constraints that are dropped before their field is converted back."""
-    infos = [info for each in schedule.running for info in analyze_migration(each)]
+    infos = [info for node in schedule.running for info in analyze_migration(node)]
     converted = {field for info in infos for field in info.converted_fields}
     for info, field in product(infos, sorted(converted)):
         if info.model != field.model:

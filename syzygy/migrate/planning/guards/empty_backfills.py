@@ -75,13 +75,13 @@ def find_empty_backfills(
         for operation in migration.operations:
             for nested in flatten([operation]):
                 if isinstance(nested, Backfill) and key in checked:
-                    found = _find_cause(nested, migration.app_label, state)
-                    found = found or _find_default(nested, key, graph, rollout)
-                    if found:
+                    empty = _find_cause(nested, migration.app_label, state)
+                    empty = empty or _find_default(nested, key, graph, rollout)
+                    if empty:
                         reason = (
-                            f"{nested.describe()}: it can select no row. {found.cause}"
+                            f"{nested.describe()}: it can select no row. {empty.cause}"
                         )
-                        yield StageError(migration, reason, found.fix, "empty-backfill")
+                        yield StageError(migration, reason, empty.fix, "empty-backfill")
             operation.state_forwards(migration.app_label, state)
 
 
@@ -137,7 +137,7 @@ def _find_default(
     if is_automatic_timestamp(field):
         return _NoRows("The rows get the current time.", (_TIMESTAMPS, _CLEARED))
     defaults = field.default, field.db_default
-    has_value = any(each is not None and each is not NOT_PROVIDED for each in defaults)
+    has_value = any(arg is not None and arg is not NOT_PROVIDED for arg in defaults)
     if has_value or not field.null:
         cause = f"The rows get the default of the new field. {_ONLY_NULLS}"
         return _NoRows(cause, (_TWO_RECIPES, _CLEARED))

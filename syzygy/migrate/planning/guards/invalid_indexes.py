@@ -45,8 +45,8 @@ def find_invalid(
             elif action.name not in dropped:
                 builds[action.name] = action.table
     catalog = backend.catalog
-    found = [catalog.find_invalid_index(table, name) for name, table in builds.items()]
-    return [index for index in found if index]
+    broken = [catalog.find_invalid_index(table, name) for name, table in builds.items()]
+    return [index for index in broken if index]
 
 
 def _get_operations(

@@ -147,7 +147,7 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
         existing = {name for name in names if catalog.has(name)}
         missing = catalog.select_migrated(names - existing)
         if missing:
-            creations = [each for each in finished if isinstance(each, CreateModel)]
+            creations = [op for op in finished if isinstance(op, CreateModel)]
             first_columns = _find_added(migration.app_label, creations, catalog.models)
             yield _DamagedPart(
                 key,
@@ -204,7 +204,7 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
         f"journal in {shell}, and run the command again:",
         code=journal.format_sql(statements),
     )
-    lost = [each.describe() for each, _ in stale if each.key.kind.is_dropped]
+    lost = [entry.describe() for entry, _ in stale if entry.key.kind.is_dropped]
     if lost:
         advice = f"{_NOT_RESTORED} {'; '.join(lost)}.", advice
     return _make_mismatch_error(problems, advice)
