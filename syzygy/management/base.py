@@ -89,7 +89,7 @@ class SyzygyCommand(BaseCommand):
             # Python flushes the output again when it exits. See "Note on SIGPIPE" in
             # the documentation of the signal module.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-            sys.exit("The command has stopped, because its output was closed.")
+            sys.exit("The command stopped because its output was closed.")
 
     def execute(self, *args: Any, **options: Any) -> Any:
         """Set up the output streams and run the command.

@@ -42,7 +42,7 @@ def require_postponed(journal: Journal, key: MigrationKey) -> None:
     applied = MigrationRecorder(journal.connection).applied_migrations()
     if key in applied or key not in journal.get_postponed_by_deployed():
         raise NotPostponed(
-            f"Stopped: {format_migration(key)} was applied or rolled back."
+            f"Stopped because {format_migration(key)} has been applied or rolled back."
         )
 
 
@@ -137,15 +137,15 @@ def find_jobs(planner: Planner) -> tuple[list[Job], str]:
             schema_migrations.add(key)
             continue
         if key not in postponed:
-            return jobs, f'{migration}: "migrate --pre-deploy" has not postponed it.'
+            return jobs, f'"migrate --pre-deploy" hasn\'t postponed {migration}.'
         blockers = find_blockers(loader.graph, key, schema_migrations)
         if blockers:
             blocker = format_migration(blockers[-1])
-            return jobs, f"{migration}: it needs {blocker}, which is pending."
+            return jobs, f"{migration} needs {blocker}, which hasn't been applied yet."
         for position, operation in enumerate(migration.operations):
             if not isinstance(operation, Backfill):
-                return jobs, f"{migration}: it has another operation than Backfill."
+                return jobs, f"{migration} has an operation that isn't a Backfill."
             if operation.where is not None:
-                return jobs, f'{migration}: with "where", it may not be safe to repeat.'
+                return jobs, f'{migration} uses "where", so it may be unsafe to repeat.'
             jobs.append(Job(loader, migration, position, operation, tuple(jobs)))
     return jobs, ""

@@ -38,7 +38,7 @@ class ReceiverWatcher:
             # With transactional DDL, a failed migration is rerun from the start and
             # reconnects its receivers. Without it, it resumes where it stopped.
             if not self.connection.features.can_rollback_ddl:
-                origin = f"{step.migration}, unless the next command repeats that code"
+                origin = f"{step.migration}, unless the next run repeats that code"
                 self._note(known, origin)
             raise
         self._note(known, str(step.migration))
@@ -72,13 +72,13 @@ def _get_name(receiver: object) -> str:
 
 def _diagnose(lost: list[str]) -> Diagnostic:
     explanation = (
-        "This command stops before it sends the signal, and the next command won't "
-        "connect these receivers again:"
+        "This command stopped before sending the signal, and the next run won't "
+        "reconnect these receivers:"
     )
     return Diagnostic(
         Level.WARNING,
-        "A migration has connected a receiver to post_migrate that hasn't run.",
+        "A migration connected a post_migrate receiver that never ran.",
         reason=Paragraph(explanation, items=tuple(lost)),
-        advice="When the command has succeeded, do the work of each receiver by hand, "
-        "or add a migration that connects the receiver again.",
+        advice="Once the command succeeds, do each receiver's work by hand or add a "
+        "migration that connects it again.",
     )

@@ -45,13 +45,13 @@ def check_backend(queue: str) -> None:
     if isinstance(backend, (DummyBackend, ImmediateBackend)):
         backend_name = type(backend).__name__
         raise CommandError(
-            f"--enqueue needs workers, and the {backend_name} has none. Set another "
+            f"--enqueue needs workers, but {backend_name} doesn't use any. Change the "
             'default backend in TASKS, or run "backfill" without --enqueue.',
             returncode=2,
         )
     if backend.queues and queue not in backend.queues:
         queues = ", ".join(sorted(backend.queues))
-        message = f'TASKS has no queue "{queue}", only: {queues}.'
+        message = f'There\'s no "{queue}" queue in TASKS. Choose from: {queues}.'
         raise CommandError(message, returncode=2)
 
 
@@ -112,7 +112,7 @@ def backfill_range(
     except NotPostponed as reason:
         return str(reason)
     raise CodeMismatch(
-        f"This worker doesn't have {migration}, or its code differs from that of the "
-        "release that enqueued the task. No row was changed. When all workers run that "
-        'release, run "backfill --enqueue" again.'
+        f"This worker doesn't have {migration}, or has a different version of it than "
+        "the release that enqueued the task. No rows were changed. Once all workers "
+        'are on that release, rerun "backfill --enqueue".'
     )

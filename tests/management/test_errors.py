@@ -324,4 +324,4 @@ def test_closed_pipe_causes_no_traceback(
     )
     os.close(writing_end)
     assert result.returncode == 1
-    assert result.stderr == "The command has stopped, because its output was closed.\n"
+    assert result.stderr == "The command stopped because its output was closed.\n"

@@ -128,7 +128,7 @@ def test_stages_cannot_be_combined(
 
 
 def test_flag_and_keyword_must_agree() -> None:
-    with pytest.raises(CommandError, match="contradicts"):
+    with pytest.raises(CommandError, match="conflicts with"):
         call_command("migrate", "--pre-deploy", pre_deploy=False)
 
 

@@ -50,7 +50,7 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
     where = Backfill("Book", "k", 0, where=Q(k=5))
     large.add(Backfill("Book", "n", 9), where, atomic=False)
     large.add(INDEX)
-    assert '"migrate --pre-deploy" has not postponed it' in backfill()
+    assert '"migrate --pre-deploy" hasn\'t postponed shop.0002_step' in backfill()
     assert column("n") == [1, None]
     migrate("--pre-deploy")
     assert backfill().splitlines()[:5] == [
@@ -58,8 +58,8 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
         "  Backfill field n on Book... OK",
         "shop.0003_step:",
         "  Backfill field n on Book... OK",
-        "The remaining work is left for migrate. shop.0003_step: "
-        'with "where", it may not be safe to repeat.',
+        'Leaving the rest to "migrate". shop.0003_step '
+        'uses "where", so it may be unsafe to repeat.',
     ]
     assert (column("n"), column("k")) == ([1, 6], [5, 6])
 
@@ -70,7 +70,7 @@ def test_backfill_operation_waits_for_a_migration_that_changes_values(
     large.add(m.AlterField("Book", "k", IntegerField(default=0)))
     large.add(Backfill("Book", "n", F("k")), atomic=False)
     migrate("--pre-deploy")
-    assert "it needs shop.0002_step, which is pending" in backfill()
+    assert "needs shop.0002_step, which hasn't been applied" in backfill()
     assert column("n") == [1, None]
 
 
@@ -87,7 +87,7 @@ def test_nothing_is_enqueued_for_a_tenant(postponed: Books) -> None:
     """A worker would change the rows of the public schema."""
     default = connections["default"]
     postponed.monkeypatch.setattr(default, "schema_name", "acme", raising=False)
-    with pytest.raises(CommandError, match="schema of a tenant"):
+    with pytest.raises(CommandError, match="in a tenant's schema"):
         backfill("--enqueue")
 
 
@@ -114,7 +114,7 @@ def test_backfill_changes_no_schema(large: Books) -> None:
     large.add(INDEX, stage="post_deploy")
     migrate("--pre-deploy")
     with recording_ddl() as sent:
-        assert "No Backfill operation is postponed." in backfill()
+        assert "There are no postponed Backfill operations." in backfill()
     assert sent == []
 
 
@@ -127,5 +127,5 @@ def test_backfill_stops_between_two_batches(books: Books, arguments: list[str]) 
     with before_statement(
         "SELECT .*shop_book.* LIMIT 100$", lambda: migrate(*arguments)
     ):
-        assert "shop.0002_step was applied or undone" in backfill()
+        assert "shop.0002_step has been applied or rolled back" in backfill()
     assert column("n") == [7] * 100 + [None] * 50

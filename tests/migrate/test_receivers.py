@@ -54,7 +54,7 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
     books.add(NEEDS_TABLE)
     message = fail(*arguments)
     assert message.count(LOST) == 1
-    assert "add a migration that connects the receiver again" in message
+    assert "add a migration that connects it again" in message
     execute("CREATE TABLE t (n integer)")
     migrate(*arguments)
     assert column("title") == ["a"]

@@ -199,7 +199,7 @@ def test_worker_with_other_code_fails_and_changes_nothing(queue: Queue) -> None:
     results = query("SELECT status, traceback FROM django_tasks_database_dbtaskresult")
     assert [status for status, _ in results] == ["FAILED"] * 3
     assert all(
-        "doesn't have shop.0002_fill, or its code differs" in text
+        "doesn't have shop.0002_fill, or has a different version" in text
         for _, text in results
     )
     assert set(column("n")) == {None}
@@ -220,14 +220,14 @@ def test_tasks_do_nothing_after_a_rollback(queue: Queue) -> None:
 def test_backend_without_workers_is_refused(books: Books) -> None:
     result = books.project.run("backfill", "--enqueue")
     assert result.returncode == 2
-    assert "the ImmediateBackend has none" in result.stderr
+    assert "ImmediateBackend doesn't use any" in result.stderr
 
 
 @only_sqlite
 def test_unknown_queue_is_refused(books: Books) -> None:
     result = books.project.run("backfill", "--enqueue=slow", SYZYGY_TEST_APPS=APPS)
     assert result.returncode == 2
-    assert 'TASKS has no queue "slow"' in result.stderr
+    assert 'no "slow" queue in TASKS' in result.stderr
 
 
 @only_sqlite

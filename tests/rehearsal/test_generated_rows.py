@@ -158,7 +158,7 @@ def test_static_files_are_real(books: Books, settings: Any, tmp_path: Path) -> N
 def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
     books.deploy(address=char())
     write(books, 2, RUN, head=NEEDS_ADDRESS)
-    assert "The rows are generated" in call_rehearse()
+    assert "Rehearsals use generated rows" in call_rehearse()
 
     write(books, 2, RUN, "# syzygy: ignore[rehearsal]", NEEDS_ADDRESS)
     assert "No problems found. The rest of the deployment wasn't" in call_rehearse()
@@ -176,7 +176,7 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     books.project.add("press", "0001_own", [m.RunSQL("", "")])
     *_, failure, omitted, outcome = call_rehearse().splitlines()
     assert "Not tested: shop.0002_step" in read_warnings(failure)
-    assert '--pre-deploy" on, and with them press.0001_own, shop.0002_step' in omitted
+    assert '--pre-deploy" onward, as well as press.0001_own, shop.0002_step' in omitted
     assert outcome == "1 warning found. The rest of the deployment wasn't rehearsed."
 
     write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')

@@ -23,12 +23,12 @@ from syzygy.utils.output import format_database_options, pluralize, printing_to
 
 
 class Command(InterruptibleCommand, ValidatingCommand):
-    """Backfills rows in batches, without the migration lock.
+    """Runs postponed ``Backfill`` operations in batches, without the migration lock.
 
-    The command applies no migration. ``migrate`` backfills the rows that remain.
+    It doesn't apply any migrations. ``migrate`` backfills any rows that are left.
     """
 
-    help = "Run the postponed Backfill operations, without blocking migrate."
+    help = "Run the postponed Backfill operations without blocking migrate."
     own_options = ("database", "enqueue")
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -37,7 +37,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             "--database",
             choices=connections,
             default="default",
-            help="The database to work on.",
+            help='The database to backfill (default: "default").',
         )
         parser.add_argument(
             "--enqueue",
@@ -46,8 +46,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
             type=read_name,
             metavar="QUEUE",
             help=(
-                "Divide a Backfill operation into tasks for the workers of "
-                'django.tasks, instead of running it (default queue: "default").'
+                "Split a Backfill operation into tasks for django.tasks workers "
+                'instead of running it directly (default queue: "default").'
             ),
         )
 
@@ -84,11 +84,9 @@ class Command(InterruptibleCommand, ValidatingCommand):
                     why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break
         if why_unfinished:
-            self.stdout.write(
-                f"The remaining work is left for migrate. {why_unfinished}"
-            )
+            self.stdout.write(f'Leaving the rest to "migrate". {why_unfinished}')
         elif not jobs:
-            self.stdout.write("No Backfill operation is postponed.")
+            self.stdout.write("There are no postponed Backfill operations.")
         self._print_next_command(planner)
 
     def _enqueue(self, job: Job, queue: str) -> int:
@@ -100,12 +98,11 @@ class Command(InterruptibleCommand, ValidatingCommand):
         if count:
             self.stdout.write(
                 f"  {description}: enqueued {pluralize(count, 'task')}.\n"
-                "When the queue is empty, run this command again. It updates the "
-                "remaining rows, and continues with the next operation. Or leave that "
-                'work to "migrate".'
+                "Once the queue is empty, rerun this command to update any remaining "
+                'rows and move on to the next operation, or leave that to "migrate".'
             )
         else:
-            self.stdout.write(f"  {description}: no row remains.")
+            self.stdout.write(f"  {description}: no rows left to update.")
         return count
 
     def _print_next_command(self, planner: PostDeployPlanner) -> None:
@@ -117,7 +114,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             return
         option = format_database_options(planner.connection.alias)
         if pending <= planner.journal.get_postponed_by_deployed():
-            self.stdout.write("When only the new release is running, run:")
+            self.stdout.write("Once the old release has stopped, run:")
             self.stdout.write(f"  migrate{option}")
         else:
             self.stdout.write("Before the rollout, run:")
@@ -136,8 +133,8 @@ def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
     schema = getattr(connection, "schema_name", "public")
     if schema != "public":
         raise CommandError(
-            "--enqueue doesn't work in the schema of a tenant, which a worker wouldn't "
-            "select.",
+            "--enqueue can't be used in a tenant's schema because workers wouldn't "
+            "switch to that schema.",
             returncode=2,
         )
     from syzygy.migrate import workers

@@ -90,8 +90,8 @@ def _get_check_command() -> str:
     settings_module = os.environ.get("DJANGO_SETTINGS_MODULE")
     if not settings_module:
         raise CommandError(
-            "The hook couldn't find the settings. Run this command with manage.py, or "
-            "set DJANGO_SETTINGS_MODULE.",
+            "The hook wouldn't be able to find your settings. Run this command with "
+            "manage.py, or set DJANGO_SETTINGS_MODULE.",
             returncode=2,
         )
     arguments.append(f"--settings={settings_module}")

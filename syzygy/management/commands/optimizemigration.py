@@ -11,10 +11,10 @@ from syzygy.utils import internals
 
 
 class Command(DropInCommand, optimizemigration.Command):
-    """Django's ``optimizemigration``, which keeps the stage that a file declares.
+    """Extends Django's ``optimizemigration`` to preserve a migration's declared stage.
 
-    It refuses a file that would lose anything else that Syzygy reads, such as an ignore
-    comment.
+    It refuses to rewrite a file if that would lose anything else Syzygy relies on, such
+    as an ignore comment.
     """
 
     def handle(self, *args: Any, **options: Any) -> None:

@@ -18,17 +18,17 @@ from syzygy.utils.output import erasing_progress, get_layout, printing_to
 
 
 class Command(InterruptibleCommand, ValidatingCommand):
-    """Rehearses the next deployment.
+    """Rehearses the next deployment in a scratch database.
 
     Exits with status 1 if it finds a problem, or 2 if the ``--since`` commit doesn't
     exist.
     """
 
     help = (
-        "Run the next deployment in a scratch database, and report what breaks either "
-        "release. Django's storages, mail and tasks are replaced, but other services, "
-        "such as Celery, stay real. The values that a data migration writes aren't "
-        "checked."
+        "Run the next deployment in a scratch database and report anything that breaks "
+        "either release. Django's file storage, email and tasks are replaced with "
+        "stand-ins, but calls to other services, such as Celery, are real. The values "
+        "that data migrations write aren't checked."
     )
     requires_system_checks = ()
     own_options = ("since", "database", "format")
@@ -38,8 +38,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
         parser.add_argument(
             "--since",
             metavar="REF",
-            help="Use the migrations in a git commit as the old release. "
-            "By default, use the migrations that are applied to the database.",
+            help="Treat the migrations in this git commit as the old release. "
+            "Defaults to the migrations that have been applied to the database.",
         )
         parser.add_argument(
             "--rollback",
@@ -50,7 +50,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
             "--database",
             choices=connections,
             default="default",
-            help='The database whose deployment to rehearse (default: "default").',
+            help='The database to rehearse the deployment for (default: "default").',
         )
         parser.add_argument(
             "--format",

@@ -791,7 +791,7 @@ def test_github_and_gitlab_reports_give_the_file_and_the_line(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["--explain", "nonsense"], "No finding has the code nonsense."),
+        (["--explain", "nonsense"], 'Unknown code "nonsense".'),
         (
             ["--since", "nonsense"],
             '--since: there is no commit "nonsense". Specify an existing',
@@ -826,7 +826,7 @@ def test_unreachable_database_is_an_error_that_names_the_alternatives(
 ) -> None:
     connection.close()
     monkeypatch.setitem(connection.settings_dict, "NAME", "no/where")
-    with pytest.raises(CommandError, match='read the database "default": ') as error:
+    with pytest.raises(CommandError, match='read the "default" database: ') as error:
         run_review()
     assert error.value.returncode == 2
     assert str(error.value).endswith("without a database, use --since or --all.")

@@ -389,7 +389,7 @@ def test_status_names_the_holder_of_the_lock(books: Books) -> None:
 
 
 def test_format_needs_status(books: Books) -> None:
-    with pytest.raises(CommandError, match="only with --plan and --status"):
+    with pytest.raises(CommandError, match="be used with --plan or --status"):
         migrate("--format", "json")
 
 

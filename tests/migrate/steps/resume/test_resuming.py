@@ -623,8 +623,8 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
         ("shop.0002_step:0", "has no operation or statement 0"),
         ("shop.0002_step:5", "has no operation or statement 5"),
         ("shop.0002_step:1.1", "has no operation or statement 1.1"),
-        ("shop.0002_step:PLACE", "doesn't name a migration and an operation"),
-        ("shop.0002_step", "doesn't name a migration and an operation"),
+        ("shop.0002_step:PLACE", "followed by an operation number"),
+        ("shop.0002_step", "followed by an operation number"),
         ("shop.0001_step:1", "--resume-at accepts: shop.0002_step"),
     ],
 )
