@@ -147,7 +147,7 @@ INTENDED = [
         cases="pair/syzygy/datetime>text",
         databases="SQLite",
         pipelines="undo",
-        details=r"(?s).*a value that the old field can take.*",
+        details=r"(?s).*a value that the old field can store.*",
     ),
     Expected(
         reason="A required column that no model has stays optional.",
@@ -271,7 +271,7 @@ KNOWN_FAULTS = [
         kinds={Kind.UNDO_STOPS},
         cases="remove/syzygy/.*",
         pipelines="undo",
-        details=r"(?s).*a value that the old field can take.*",
+        details=r"(?s).*a value that the old field can store.*",
     ),
     Expected(
         reason="Django writes a file that it can neither apply nor revert.",

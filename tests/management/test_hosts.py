@@ -289,7 +289,7 @@ def test_privilege_to_create_the_journal_is_named(shop: Books) -> None:
     shop.add(ADD_STOCK)
     with (
         restricted(shop, NO_CREATE, f"{ROWS}, ALTER"),
-        pytest.raises(CommandError, match="needs the privilege CREATE"),
+        pytest.raises(CommandError, match="needs the CREATE privilege"),
     ):
         migrate(PRE)
     assert applied() == ["0001"]
@@ -303,7 +303,7 @@ def test_plain_command_goes_on_without_the_journal(shop: Books) -> None:
     shop.add(m.AddField("Book", "stock", IntegerField(default=1)))
     shop.add(m.RemoveField("Book", "n"))
     with as_role(shop, NO_CREATE):
-        assert migrate().count("The journal can't be created") == 1
+        assert migrate().count("Couldn't create the journal") == 1
         migrate("shop", "0001")
         migrate()
     shop.assert_same_as_django()
@@ -340,7 +340,7 @@ def test_privileges_on_the_journal_are_named(shop: Books) -> None:
     migrate(PRE)
     tables = "syzygy_rollout, syzygy_temporary_change"
     with as_role(shop, f"ALL ON {tables}"):
-        with pytest.raises(CommandError, match=r"needs the privileges SELECT, .* on"):
+        with pytest.raises(CommandError, match=r"needs the SELECT, .* privileges on"):
             migrate()
         execute(f"GRANT {ROWS} ON {tables} TO {get_user()}")
         migrate()
@@ -350,7 +350,7 @@ def test_privileges_on_the_journal_are_named(shop: Books) -> None:
 def test_new_database_needs_no_privilege_to_drop(books: Books) -> None:
     books.add(m.CreateModel("Book", [("id", IntegerField(primary_key=True))]))
     with as_user(books, NO_DROP):
-        assert migrate().count("The empty tables of the journal stay") == 1
+        assert migrate().count("Couldn't drop the empty journal tables") == 1
         books.add(ADD_STOCK)
         migrate()
     books.assert_same_as_django()
@@ -609,7 +609,7 @@ def test_hidden_statistics_are_mentioned_once(shop: Books) -> None:
     need_counts()
     shop.add(m.RemoveField("Book", "n"))
     with restricted(shop, "SELECT ON pg_stat_statements", "ALL"):
-        assert migrate("--wait", "1").count("Not waiting for running queries") == 1
+        assert migrate("--wait", "1").count("Can't read the query statistics") == 1
     shop.assert_same_as_django()
 
 

@@ -65,8 +65,8 @@ class _SessionLock:
             if is_cancellation(error):
                 raise
             raise LockUnavailable(
-                f"The migration lock can't be taken. {get_reason(error)}\n"
-                "To migrate without it, set MIGRATION_LOCK = False, and make sure that "
+                f"Couldn't take the migration lock. {get_reason(error)}\n"
+                "To migrate without it, set MIGRATION_LOCK = False and make sure that "
                 "only one command runs at a time."
             ) from error
         return self.was_taken
@@ -76,11 +76,11 @@ class _SessionLock:
         if not self.was_taken:
             return
         advice = self.backend.migration_lock.advice_if_lost
-        message = f"{_LOST} The command changes nothing more. {advice}"
+        message = f"{_LOST} The command won't make any more changes. {advice}"
         # This may be running during cleanup after a database error. Don't hide it.
         cause = sys.exception()
         if isinstance(cause, Error):
-            message += f"\nBefore that, a statement has failed: {get_reason(cause)}"
+            message += f"\nBefore that, a statement failed: {get_reason(cause)}"
         else:
             cause = None
         try:
@@ -186,8 +186,8 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     get_backend(connection).migration_lock.lock_history()
     is_recorded = recorder.is_recorded(migration)
     if is_recorded != is_applied:
-        verb = "reverted" if is_applied else "applied"
+        verb = "unapplied" if is_applied else "applied"
         raise make_error(
             "concurrent-migration",
-            f"Another process has {verb} {migration}. Run the command again.",
+            f"Another process has already {verb} {migration}. Run the command again.",
         )

@@ -240,7 +240,7 @@ class AlterationPlanner:
         alteration = self.alteration
         if self.database.connection.in_atomic_block:
             remedy = 'Call "migrate" outside of transaction.atomic().'
-            return Obstacle("the command runs inside a transaction", remedy)
+            return Obstacle("the command is running inside a transaction", remedy)
         obstacle = find_obstacle(alteration.migration)
         if obstacle is None and alteration.is_backward:
             return find_obstacle_in_reverse(alteration.migration)

@@ -114,7 +114,7 @@ def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagno
             if field.name in constraint.columns:
                 reason = (
                     f"{constraint.table} loses {constraint} before {field} is "
-                    "converted back, and may accept rows that both releases forbid."
+                    "converted back, so it may accept rows that neither release allows."
                 )
                 yield Diagnostic(Level.WARNING, code=CONSTRAINT_GAP, reason=reason)
 
@@ -171,15 +171,15 @@ def check_rows(
             if not (is_atomic and has_code):
                 raise make_error(
                     "constraint-stays",
-                    f"{migration} stays applied, so that {old.table} keeps a "
-                    "constraint.",
-                    "Correct the rows, and run the command again.",
+                    f"{migration} wasn't unapplied, because that would leave "
+                    f"{old.table} with neither constraint.",
+                    "Fix the rows and run the command again.",
                     reason=str(error),
                 ) from error
-            say(f"Reverting {migration} fails unless it corrects the rows. {error}")
+            say(f"Unapplying {migration} will fail unless it fixes the rows. {error}")
         except CannotCheck:
             if not replacement.new.implies(old):
-                _warn(database, replacement, f"Rows may violate {old}.")
+                _warn(database, replacement, f"Some rows may violate {old}.")
                 continue
         satisfied.append(old)
     return satisfied
@@ -204,8 +204,9 @@ def require_restored(
         except IntegrityError as error:
             raise make_error(
                 "constraint-not-restored",
-                f"The migrations are reverted, but {old.table} has neither constraint.",
-                "Correct the rows, and run the command again.",
+                f"The migrations were unapplied, but {old.table} now has neither "
+                "constraint.",
+                "Fix the rows and run the command again.",
                 reason=str(error),
             ) from error
 
@@ -228,9 +229,7 @@ def _check_constraint(
     def run() -> None:
         if has_rows(violating_rows):
             query = get_sql(violating_rows, database.connection)
-            raise IntegrityError(
-                f"Rows violate {old}. This query finds them:\n  {query}"
-            )
+            raise IntegrityError(f"Some rows violate {old}. To find them:\n  {query}")
 
     database.forecast.add_caveat(temporary.NOT_RESTORED)
     description = f"Check that the rows of {old.table} satisfy {old}"

@@ -190,7 +190,7 @@ def test_target_within_a_squash_drops_no_table_that_django_keeps(
     migrate()
     execute("INSERT INTO press_press VALUES (1)")
     before = schema()
-    with pytest.raises(CommandError, match=r"also revert press\.0001_initial"):
+    with pytest.raises(CommandError, match=r"also unapply press\.0001_initial"):
         migrate("shop", "0002_step", *first_step)
     assert schema() == before
     add_press(squashed_shop, "0002_step")
@@ -221,5 +221,5 @@ def test_table_of_a_model_is_not_advised_to_be_dropped(shop: Books) -> None:
     remove(shop, 1, 2)
     with patch.object(ProjectState, "from_apps", return_value=models):
         output = migrate()
-    assert "stays as it is" in output
+    assert "won't be cleaned up" in output
     assert "DROP TABLE" not in output

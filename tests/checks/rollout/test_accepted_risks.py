@@ -191,7 +191,7 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET total = 1")
     when = "in this command" if is_copy else "after the rollback"
-    assert f"runs {when}, and may overwrite" in migrate(
+    assert f"runs {when} and may overwrite" in migrate(
         "--pre-deploy", "--rollback-to", old_release()
     )
     assert query("SELECT pages, total FROM shop_book") == [(1 if is_copy else 7, 1)]
@@ -252,7 +252,7 @@ def test_help_keeps_the_values_that_a_reverse_copies_back(
     )
     action, _, notes = warning.partition("help:")[2].partition("note:")
     assert "let the reverse run" in action
-    assert bool(re.search("are lost.*noop", notes)) == offers_skipping
+    assert bool(re.search("will be lost.*noop", notes)) == offers_skipping
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert column("pages") == [7]
@@ -283,7 +283,7 @@ def test_indirect_writes_of_a_reverse_are_announced(
     write(shop, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
     write(shop, 3, operation, head=FUNCTIONS)
     migrate()
-    assert f"by then to {table}." in migrate("--rollback-to", old_release(), "--plan")
+    assert f"to {table} by then." in migrate("--rollback-to", old_release(), "--plan")
 
 
 def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:

@@ -559,7 +559,7 @@ def test_partially_applied_migration_is_edited(
     migrate(PRE)
     delete_file(shop, 2)
     shop.project.add("shop", "0002_step", operations)
-    assert "its file has changed" in refuse()
+    assert "was edited after it was partially applied" in refuse()
     delete_file(shop, 2)
     shop.project.add("shop", "0002_step", CONVERSION)
     migrate()

@@ -300,7 +300,7 @@ def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     migrate(PRE)
     books.add(m.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(
-        CommandError, match=r'Rollout 1 isn\'t complete.*\n.* run "migrate" with'
+        CommandError, match=r'deployment hasn\'t finished.*\n.* run "migrate" from'
     ):
         migrate(PRE)
 

@@ -481,7 +481,7 @@ def test_backfill_of_a_field_without_a_column_is_refused(
     books.add(m.AddField("Book", "links", ManyToManyField("shop.Book")))
     books.add(Backfill("Book", "links", 1, where=where), atomic=False)
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        with pytest.raises(CommandError, match="no column to write"):
+        with pytest.raises(CommandError, match="have a writable column"):
             call_command(*command.split())
     assert applied() == ["0001"]
 
@@ -503,7 +503,7 @@ def test_backfill_that_can_select_no_row_is_refused(
             call_command(*command.split())
     with pytest.raises((CommandError, SystemExit)):
         call_command("check_migrations", "--all")
-    assert "can select no row" in capsys.readouterr().out
+    assert "no rows can match" in capsys.readouterr().out
     assert applied() == ["0001"]
 
     books.project.path("shop", "0003_step").unlink()
@@ -522,7 +522,7 @@ def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
     books.deploy("'a'")
     books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
-    with pytest.raises(CommandError, match="The rows get the default"):
+    with pytest.raises(CommandError, match="get the new field's default"):
         migrate("--pre-deploy")
 
 
@@ -539,7 +539,7 @@ def test_files_between_a_default_and_its_backfill(
         migrate()
     books.add(Backfill("Book", "n", 7), atomic=False)
     if not is_deployed:
-        with pytest.raises(CommandError, match="The rows get the default"):
+        with pytest.raises(CommandError, match="get the new field's default"):
             migrate("--pre-deploy")
         books.correct(Backfill("Book", "n", 7, where=Q(n=None)), atomic=False)
     migrate("--pre-deploy")
@@ -592,7 +592,7 @@ def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
     books.deploy("'a'")
     books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
-    with pytest.raises(CommandError, match="The rows get the default"):
+    with pytest.raises(CommandError, match="get the new field's default"):
         migrate()
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_step"}
     migrate()
@@ -604,5 +604,5 @@ def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> N
     books.add(m.AddField("Book", "code", char(blank=True)))
     books.add(m.AlterField("Book", "code", char(null=True)))
     books.add(Backfill("Book", "code", "a"), atomic=False)
-    with pytest.raises(CommandError, match="The rows get the default"):
+    with pytest.raises(CommandError, match="get the new field's default"):
         migrate("--pre-deploy")

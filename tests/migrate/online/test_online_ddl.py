@@ -470,7 +470,7 @@ class Migration(migrations.Migration):
     operations = [migrations.RunPython(retry)]
 """,
     )
-    expected = "(?s)lost the migration lock.*a statement has failed"
+    expected = "(?s)lost the migration lock.*a statement failed"
     with pytest.raises(CommandError, match=expected):
         migrate_quietly()
     assert "shop_later" not in connection.introspection.table_names()

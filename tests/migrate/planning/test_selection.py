@@ -32,7 +32,7 @@ def _deploy(books: Books) -> None:
 def test_targets_in_both_directions_are_refused(books: Books) -> None:
     books.project.add("press", "0001_step", [CREATE_INK])
     planner = PostDeployPlanner(connection, Request())
-    with pytest.raises(InvalidMigrationPlan, match="both apply and revert"):
+    with pytest.raises(InvalidMigrationPlan, match="both apply and unapply"):
         planner.select([("shop", None), ("press", "0001_step")])
 
 

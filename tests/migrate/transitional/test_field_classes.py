@@ -325,7 +325,7 @@ def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
     books.add(*(migrations.AddField("Book", *item) for item in by_name.items()))
     books.add()
     books.add(*(Backfill("Book", name, None) for name in by_name), atomic=False)
-    assert "The rows get the current time." in refusal()
+    assert "Existing rows get the current time." in refusal()
     report = check_migrations()
     for name in by_name:
-        assert f"{name} on Book: it can select no row" in report
+        assert f"{name} on Book: no rows can match" in report

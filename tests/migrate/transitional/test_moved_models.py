@@ -66,7 +66,7 @@ def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> Non
     books.add(m.RunSQL("DROP TABLE IF EXISTS shop_note"))
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_note RENAME TO press_note")
-    with pytest.raises(CommandError, match=r"no command restores .*book_id") as stop:
+    with pytest.raises(CommandError, match=r"migrate won't restore .*book_id") as stop:
         migrate()
     execute(re.findall("DELETE FROM [^;]*", str(stop.value))[0])
     migrate()

@@ -464,7 +464,7 @@ def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) 
         dependencies=[("shop", "0001_step")],
         replaces=[("shop", "0002_step")],
     )
-    with pytest.raises(CommandError, match="0002_step is partially applied"):
+    with pytest.raises(CommandError, match="0002_step is only partially applied"):
         migrate()
     books.project.path("shop", "0002_squashed").unlink()
     migrate()

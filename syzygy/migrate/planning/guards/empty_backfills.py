@@ -32,21 +32,21 @@ from syzygy.exceptions import StageError
 from syzygy.operations import Backfill
 from syzygy.stages.recipes import EXPLAIN, EXPLAIN_RECIPES
 
-_ONLY_NULLS = 'Without "where", only NULLs are filled.'
+_ONLY_NULLS = 'Without "where", a Backfill only fills in NULLs.'
 _TWO_RECIPES = (
     "To initialize a new field once, add it with null=True and no default. To keep "
-    "computing a field from other fields, pass where=models.Q(), which overwrites all "
-    "rows.",
-    f'"{EXPLAIN} initialize" and "--explain derive" have the two recipes.',
+    "computing a field from other fields, pass where=models.Q(), which overwrites "
+    "every row.",
+    f'See "{EXPLAIN} initialize" and "--explain derive" for the two recipes.',
 )
 _TIMESTAMPS = (
-    "Add the field with null=True and without auto_now or auto_now_add, and set that "
-    f'option in a file after the Backfill: see "{EXPLAIN} initialize".',
-    "If the field is already deployed, pass a where that selects the rows to "
-    "overwrite. If the Backfill is deployed too, it has done nothing: move it to a new "
-    "file, and give it such a where.",
+    "Add the field with null=True and without auto_now or auto_now_add, then set that "
+    f'option in a migration after the Backfill. See "{EXPLAIN} initialize".',
+    'If the field is already deployed, use "where" to select the rows to overwrite. '
+    "If the Backfill is deployed too, it had no effect, so move it to a new migration "
+    'and add the "where" there.',
 )
-_CLEARED = "If you do mean NULLs that are written later, select them with where."
+_CLEARED = 'If you really mean to fill NULLs written later, select them with "where".'
 
 
 class _NoRows(NamedTuple):
@@ -79,7 +79,7 @@ def find_empty_backfills(
                     empty = empty or _find_default(nested, key, graph, rollout)
                     if empty:
                         reason = (
-                            f"{nested.describe()}: it can select no row. {empty.cause}"
+                            f"{nested.describe()}: no rows can match. {empty.cause}"
                         )
                         yield StageError(migration, reason, empty.fix, "empty-backfill")
             operation.state_forwards(migration.app_label, state)
@@ -89,17 +89,18 @@ def _find_cause(backfill: Backfill, app_label: str, state: State) -> _NoRows | N
     model = app_label, backfill.model_name.lower()
     if not has_table(get_options(model, state.models)):
         return _NoRows(
-            "Migrations skip proxy and unmanaged models.", "Name a managed model."
+            "Migrations skip proxy and unmanaged models.", "Use a managed model."
         )
     field = _find_field(model, backfill.name, state)
     if field is None:
         return None  # It may be inherited from an app that isn't loaded.
     if field.generated or not has_column(field):
         return _NoRows(
-            "The field has no column to write.", f'For links, see "{EXPLAIN_RECIPES}".'
+            "The field doesn't have a writable column.",
+            f'For many-to-many links, see "{EXPLAIN_RECIPES}".',
         )
     if backfill.where is None and not field.null:
-        return _NoRows(f"{_ONLY_NULLS} But the field is NOT NULL.", _TWO_RECIPES)
+        return _NoRows(f"{_ONLY_NULLS} This field is NOT NULL.", _TWO_RECIPES)
     return None
 
 
@@ -135,11 +136,11 @@ def _find_default(
     if field is None:
         return None
     if is_automatic_timestamp(field):
-        return _NoRows("The rows get the current time.", (_TIMESTAMPS, _CLEARED))
+        return _NoRows("Existing rows get the current time.", (_TIMESTAMPS, _CLEARED))
     defaults = field.default, field.db_default
     has_value = any(arg is not None and arg is not NOT_PROVIDED for arg in defaults)
     if has_value or not field.null:
-        cause = f"The rows get the default of the new field. {_ONLY_NULLS}"
+        cause = f"Existing rows get the new field's default. {_ONLY_NULLS}"
         return _NoRows(cause, (_TWO_RECIPES, _CLEARED))
     return None
 

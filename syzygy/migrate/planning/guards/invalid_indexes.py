@@ -84,12 +84,12 @@ def advise_on_invalid(indexes: Sequence[InvalidIndex]) -> Prose:
         # A second build would deadlock with the first and leave the index invalid.
         if index.builder:
             return (
-                f"Process {index.builder} is still building {index.name}. Wait until "
-                "it has finished, before you run the command again."
+                f"Process {index.builder} is still building {index.name}. Wait for it "
+                "to finish before you run the command again."
             )
     drops = "\n".join(f"DROP INDEX CONCURRENTLY {index.name};" for index in indexes)
     return Paragraph(
-        "A failed concurrent build leaves an invalid index, which no query uses. "
-        "Before you run the command again, drop it:",
+        "A failed concurrent build leaves behind an invalid index that queries don't "
+        "use. Drop it, then run the command again:",
         code=drops,
     )

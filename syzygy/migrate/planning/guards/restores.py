@@ -39,13 +39,12 @@ from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import format_migration, name_shell
 
 _NOT_RESTORED = (
-    "After the SQL below, no command restores these constraints. If one is missing, "
-    "you must create it by hand:"
+    "Once you run the SQL below, migrate won't restore these constraints, so you'll "
+    "have to create any missing ones by hand:"
 )
 _SAFEST_FIX = (
-    "If you have restored a backup, restore the apps' tables, django_migrations and "
-    "the journal from the same backup. If you have changed a table by hand, revert "
-    "that change."
+    "If you restored a backup, restore your apps' tables, django_migrations, and the "
+    "journal all from the same one. If you changed a table by hand, change it back."
 )
 
 
@@ -191,7 +190,7 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
     problems = [part.describe() for part in parts]
     for entry, reason in stale:
         owner = format_migration(entry.owner)
-        problems.append(f"{entry.describe()}, for {owner}, but {reason}")
+        problems.append(f"{entry.describe()} is recorded for {owner}, but {reason}")
     for part in parts:
         if part.existing:
             return _make_mismatch_error(problems, _advise_on_partial(part))
@@ -200,8 +199,8 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
         statements.append(journal.get_delete_sql([entry for entry, _ in stale]))
     shell = name_shell(journal.connection.alias)
     advice: Prose = Paragraph(
-        "If the tables are right, and django_migrations agrees with them, correct the "
-        f"journal in {shell}, and run the command again:",
+        "If the tables are correct and django_migrations agrees with them, fix the "
+        f"journal in {shell} and then run the command again:",
         code=journal.format_sql(statements),
     )
     lost = [entry.describe() for entry, _ in stale if entry.key.kind.is_dropped]
@@ -213,7 +212,7 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
 def _make_mismatch_error(problems: Iterable[str], advice: Prose) -> CommandError:
     return make_error(
         "journal-mismatch",
-        "The database differs from the journal. Nothing was changed.",
+        "The database doesn't match the journal. Nothing was changed.",
         (_SAFEST_FIX, advice),
         reason=tuple(f"{problem}." for problem in problems),
     )
@@ -225,8 +224,8 @@ def _advise_on_partial(part: _DamagedPart) -> str:
     It can't be treated as either applied or pending, so the tables need fixing by hand.
     """
     return (
-        f"Otherwise, the database has only some columns of "
+        f"Otherwise, the database only has some of the columns from "
         f"{format_migration(part.key)}. Either create {describe_names(part.missing)} "
-        f"by hand, or drop {describe_names(part.existing)} with the data. Then run "
+        f"by hand, or drop {describe_names(part.existing)} and lose the data. Then run "
         "the command again."
     )
