@@ -1,1 +1,1 @@
-"""What the checks share: each gets a ``LintedOperation``, and yields findings."""
+"""Shared building blocks. A check takes a ``LintedOperation`` and yields findings."""

@@ -1,4 +1,4 @@
-"""What ``check_migrations`` and ``rehearse`` find, and how a finding reads as text."""
+"""Findings: the errors and warnings that ``check_migrations`` and ``rehearse`` show."""
 
 import os
 from collections.abc import Iterable
@@ -14,39 +14,40 @@ from syzygy.diagnostics.parts import join_prose
 
 @dataclass(frozen=True)
 class Finding:
-    """What a check has found in an operation or a migration."""
+    """An error or warning that a check reports about an operation or migration."""
 
     reasons: Prose
     advice: Prose
     is_error: bool = False
-    # The table, if the problem is a lock. Such a finding is dropped if the table is
-    # small, unless Python code runs under the lock.
+    # For a finding about a lock, the locked table. The finding is discarded if that
+    # table is small, unless Python code runs while the lock is held.
     locked_table: str = ""
-    obstacle: Obstacle | None = None  # Why, if the lock is only estimated.
+    obstacle: Obstacle | None = None  # The cause, if the lock is only an estimate.
     runs_python: bool = False
-    # The identifier for "--explain" and for ignore comments, such as "long-lock". The
-    # linter sets the check's identifier, unless the check has set another one.
+    # The identifier for "--explain" and for ignore comments, such as "long-lock". If a
+    # check leaves this empty, the linter fills in the check's own code.
     code: str = ""
-    headline: str = ""  # By default, that of the code.
-    # Whether values are changed without an error. A declared stage doesn't accept that.
+    headline: str = ""  # Defaults to the standard headline for the code.
+    # Whether values are silently rounded or truncated. Declaring a stage doesn't
+    # override such a finding.
     rounds_values: bool = False
 
-    # source.add_locations() sets the remaining fields.
-    operation: str = ""  # Its name, or "" if the finding is about a whole file.
+    # The remaining fields are set by ignore_comments.add_locations().
+    operation: str = ""  # The operation's name, or "" for the whole file.
     migration: str = ""
-    position: int | None = None  # That of the operation, or None for the whole file.
+    position: int | None = None  # The operation's index, or None for the whole file.
     path: str = ""  # An absolute path, or "" if the cause is unknown.
     line: int = 0
 
     @classmethod
     def of(cls, diagnostic: Diagnostic) -> Self:
-        """Return an error or a warning as a finding, which has no place yet."""
+        """Create a finding from a ``Diagnostic``, leaving its location unset."""
         is_error = diagnostic.level is Level.ERROR
         return cls(diagnostic.reason, diagnostic.advice, is_error, code=diagnostic.code)
 
     @property
     def level(self) -> Level:
-        """``error`` or ``warning``. GitHub's workflow commands have the same names."""
+        """``error`` or ``warning``, which match GitHub's workflow command names."""
         return Level.ERROR if self.is_error else Level.WARNING
 
     @property
@@ -61,15 +62,15 @@ class Finding:
 
     @property
     def details(self) -> str:
-        """The operation, the reason and the fix, for a format with its own frame."""
+        """The operation, reason, and fix as plain text, for formats like GitHub's."""
         reason = ": ".join(filter(None, [self.operation, self.reason]))
         return f"{reason}\n{self.fix}".strip()
 
     def diagnose(self) -> Diagnostic:
-        """Return the finding as it is printed."""
+        """Convert the finding to a ``Diagnostic`` for printing."""
         app_label, _, _ = self.migration.partition(".")
         location = self.migration
-        # The path of a third-party app is long, and its file can't be edited anyway.
+        # Omit the path for third-party apps. It's long, and users can't edit the file.
         if self.path and not conf.is_third_party(app_label):
             location = f"{shorten_path(self.path)}:{self.line}"
         return Diagnostic(
@@ -84,7 +85,7 @@ class Finding:
 
 
 def shorten_path(path: str) -> str:
-    """Return a path relative to the working directory, if it is inside of that."""
+    """Make a path relative to the working directory, unless it's outside of it."""
     relative_path = os.path.relpath(path)
     if relative_path.startswith(os.pardir):
         return path
@@ -92,16 +93,16 @@ def shorten_path(path: str) -> str:
 
 
 def diagnose_findings(findings: Iterable[Finding]) -> list[Diagnostic]:
-    """Return findings as they are printed.
+    """Convert findings to diagnostics, sorted for printing.
 
-    The errors come last, where a terminal leaves them in sight.
+    Errors come last so that they don't scroll out of view in a terminal.
     """
     in_order = sorted(findings, key=attrgetter("is_error", "path", "line"))
     return [finding.diagnose() for finding in in_order]
 
 
 def group_by_migration(findings: Iterable[Finding]) -> dict[str, list[Finding]]:
-    """Return the findings by the name of their migration, in their order."""
+    """Group findings by migration name, preserving their order."""
     groups: dict[str, list[Finding]] = {}
     for finding in findings:
         groups.setdefault(finding.migration, []).append(finding)

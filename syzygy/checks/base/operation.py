@@ -1,4 +1,4 @@
-"""What a check knows about the operation that it examines."""
+"""``LintedOperation``, which gives a check an operation along with its context."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -24,29 +24,32 @@ from syzygy.utils.output import format_names
 
 @dataclass(frozen=True, eq=False, repr=False)
 class LintedOperation:
-    """An operation in the context of its migration and its rollout."""
+    """An operation being checked, with the context of its migration and deployment.
+
+    Checks refer to this as their *subject*.
+    """
 
     info: OperationInfo
-    # The verdict on the operation. The verdict on its migration is judged.verdict.
+    # The verdict on this operation. For the whole migration, see judged.verdict.
     verdict: Verdict
     judged: JudgedMigration
     backend: Backend
-    # The operations that precede this one in the same rollout.
+    # The operations that come before this one in the same deployment.
     earlier: "Sequence[LintedOperation]"
-    # All operations of that rollout, in order.
+    # All the operations in the deployment, in order.
     rollout: "Sequence[LintedOperation]"
-    # The index of the operation, or of the one that contains it, in its migration.
+    # The operation's index in its migration. A nested operation uses its parent's.
     position: int
-    # The stage in which the operation runs, given the other migrations of the rollout.
+    # The stage it actually runs in, given the other migrations in the deployment.
     stage: Stage
-    # What the operation drops that the old release writes to.
+    # The fields and models it drops that the old release writes to.
     drops: Sequence[Drop]
-    # What the operation adds to tables or alters in them, including new tables.
+    # The additions and alterations it makes to tables, including new tables.
     table_changes: Sequence[TableChange]
 
     @property
     def operation(self) -> Operation:
-        """The operation itself."""
+        """The underlying Django operation."""
         return self.info.operation
 
     @property
@@ -71,38 +74,42 @@ class LintedOperation:
 
     @property
     def altered_columns(self) -> list[AlteredColumn]:
-        """The ``table_changes`` that have an old and a new field."""
+        """The ``table_changes`` that alter an existing column."""
         return [each for each in self.table_changes if isinstance(each, AlteredColumn)]
 
     def find_life(self, name: FieldOrModel) -> Life:
-        """Return the field or the model that the operation knows by a name."""
+        """Look up a field or model by the name it has at this operation.
+
+        The returned ``Life`` identifies it across renames.
+        """
         return self.judged.new_release.lineage.find(name, at=self._recorded_info)
 
     def get_name(self, life: Life) -> FieldOrModel:
-        """Return the name by which the operation knows a field or a model."""
+        """Return the name that a field or model has at this operation."""
         return self.judged.new_release.lineage.get_name(life, at=self._recorded_info)
 
     @property
     def _recorded_info(self) -> OperationInfo:
-        # The lineage doesn't have the database operations of a custom operation.
+        # The lineage doesn't record operations nested in a custom operation, so use the
+        # outer one in that case.
         outer = self.judged.operations[self.position].info
         return self.info if outer.is_separate else outer
 
     def is_old_field(self, name: str) -> bool:
-        """Return whether the old release has a field of the operation's model."""
+        """Return whether the old release has this field on the operation's model."""
         if self.model is None or not self.table:
             return False
         return self.find_life(FieldOrModel(self.model, name)).addition is None
 
     @property
     def ddl_actions(self) -> list[DDLAction]:
-        """The actions of a ``RunSQL``, except on this rollout's new tables."""
+        """The schema changes in a ``RunSQL``, except those on newly created tables."""
         actions = self.info.ddl_actions
         return [action for action in actions if action.table not in self.new_tables]
 
     @property
     def new_tables(self) -> set[str]:
-        """The tables that this rollout creates, which the old release doesn't use."""
+        """The tables created in this deployment, which the old release doesn't use."""
         judged = self.judged
         new_models = judged.new_release.models
         return {get_table(model, judged.models) for model in new_models}
@@ -119,11 +126,11 @@ class LintedOperation:
 
     @property
     def is_data_migration(self) -> bool:
-        """Whether the operation runs Python or SQL, and names no model to alter."""
+        """Whether the operation runs Python or SQL rather than altering a model."""
         return self.runs_python_or_sql and self.model is None
 
     def may_backfill(self, life: Life) -> bool:
-        """Return whether the operation may give a field a value in all rows."""
+        """Return whether the operation may fill in a field for every row."""
         field = self.get_name(life)
         if isinstance(self.operation, Backfill):
             return is_backfill_of(self.info, field)
@@ -137,10 +144,10 @@ def get_subjects(
     scheduled: Mapping[MigrationKey, Verdict],
     backend: Backend,
 ) -> list[LintedOperation]:
-    """Return the operations of migrations that are deployed together, in order.
+    """Return a ``LintedOperation`` for each operation in a deployment, in order.
 
-    ``scheduled`` has the verdicts of their schedule. A ``SeparateDatabaseAndState`` is
-    replaced by its database operations, if it has any.
+    ``scheduled`` holds the migrations' verdicts after scheduling. If a
+    ``SeparateDatabaseAndState`` has database operations, those take its place.
     """
     subjects: list[LintedOperation] = []
     for judged in rollout:
@@ -172,7 +179,8 @@ def _get_stage(
         return Stage.PRE_DEPLOY if is_first else Stage.POST_DEPLOY
     verdict = scheduled.get(judged.key, judged.verdict)
     if not judged.verdict.safe:
-        # This is the operation's stage once the migration is split.
+        # The migration is rejected, so use the stage the operation would have after a
+        # split.
         verdict = judged.operations[position].verdict
     return verdict.stage or Stage.PRE_DEPLOY
 
@@ -180,11 +188,12 @@ def _get_stage(
 def describe_failing_release(
     migrations: Iterable[JudgedMigration], stage: Stage
 ) -> str:
-    """Return on which tables a release fails if whole migrations run in a stage.
+    """Describe which release fails, and on which tables, if migrations run in a stage.
 
-    Return "" if only their SQL or Python code could tell.
+    This assumes that all of their operations run in ``stage``. Return "" if there's no
+    way to tell without understanding their SQL or Python code.
     """
-    # A release certainly fails on a table that lacks one of its columns.
+    # A release is certain to fail on a table that's missing one of its columns.
     certain: list[str] = []
     possible: list[str] = []
     for judged in migrations:
