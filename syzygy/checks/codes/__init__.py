@@ -1,7 +1,8 @@
-"""The checks. Each module is named after the code that reports and comments use.
+"""The checks, one per module, each named after the code that it reports.
 
-The docstring of a module is its documentation, which ``--explain`` also prints. It has
-the problem, the action, a bad and a good example, and only then any details. The
-examples are bodies of a ``Migration`` class. The tests verify that the check reports
-the bad example and accepts the good one. ``irreversible.py`` is a short one.
+A module's docstring is the user documentation for its check, and ``--explain`` prints
+it. State the problem, then the fix, then a bad and a good example, and leave any
+details for last. Each example is the body of a ``Migration`` class. The tests verify
+that the check reports the bad one and accepts the good one. See ``irreversible.py`` for
+a short check to start from.
 """

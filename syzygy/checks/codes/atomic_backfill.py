@@ -22,7 +22,7 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 
-# The code of an error that is no risk to accept, because the migration can't run.
+# Overriding the stage doesn't accept this error, since the migration can't run at all.
 ATOMIC_BACKFILL = "atomic-backfill"
 
 

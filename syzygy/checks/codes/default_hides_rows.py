@@ -57,14 +57,15 @@ from syzygy.stages.recipes import EXPLAIN
 
 
 def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield an error for each backfill that a new ``db_default`` misleads."""
+    """Yield an error for each backfill that would skip rows due to a ``db_default``."""
     operation = subject.operation
     if not isinstance(operation, AlterField) or not operation.field.has_db_default():
         return
     model = subject.migration.app_label, operation.model_name_lower
     name = operation.name
     life = subject.find_life(FieldOrModel(model, name))
-    # The old release names the column of a field that it has, so it gets no default.
+    # Only new fields are at risk. The old release includes existing columns in its
+    # INSERTs, so the default never applies to them.
     if life.addition is None:
         return
     for other in subject.earlier:

@@ -57,12 +57,12 @@ _FIX = (
     'If these values may be lost, add the comment "# syzygy: '
     f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.',
 )
-# The characters of a long value that are shown on each side of the first difference.
+# How many characters of a long value to show on each side of the first difference.
 _CONTEXT = 40
 
 
 def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Finding]:
-    """Yield an error if a conversion can't restore the values of the rows."""
+    """Yield an error if converting the rows and converting back would change them."""
     table = conversion.table
     try:
         losses = find_losses(conversion, is_converted=is_converted)
@@ -77,9 +77,10 @@ def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Fin
 
 
 def refuse_losses(conversion: Conversion, migration: Migration, position: int) -> None:
-    """Raise ``CommandError`` if a conversion has a loss that isn't accepted.
+    """Raise ``CommandError`` if a conversion would lose data, unless that's ignored.
 
-    Its operation is at ``position`` in ``migration``, which is as its file has it.
+    ``position`` is the index of the ``ConvertFields`` in ``migration``, which must be
+    the original migration as written in its file.
     """
     if is_ignored(LOSSY_CONVERSION, migration, position):
         return
@@ -117,7 +118,7 @@ def _format_value(value: object) -> str:
 
 
 def _find_difference(text: str, other: str) -> int:
-    """Return the position of the first character in which two texts differ."""
+    """Return the index of the first character where two strings differ."""
     for position, character in enumerate(text):
         if not other.startswith(character, position):
             return position
@@ -125,7 +126,7 @@ def _find_difference(text: str, other: str) -> int:
 
 
 def _shorten(text: str, position: int) -> str:
-    """Return an excerpt of a text around a position."""
+    """Return an excerpt of ``text`` around ``position``."""
     if len(text) > position + _CONTEXT:
         text = f"{text[: position + _CONTEXT]}..."
     if position > _CONTEXT:

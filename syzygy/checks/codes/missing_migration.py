@@ -53,7 +53,7 @@ from syzygy.stages.rules.registry import judge
 from syzygy.stages.rules.verdicts import NO_EFFECT
 
 FINDING_CODE = "missing-migration"
-# The arguments of fields that only Python uses, in addition to Field.non_db_attrs.
+# Field arguments that don't affect the database, in addition to Field.non_db_attrs.
 _PYTHON_ARGUMENTS = {
     "auto_created",
     "default",
@@ -79,7 +79,8 @@ _PYTHON_ARGUMENTS = {
     "protocol",
     "unpack_ipv4",
 }
-# The same for models. Permissions don't count: Django creates them from migrations.
+# Model options that don't affect the database. Permissions aren't listed because Django
+# creates them from the migrations.
 _PYTHON_OPTIONS = {
     "base_manager_name",
     "default_manager_name",
@@ -94,7 +95,7 @@ _PYTHON_OPTIONS = {
 
 @dataclass(frozen=True)
 class _ModelSource:
-    """The definition of a model class. ``lines`` is empty if it can't be found."""
+    """A model class's source code. ``lines`` is empty if it can't be found."""
 
     path: str
     first_line: int
@@ -102,7 +103,7 @@ class _ModelSource:
 
 
 def find_missing_migrations() -> Iterator[Finding]:
-    """Yield a finding for each change of the models that no migration has."""
+    """Yield a finding for each model change that isn't in any migration."""
     loader = MigrationLoader(None)
     state = loader.project_state()
     for app_label, migrations in _detect_changes(loader).items():
@@ -120,7 +121,7 @@ def find_missing_migrations() -> Iterator[Finding]:
 def _only_concerns_python(
     operation: Operation, app_label: str, state: ProjectState
 ) -> bool:
-    """Return whether a change is known not to reach the database."""
+    """Return whether a change is known not to affect the database."""
     if judge(operation, app_label, state).code != NO_EFFECT.code:
         return False
     if isinstance(operation, AlterField):
@@ -136,9 +137,9 @@ def _only_concerns_python(
 
 
 def _get_definition(field: Field, state: ProjectState) -> object:
-    """Return what may matter to the database about a field, in a comparable form."""
+    """Return the parts of a field that may affect the database, for comparison."""
     _, path, args, kwargs = field.deconstruct()
-    # non_db_attrs has db_column, but judge() has already found a renamed column.
+    # non_db_attrs includes db_column, but judge() already catches renamed columns.
     ignored = {*field.non_db_attrs, *_PYTHON_ARGUMENTS}
     arguments = {
         name: _get_definition(value, state) if isinstance(value, Field) else value
@@ -150,12 +151,11 @@ def _get_definition(field: Field, state: ProjectState) -> object:
 
 
 def _detect_changes(loader: MigrationLoader) -> dict[str, list[Migration]]:
-    # Projects and third-party apps can give makemigrations an autodetector of their
-    # own.
+    # The project or a third-party app may give makemigrations a custom autodetector.
     app_name = get_commands()["makemigrations"]
     command = load_command_class(app_name, "makemigrations")
     autodetector_class = getattr(command, "autodetector", MigrationAutodetector)
-    # Like makemigrations, turn translation off, so that a lazy text isn't a change.
+    # Turn off translation, as makemigrations does, so lazy strings don't look changed.
     with translation.override(None):
         from_state = loader.project_state()
         to_state = ProjectState.from_apps(apps)
@@ -187,7 +187,7 @@ def _find_source(operation: Operation, app_config: AppConfig) -> _ModelSource:
         model = app_config.get_model(model_name)
         lines, first_line = inspect.getsourcelines(model)
     except (LookupError, OSError):
-        # The model was deleted, or it is created at run time.
+        # The model was deleted or is created at runtime.
         path = getattr(app_config.models_module, "__file__", None)
         return _ModelSource(path or app_config.path, first_line=1, lines=[])
     return _ModelSource(inspect.getfile(model), first_line, lines)

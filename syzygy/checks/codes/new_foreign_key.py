@@ -41,7 +41,7 @@ NEW_FOREIGN_KEY = "new-foreign-key"
 
 
 def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
-    """Return the warning for the result of :func:`find_referenced_tables`."""
+    """Return a warning about the tables found by :func:`find_referenced_tables`."""
     names = format_names(sorted(tables))
     headline = (
         f"The old release can't delete rows of {names} that a new foreign key refers "
@@ -51,7 +51,7 @@ def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
 
 
 def find_referenced_tables(schedule: Schedule) -> set[str]:
-    """Return the old release's tables to which a new foreign key refers."""
+    """Return the old release's tables that a new foreign key points to."""
     tables: set[str] = set()
     for judged in schedule.judged:
         for position in range(len(judged.operations)):
@@ -62,7 +62,7 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
             if schedule.is_backward:
                 is_reported = not is_running
             elif is_ignored(NEW_FOREIGN_KEY, judged.migration, position):
-                break  # The comment also accepts the later keys of its file.
+                break  # The comment also covers later foreign keys in the same file.
             else:
                 is_reported = is_running
             if is_reported:
@@ -71,7 +71,7 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
 
 
 def _find_tables(judged: JudgedMigration, position: int) -> set[str]:
-    """Return the old release's tables to which an operation adds such a key."""
+    """Return the old release's tables that an operation's new foreign keys point to."""
     targets = set()
     for model, field in _find_new_fields(judged, position):
         if not fields.has_table(fields.get_options(model, judged.models)):
@@ -80,7 +80,7 @@ def _find_tables(judged: JudgedMigration, position: int) -> set[str]:
             continue
         is_protected = getattr(field.remote_field, "on_delete", None) is PROTECT
         if is_protected or fields.get_database_on_delete(field):
-            continue  # A deletion has the same outcome in both releases.
+            continue  # Deleting a row has the same outcome in both releases.
         state = ProjectState(dict(judged.models))
         targets.add(fields.get_target(field, model, state).model)
         if field.many_to_many:
@@ -99,7 +99,7 @@ def _find_new_fields(
             for _, field in operation.fields:
                 yield (info.app_label, operation.name_lower), field
         elif isinstance(operation, AddField | AlterField):
-            # An AlterField may give a new field its constraint.
+            # An AlterField may add the constraint to a field that was just added.
             model = info.app_label, operation.model_name_lower
             if model in new.models or (*model, operation.name) in new.fields:
                 yield model, operation.field

@@ -47,7 +47,11 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | None:
-    """Return an ``AlterField`` on a table in use, unless a backfill precedes it."""
+    """Return the operation if it's an ``AlterField`` that no backfill has prepared for.
+
+    Return ``None`` if the old release doesn't use the table, or if an earlier
+    post-deploy operation may fill the field.
+    """
     if not isinstance(subject.operation, AlterField) or not subject.table:
         return None
     model = subject.migration.app_label, subject.operation.model_name_lower
@@ -60,7 +64,7 @@ def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | N
 
 
 def suggest_backfill(operation: AlterField, goal: str) -> Prose:
-    """Return the advice to precede an operation with a ``Backfill``."""
+    """Return advice on adding a ``Backfill`` before an operation."""
     backfill = Paragraph(
         f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
         "syzygy.operations:",

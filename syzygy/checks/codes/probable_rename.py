@@ -76,9 +76,9 @@ class _Rename(NamedTuple):
 
     removal: LintedOperation
     drop: Drop
-    # The column of the dropped field, or its join table.
+    # The dropped field's column or join table.
     storage: ColumnOrTable
-    # The migration that adds each new field, by the field's name.
+    # Maps each new field's name to the migration that adds it.
     additions: dict[str, Migration]
 
     @property
@@ -87,14 +87,14 @@ class _Rename(NamedTuple):
 
     @property
     def option(self) -> str:
-        """The argument with which a new field keeps the values."""
+        """The argument that would make a new field use the existing data."""
         if self.storage.column:
             return f'db_column="{self.storage.column}"'
         return f'db_table="{self.storage.table}"'
 
 
 def report_probable_renames(subjects: Sequence[LintedOperation]) -> Iterator[Finding]:
-    """Yield a warning for each such field of a rollout, all with the same fix."""
+    """Warn about each dropped field that looks renamed, with one fix for them all."""
     renames = [rename for subject in subjects for rename in _find_renames(subject)]
     for rename in renames:
         reason = (
@@ -131,7 +131,7 @@ def _get_storage(subject: LintedOperation, drop: Drop, field: Field) -> ColumnOr
 def _find_additions(
     subject: LintedOperation, drop: Drop, old: Field
 ) -> Iterator[tuple[str, Migration]]:
-    """Yield the last name and the migration of each new field like a dropped one."""
+    """Yield (final name, migration) for each new field similar to the dropped one."""
     lineage = subject.judged.new_release.lineage
     for other in subject.rollout:
         addition = other.operation
@@ -141,7 +141,7 @@ def _find_additions(
         if life.removal or subject.get_name(life).model != drop.model:
             continue
         name = lineage.get_name(life).name
-        # The rule "replace-field" refuses a field that takes the old name or column.
+        # The "replace-field" rule already rejects reusing the old name or column.
         is_same_column = get_column(name, addition.field) == get_column(drop.name, old)
         if name == drop.name or is_same_column:
             continue
@@ -152,7 +152,7 @@ def _find_additions(
 
 
 def _may_fill(subject: LintedOperation, life: Life, field: Field) -> bool:
-    """Return whether an operation shows that a new field has a source of its own."""
+    """Return whether an operation seems to fill a new field from some other source."""
     name = subject.get_name(life)
     if not subject.info.is_about_rows:
         return name in subject.info.converted_fields

@@ -34,7 +34,7 @@ RENAME_CONTENT_TYPE = "rename-content-type"
 
 
 def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield a warning if a rename changes a content type that is in use."""
+    """Yield a warning if a ``RenameModel`` changes a content type that's in use."""
     if not isinstance(subject.operation, RenameModel):
         return
     if subject.operation not in subject.migration.operations:

@@ -43,7 +43,7 @@ _RANDOM = re.compile(
 
 
 def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield a warning if the rows share a default that seems to be random."""
+    """Yield a warning if rows will share a default that looks meant to be random."""
     operation = subject.operation
     alter_field = get_alter_field_without_backfill(subject)
     columns = subject.altered_columns

@@ -68,12 +68,12 @@ from syzygy.diagnostics import Paragraph
 from syzygy.stages.recipes import EXPLAIN
 from syzygy.utils import internals
 
-# Stands for the result of a function, which a check doesn't call.
+# A placeholder for the result of a callable default, since checks never call it.
 _COMPUTED = object()
 
 
 def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield an error for each unique constraint that all rows violate."""
+    """Yield an error for each unique constraint that the existing rows will violate."""
     for constraint in find_shared_keys(subject):
         _, model_name = constraint.model
         names = list(constraint.columns)
@@ -105,14 +105,17 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def find_shared_keys(subject: LintedOperation) -> Iterator[Constraint]:
-    """Yield an operation's unique constraints whose key is the same in all old rows."""
+    """Yield an operation's unique constraints for which all old rows are duplicates.
+
+    Old rows are those that already exist and those that the old release inserts.
+    """
     model = subject.model
     if model is None or not subject.table or not subject.has_effect:
         return
     reversals = subject.judged.new_release.restrictions.reversals
     reversal = reversals.get(subject.info)
     if reversal and reversal.is_complete:
-        return  # The same rollout removes the constraint again.
+        return  # The constraint is removed again in the same deployment.
     for declaration in _get_unique_declarations(subject):
         state = ProjectState(dict(subject.judged.models))
         constraint = read_constraint(declaration, model, state)
@@ -133,7 +136,7 @@ def _get_unique_declarations(subject: LintedOperation) -> list[Declaration]:
 
 
 def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, object]:
-    """Return the new fields that have one value in all old rows, with these values."""
+    """Return {name: value} for new fields that have the same value in all old rows."""
     model_life = subject.find_life(FieldOrModel(model))
     values: dict[Life, object] = {}
     for other in subject.earlier:
@@ -157,7 +160,7 @@ def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, 
     shared = {}
     for life, value in values.items():
         name = subject.get_name(life).name
-        # Another field may have taken the name of one that is removed.
+        # The field may have been removed, and its name reused by another one.
         if subject.find_life(FieldOrModel(model, name)) is life:
             shared[name] = value
     return shared
@@ -171,9 +174,9 @@ def _fills_nulls(operation: AlterField, value: object) -> bool:
 
 
 def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) -> bool:
-    """Return whether the old release inserts rows between two operations.
+    """Return whether the old release may insert rows between the two operations.
 
-    A conversion doesn't count, because its sync triggers cover these rows.
+    A conversion doesn't count, because its sync triggers fill in those rows too.
     """
     if earlier.info.conversion:
         return False
@@ -181,14 +184,14 @@ def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) ->
 
 
 def _gets_one_value(field: Field) -> bool:
-    """Return whether all rows get the same value in a new field, which may be NULL."""
+    """Return whether a new field has the same value (possibly NULL) in every row."""
     if field.unique or field.generated or not has_column(field):
         return False
     return not field.has_db_default() or has_one_default_for_all_rows(field)
 
 
 def _get_value(field: Field) -> object:
-    """Return the value that the rows get in a new field."""
+    """Return the value that existing rows get when a field is added."""
     if isinstance(field.db_default, Value):
         return field.db_default.value
     if field.has_db_default():
@@ -199,8 +202,8 @@ def _get_value(field: Field) -> object:
 
 
 def _has_shared_key(constraint: Constraint, values: dict[str, object]) -> bool:
-    """Return whether two rows with these values are duplicates for a constraint."""
-    # Such an expression stands in for a condition: it turns some values into NULL.
+    """Return whether two rows with these values would violate a unique constraint."""
+    # Case and NullIf act like a condition, exempting rows by turning values into NULL.
     if any(isinstance(key, Case | NullIf) for key in constraint.keys):
         return False
     names = constraint.columns.keys()
@@ -214,12 +217,13 @@ def _has_shared_key(constraint: Constraint, values: dict[str, object]) -> bool:
 def _may_select_rows(
     term: object, subject: LintedOperation, values: dict[str, object]
 ) -> bool:
-    """Return whether a term of a condition is only about old fields, or evidently true.
+    """Return whether one term of a constraint's condition may match the old rows.
 
-    Any other term is assumed to exclude the rows that have these values.
+    It may if it only involves old fields, or if it's clearly true for ``values``.
+    Assume that any other term excludes these rows.
     """
     names = Q(term).referenced_base_fields
-    # A foreign key can also be named by its column.
+    # A foreign key can also be referred to by its column name, such as "brand_id".
     names = names | {name.removesuffix("_id") for name in names}
     if all(subject.is_old_field(name) for name in names):
         return True

@@ -32,11 +32,11 @@ from syzygy.stages.rules.verdicts import describe_failure
 def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
     """Yield a warning for a rename that declares a stage."""
     verdict = subject.verdict
-    # check_unsafe() reports a rename that declares no stage.
+    # Renames without a declared stage are reported by check_unsafe().
     if not verdict.safe or not verdict.renamed_tables:
         return
     stage = verdict.stage
-    if subject.judged.verdict.is_declared:  # The migration overrules its operations.
+    if subject.judged.verdict.is_declared:  # The migration's stage takes precedence.
         stage = subject.judged.verdict.stage
     yield Finding(
         reasons=describe_failure(verdict.renamed_tables, stage),

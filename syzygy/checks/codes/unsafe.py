@@ -25,7 +25,7 @@ from syzygy.utils.output import format_database_options
 
 
 def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield the finding of the rule that refuses an operation."""
+    """Yield a finding if a stage rule considers the operation unsafe."""
     verdict = subject.verdict
     roundings = list(_check_rounding(subject))
     yield from roundings
@@ -33,9 +33,9 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
         return
     migration_verdict = subject.judged.verdict
     if Trait.MIXED in verdict.traits and migration_verdict.is_declared:
-        return  # The project knows whether a release needs what its SQL changes.
-    # Only a fallback setting gives a stage to a migration that is unsafe and declares
-    # none.
+        return  # Trust the author to know whether a release needs what the SQL changes.
+    # The operation is unsafe, so if its migration has a stage that wasn't declared, the
+    # stage must have come from a fallback setting.
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared
     options = format_database_options(subject.backend.connection.alias)
     yield Finding(
@@ -49,7 +49,7 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def _find_similar(subject: LintedOperation) -> list[Verdict]:
-    """Return the verdicts on a file's operations that are reported with one code."""
+    """Return the verdicts in this migration that are reported under the same code."""
     code = subject.verdict.code
     similar = []
     for position, item in enumerate(subject.judged.operations):
@@ -60,16 +60,16 @@ def _find_similar(subject: LintedOperation) -> list[Verdict]:
 
 
 def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
-    """Report a declared stage in which a column is too coarse for one release."""
+    """Yield an error if a declared stage lets a column round or truncate writes."""
     if not (subject.verdict.is_declared or subject.judged.verdict.is_declared):
         return
     for column in subject.altered_columns:
         old, new = column.old, column.new
         if subject.verdict.is_declared and "text" in {get_kind(old), get_kind(new)}:
-            continue  # With Syzygy's AlterField, the project vouches for its texts.
+            continue  # By using Syzygy's AlterField, the author vouches that text fits.
         if subject.stage is Stage.POST_DEPLOY:
             release = "new"
-            # A temporary change gives the column the common type.
+            # If one type can hold both releases' values, a temporary change applies it.
             is_rounded = may_round(old, new) and find_common(old, new) is None
         else:
             release = "old"
