@@ -1,1 +1,1 @@
-"""The checks that ``migrate`` gives its executor, in each of the two stages."""
+"""The checks that ``migrate`` runs before changing anything, one module per stage."""

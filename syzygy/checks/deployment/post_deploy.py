@@ -1,4 +1,4 @@
-"""What a plain ``migrate`` warns of, before its first change."""
+"""The warnings that a plain ``migrate`` prints before it changes anything."""
 
 from collections.abc import Iterable
 
@@ -8,8 +8,12 @@ from syzygy.migrate.executor import Checks
 
 
 class PostDeployChecks(Checks):
-    """The checks of a plain ``migrate``, which refuse nothing."""
+    """The checks for a plain ``migrate``. They only warn, and never stop it."""
 
     def find_late_warnings(self) -> Iterable[Diagnostic]:
-        """Return the missed rows. The old release has stopped, and defaults remain."""
+        """Return warnings about rows that a data migration missed.
+
+        This is the time to look for them: the old release has stopped, and the
+        temporary defaults are still in place.
+        """
         return diagnose_missed_rows(self.planner)

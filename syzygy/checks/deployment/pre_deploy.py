@@ -1,8 +1,8 @@
-"""What ``migrate --pre-deploy`` refuses and warns of, before its first step.
+"""The errors and warnings that ``migrate --pre-deploy`` reports before its first step.
 
-It refuses a rollout with all its problems at once. These are the errors of the checks,
-and whatever ``migrate/planning/guards/refusals.py`` and
-``migrate/preview/long_locks.py`` would refuse after those are corrected.
+A rejected deployment is reported with all of its problems at once. That includes the
+errors from the checks, plus anything that ``migrate/planning/guards/refusals.py`` and
+``migrate/preview/long_locks.py`` would reject once those errors were fixed.
 """
 
 from collections.abc import Iterator
@@ -40,15 +40,15 @@ from syzygy.utils.error_messages import diagnose_error
 def make_planner(
     connection: BaseDatabaseWrapper, request: Request, *, refuses_losses: bool = True
 ) -> PreDeployPlanner:
-    """Return a planner, by default with the guard against lossy conversions."""
+    """Return a pre-deploy planner, which by default rejects lossy conversions."""
     guard = refuse_losses if refuses_losses else None
     return PreDeployPlanner(connection, request, guard)
 
 
 class PreDeployChecks(Checks):
-    """The checks of ``migrate --pre-deploy``.
+    """The checks for ``migrate --pre-deploy``.
 
-    Without ``refuses_errors``, they only warn, as ``rehearse`` and ``--check`` need it.
+    ``rehearse`` and ``--check`` pass ``refuses_errors=False`` to get only the warnings.
     """
 
     planner: PreDeployPlanner
@@ -59,27 +59,30 @@ class PreDeployChecks(Checks):
         self._key_recorder = KeyRecorder(planner)
 
     def refuse_problems(self) -> None:
-        """Raise one ``CommandError`` with all problems, if the migrations have any."""
+        """Raise a single ``CommandError`` that lists all the errors, if any."""
         if self.refuses_errors:
             _refuse_all_problems(self.planner)
 
     def find_warnings(self) -> Iterator[Diagnostic]:
-        """Yield the warnings about the schedule."""
+        """Yield the warnings about the scheduled migrations."""
         planner = self.planner
         if planner.schedule.judged and not planner.selection.only_records:
             yield from _find_warnings(planner)
 
     def watching(self, step: Step) -> AbstractContextManager[None]:
-        """Record the highest keys before a data migration, for ``missed-rows``."""
+        """Record tables' highest primary keys before a data migration runs.
+
+        The ``missed-rows`` check uses them to find the rows that were inserted later.
+        """
         return self._key_recorder.recording(step)
 
 
 def _find_errors(found: RolloutFindings) -> list[Finding]:
-    """Return the errors of the checks for which the command is refused.
+    """Return the check errors that stop the command.
 
-    The problems of the schedule are refused as well. An error that a declared stage
-    overrules is printed, as a risk in :func:`_find_warnings`. Left out are the
-    warnings of the checks, and the errors that the planner's guards raise anyway.
+    The caller adds the schedule's problems, which stop it too. This leaves out warnings
+    and any errors that the planner's guards raise anyway. It also leaves out errors
+    overruled by a declared stage, which :func:`_find_warnings` reports as risks.
     """
     errors = [
         finding
@@ -90,7 +93,6 @@ def _find_errors(found: RolloutFindings) -> list[Finding]:
 
 
 def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
-    """Yield the findings that the command prints."""
     schedule = planner.schedule
     found = examine(planner.loader, schedule, planner.connection)
     yield from found.find_risks(planner.history)
@@ -110,10 +112,10 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
 
 
 def find_refusal(connection: BaseDatabaseWrapper) -> list[Finding] | Exception:
-    """Return the errors for which ``migrate --pre-deploy`` would refuse to migrate.
+    """Return the errors that would stop ``migrate --pre-deploy``, without running it.
 
-    If only a guard would refuse it, return the guard's error. This makes the plan, and
-    runs no step. So it doesn't try to convert any row.
+    If the checks pass but planning fails, return that exception instead. None of the
+    plan's steps are run, so this doesn't try converting any rows.
     """
     planner = make_planner(connection, Request())
     try:
@@ -128,7 +130,7 @@ def find_refusal(connection: BaseDatabaseWrapper) -> list[Finding] | Exception:
 
 
 def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
-    """Return the errors of the checks, and the problems of the schedule."""
+    """Return the check errors, followed by the schedule's problems."""
     schedule = planner.schedule
     if planner.request.is_fake or schedule.is_backward or not schedule.judged:
         return []
@@ -158,7 +160,7 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
 
 
 def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
-    """Yield the problems that only the steps of a refused schedule show."""
+    """Plan a rejected deployment anyway, and yield any further problems it reveals."""
     try:
         plan = make_plan(planner).steps
     except CommandError as error:
@@ -167,7 +169,8 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         reason = f"{type(error).__name__}: {error}"
         yield (Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason))
     else:
-        # The remedy for a lock may be another split. The new files will show that.
+        # Skip migrations that have to be split anyway. Avoiding a lock may take a
+        # different split, which will show up when the new files are checked.
         mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
         yield from diagnose_refused_locks(steps)

@@ -1,5 +1,5 @@
-"""Collects the findings of a rollout. Begin with ``examination.py``.
+"""Collect the errors and warnings for a deployment. Start with ``examination.py``.
 
-``linter.py`` calls the checks on each operation. ``accepting.py`` says what a project
-has to write to deploy despite an error.
+``linter.py`` runs the checks on each operation. ``accepting.py`` tells users what to
+add to their migrations or settings to deploy despite an error.
 """

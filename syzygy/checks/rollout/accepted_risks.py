@@ -1,7 +1,7 @@
-"""What may break a release, although ``migrate --pre-deploy`` doesn't refuse it.
+"""Warn about changes that may break a release but that ``migrate --pre-deploy`` allows.
 
-The project has declared the stage, or can't edit the migration, or is rolling back. The
-command warns of these risks before its first step.
+It allows them when the project has declared a stage, can't edit the migration, or is
+rolling back. The warnings are printed before the first step.
 """
 
 from collections import defaultdict
@@ -55,7 +55,10 @@ _STOP_OLD_RELEASE = (
 def find_exempt_copies(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> Iterator[Diagnostic]:
-    """Yield the copies that aren't refused, because the checks skip a file."""
+    """Warn about copy-then-drop problems that aren't errors only due to an exemption.
+
+    The checks skip squashed migrations and those up to the baseline.
+    """
     exempt = find_exempt_migrations(loader)
     if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
         return
@@ -80,9 +83,10 @@ def find_exempt_copies(
 
 
 def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
-    """Yield the risks of a schedule of ``migrate --pre-deploy``. Sends no query.
+    """Yield a warning for each risk in a ``migrate --pre-deploy`` schedule.
 
-    Operations of one migration that have the same cause share a risk.
+    Operations in the same migration share a warning if the cause is the same. This
+    doesn't query the database.
     """
     for judged in schedule.judged:
         yield from _find_risks_of_stage(schedule, judged)
@@ -91,7 +95,8 @@ def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
             yield from _find_risks_of_reversal(schedule, judged)
     verdicts = schedule.verdicts
     if schedule.is_backward:
-        # A rollback passes through the schema of its rollout, so the same checks apply.
+        # A rollback passes through the same transitional schema as the original
+        # deployment, so the same checks apply.
         verdicts = {key: verdict.reverse() for key, verdict in verdicts.items()}
     subjects = get_subjects(schedule.judged, verdicts, get_backend(history.connection))
     if not schedule.is_backward:
@@ -105,7 +110,7 @@ def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
 def _find_risks_of_stage(
     schedule: Schedule, judged: JudgedMigration
 ) -> Iterator[Diagnostic]:
-    """Yield which release fails because of a fallback or a rename, and on what."""
+    """Warn that a release may fail because of a fallback stage or a rename."""
     verdict = schedule.verdicts[judged.key]
     if verdict.code != FALLBACK:
         yield from _find_renames(schedule, judged)
@@ -125,7 +130,7 @@ def _find_risks_of_stage(
 
 
 def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagnostic]:
-    """Yield which release fails on the tables of renames, and for how long."""
+    """Warn about renames, saying which release fails on which tables and until when."""
     # The two parts of a split migration run at different times.
     renames: dict[bool, list[JudgedOperation]] = defaultdict(list)
     for position, item in enumerate(judged.operations):
@@ -151,7 +156,11 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagn
 
 
 def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
-    """Yield the gap of columns that a rollout relaxes, and then restricts again."""
+    """Warn about columns whose restriction is removed and then restored.
+
+    For example, if a deployment makes a field nullable and then required again, the
+    column accepts NULL in between.
+    """
     new_release = judged.new_release
     names = []
     tables = []
@@ -185,7 +194,7 @@ def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
 def _find_risks_of_reversal(
     schedule: Schedule, judged: JudgedMigration
 ) -> Iterator[Diagnostic]:
-    """Yield a risk if a release may miss rows because a data migration is reverted."""
+    """Warn if a data migration is unapplied while the new release is still running."""
     if judged.verdict.stage is not Stage.PRE_DEPLOY:
         return
     verdict = schedule.verdicts[judged.key]
@@ -212,9 +221,10 @@ def _find_risks_of_reversal(
 def _find_missed_rows(
     subjects: Sequence[LintedOperation], get_state: Callable[[], ProjectState]
 ) -> Iterator[Diagnostic]:
-    """Yield a risk for each data migration that precedes a third party's restrictions.
+    """Warn about pre-deploy data migrations that prepare for a third-party restriction.
 
-    ``get_state`` returns the models as their tables are during the rollout.
+    The old release can still write invalid rows after the data migration has run.
+    ``get_state`` returns the project state that matches the tables during the rollout.
     """
     pairs: dict[tuple[Migration, Migration], dict[LintedOperation, Drop]] = {}
     for subject in subjects:
@@ -234,7 +244,11 @@ def _find_missed_rows(
 
 
 def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
-    """Return which rows violate the fields that become required, and the models."""
+    """Explain how the old release's rows may violate the new restrictions.
+
+    Each target is either a field that becomes required or a model that's restricted in
+    some other way.
+    """
     sentences = []
     if fields := format_names(str(each) for each in targets if each.field):
         sentences.append(
@@ -253,7 +267,7 @@ def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
 
 
 def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) -> Prose:
-    """Return how to find the rows on which "migrate" would fail."""
+    """Return advice on finding the rows that would make ``migrate`` fail."""
     queries = []
     for subject in restrictions:
         app_label = subject.migration.app_label
@@ -274,7 +288,7 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
 def _find_breaks(
     subjects: Sequence[LintedOperation], *, is_backward: bool
 ) -> Iterator[Diagnostic]:
-    """Yield what breaks in the stage that a migration or the settings declare."""
+    """Warn about what breaks in a stage declared by a migration or by the settings."""
     causes: dict[tuple[Migration, str], list[tuple[LintedOperation, Finding]]] = {}
     for subject in subjects:
         for finding in _find_accepted_errors(subject, is_backward=is_backward):
@@ -298,20 +312,20 @@ def _find_breaks(
 def _find_accepted_errors(
     subject: LintedOperation, *, is_backward: bool
 ) -> Iterator[Finding]:
-    """Yield the findings of an operation that a declared stage has accepted."""
+    """Yield an operation's findings that are accepted because of a declared stage."""
     if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
         return
     for finding in run_checks(subject):
         if is_ignored(finding.code, subject.migration, subject.position):
             continue
-        # In a rollback, the other errors are about applying the migration.
+        # In a rollback, skip errors that are only about applying the migration.
         is_relevant = finding.rounds_values or not is_backward
         if is_overruled(finding, subject.judged) or (finding.is_error and is_relevant):
             yield finding
 
 
 def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
-    """Return what happens to a release if an operation runs in the wrong stage."""
+    """Describe what happens to a release if an operation runs in the wrong stage."""
     if subject.stage is Stage.POST_DEPLOY:
         end = "that release stops" if is_backward else '"migrate" has run'
         return f"The new release may fail until {end}."

@@ -1,4 +1,9 @@
-"""Say what a project has to write to deploy a rollout despite its errors."""
+"""Tell users how to deploy despite an error, and what it will cost them.
+
+An *offer* is a note that lists the risks, followed by the stages, ignore comments, and
+settings to paste in. For example, a user can deploy a renamed column as it is if they
+accept that the old release may fail until it's shut down.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -31,9 +36,9 @@ _COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
 _IMPORT_COMMENT = "# from syzygy import Stage"
 _DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
-# The errors that have an offer. A test pastes each offer, and deploys it while both
-# releases write. Any other error could cost more than the offer says, such as a command
-# that fails, or values that change.
+# The errors that come with an offer. A test pastes in each offer and deploys the result
+# while both releases are writing. Accepting any other error could cost more than the
+# offer says, such as a failed command or altered values.
 OFFERED_CODES = {
     "adds-and-drops",
     "ambiguous-plan",
@@ -50,29 +55,30 @@ OFFERED_CODES = {
 
 @dataclass(frozen=True)
 class Acceptance:
-    """What a project has to write to accept the errors of one migration."""
+    """The edits needed to accept one migration's errors, and the risks involved."""
 
     migration: str
     path: str
-    # The finding codes for an ignore comment.
+    # The codes to list in an ignore comment.
     codes: list[str]
-    # Whether the migration has to become pre-deploy: in its file, or in the settings.
+    # Whether it has to be made pre-deploy in its file or in the settings, respectively.
     needs_stage: bool
     needs_override: bool
-    # Each consequence, with the fields and tables that it concerns, if they are known.
+    # Maps each consequence to the affected fields and tables, if they're known.
     risks: dict[str, list[str]]
 
 
 def find_acceptances(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Acceptance]:
-    """Return all stages, comments and settings that accept the errors of a schedule.
+    """Return the stages, comments, and settings that accept all of a schedule's errors.
 
-    The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause. Return nothing unless all
-    errors have one of the ``OFFERED_CODES``. Also return nothing if the offer would
-    pass a required stop, or advance a post-deploy migration that only changes rows: the
-    price would be wrong rows, and not failing requests.
+    With these edits, the affected migrations run before the rollout, as they would with
+    a plain ``migrate``. The edits also cover any errors that the new stages cause.
+
+    Return an empty list unless every error is in ``OFFERED_CODES``. Do the same if the
+    edits would bypass a required stop or move a data-only post-deploy migration before
+    the rollout, since that would risk incorrect data rather than just failed requests.
     """
     if any(has_stop(problem.error.migration) for problem in schedule.problems):
         return []
@@ -119,16 +125,16 @@ def _get_errors(found: RolloutFindings) -> list[Finding]:
 
 
 def _is_editable(judged: JudgedMigration, found: RolloutFindings) -> bool:
-    """Return whether the project can declare a stage in the file of a migration."""
+    """Return whether the user can declare a stage by editing the migration's file."""
     if conf.is_installed(judged.migration.app_label):
         return False
     is_own = any(each.key == judged.key for each in found.checked)
-    # A stage in the file would have no effect next to an override.
+    # An override in the settings would take precedence over a stage in the file.
     return is_own and not conf.get_override(*judged.key)
 
 
 def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
-    """Return the migrations that solve all problems if they are pre-deploy."""
+    """Return the migrations that must be pre-deploy to resolve all the problems."""
     pre_deploy = set()
     for problem in schedule.problems:
         migration = problem.migration
@@ -137,8 +143,9 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
 
 
 def _may_be_declared(judged: JudgedMigration) -> bool:
-    """Return whether the offer can state the price of making a migration pre-deploy."""
-    # These verdicts also count where no check reports them, as in a third-party app.
+    """Return whether an offer can state the full cost of making this pre-deploy."""
+    # Look at the verdicts directly, since the checks skip some migrations, such as
+    # those of third-party apps.
     verdicts = [each for item in judged.operations for each in item.verdict.changes]
     if any(not each.safe and each.code not in OFFERED_CODES for each in verdicts):
         return False
@@ -157,7 +164,7 @@ def _declare(schedule: Schedule, pre_deploy: set[MigrationKey]) -> Schedule:
 
 
 def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
-    """Return whether a migration has post-deploy work, and changes no schema."""
+    """Return whether a migration has post-deploy work but no schema changes."""
     stages = {
         judged.verdict.stage,
         *(item.verdict.required_stage for item in judged.operations),
@@ -174,7 +181,7 @@ def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
 def _find_risks(
     judged: JudgedMigration, stage: Stage | None, ignored: Iterable[Finding]
 ) -> dict[str, list[str]]:
-    """Return the ``risks`` of an :class:`Acceptance` for a migration in a stage."""
+    """Return :attr:`Acceptance.risks` for running a migration in ``stage``."""
     is_pre_deploy = stage is not Stage.POST_DEPLOY
     failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
     risks: dict[str, list[str]] = {}
@@ -196,10 +203,12 @@ def _find_risks(
 def find_stage_offers(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Diagnostic]:
-    """Return a note for each restriction whose stage alone solves several problems.
+    """Suggest making a migration pre-deploy where that alone fixes several conflicts.
 
-    Files don't show that the old release already obeys a restriction, but its author
-    may know. Unlike the acceptances, these notes don't depend on the other errors.
+    This is for migrations that are postponed only because they add a restriction, such
+    as a constraint. The old release may already satisfy it. Migration files don't show
+    that, but their author may know. Unlike :func:`find_acceptances`, this returns its
+    notes regardless of any other errors.
     """
     found = examine(loader, schedule, connection)
     offers = []
@@ -215,7 +224,7 @@ def find_stage_offers(
 
 
 def _only_restricts(judged: JudgedMigration) -> bool:
-    """Return whether a migration is postponed for nothing but its restrictions."""
+    """Return whether a migration is postponed only because it adds restrictions."""
     if judged.verdict.is_declared or not judged.verdict.safe:
         return False
     if any(info.is_about_rows for info in judged.flattened):
@@ -229,15 +238,16 @@ def _only_restricts(judged: JudgedMigration) -> bool:
 
 
 def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool:
-    """Return whether making a migration pre-deploy solves the problems that it causes.
+    """Return whether making a migration pre-deploy solves the problems it causes.
 
-    That must cause no new error, and advance no drop or post-deploy data migration.
+    Doing so mustn't cause any new errors, or move a drop or a post-deploy data
+    migration to before the rollout.
     """
     schedule = found.schedule
     declared = _declare(schedule, {judged.key})
     for other in schedule.judged:
         if other.verdict.is_declared and other.verdict.stage is Stage.PRE_DEPLOY:
-            continue  # Its author has chosen that stage.
+            continue  # The author chose to make this one pre-deploy.
         has_drops = any(item.drops for item in other.operations)
         must_wait = has_drops or _only_changes_rows_after_rollout(other)
         was_postponed = schedule.verdicts[other.key].stage is Stage.POST_DEPLOY
@@ -289,10 +299,10 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
 def diagnose_offers(
     stage_offers: Sequence[Diagnostic], acceptances: Sequence[Acceptance]
 ) -> Iterator[Diagnostic]:
-    """Yield a note for each offer. Leave out acceptances that add nothing."""
+    """Yield a note for each offer, leaving out the acceptances if they're redundant."""
     yield from stage_offers
     if all(map(_only_ignores_copy, acceptances)):
-        return  # The finding offers that comment, and says when it is harmless.
+        return  # The error itself suggests this comment and says when it's harmless.
     offered = {offer.location for offer in stage_offers}
     if any(each.codes or each.migration not in offered for each in acceptances):
         yield _offer_acceptances(acceptances)
@@ -304,7 +314,7 @@ def _only_ignores_copy(acceptance: Acceptance) -> bool:
 
 
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
-    """Return what a project gives up if it accepts errors, and then what to write."""
+    """Return a note that lists the risks of accepting the errors, then the edits."""
     edits = [
         (f"the class in {shorten_path(each.path)}", _write_edit(each))
         for each in acceptances
@@ -326,7 +336,7 @@ def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
 
 
 def _write_edit(acceptance: Acceptance) -> str:
-    """Return the lines for the class of a migration."""
+    """Return the lines to add to the ``Migration`` class."""
     lines = []
     if acceptance.codes:
         lines.append(f"# syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
@@ -336,10 +346,10 @@ def _write_edit(acceptance: Acceptance) -> str:
 
 
 def _describe_risks(acceptances: Sequence[Acceptance]) -> Iterator[str]:
-    """Yield each consequence once, with the fields, tables or migrations concerned."""
+    """Yield each consequence once, with the affected fields, tables, or migrations."""
     concerned: dict[str, list[str]] = {}
     for acceptance in acceptances:
-        # The name of the only migration goes without saying.
+        # There's no need to name the migration if it's the only one.
         own_name = [acceptance.migration] if len(acceptances) > 1 else []
         for risk, names in acceptance.risks.items():
             concerned.setdefault(risk, []).extend(names or own_name)

@@ -1,7 +1,7 @@
-"""All findings of a schedule, for each command that judges migrations.
+"""Gather all the errors and warnings for a schedule in one place.
 
-``review/``, ``deployment/`` and ``system/`` get them from :func:`examine`. Each
-of these says which findings it refuses, prints or leaves out.
+``review/``, ``deployment/``, and ``system/`` all call :func:`examine`. Each then
+decides which findings to treat as errors, print as warnings, or leave out.
 """
 
 from collections.abc import Sequence
@@ -43,10 +43,11 @@ from syzygy.stages.schedule import Schedule
 
 @dataclass(frozen=True)
 class RolloutFindings:
-    """What is known against a schedule. Each kind is found when it is first read.
+    """Everything the checks have to say about a schedule, computed on first access.
 
-    Only a third party's copy causes a query. ``checked`` are the migrations that the
-    project has to correct: its own, after the baseline.
+    ``checked`` holds the migrations that the user is expected to fix: the project's own
+    migrations after the baseline. Only the checks for third-party copies query the
+    database.
     """
 
     loader: MigrationLoader
@@ -54,21 +55,21 @@ class RolloutFindings:
     checked: Sequence[JudgedMigration]
     connection: BaseDatabaseWrapper
 
-    # About the checked migrations.
+    # Findings about the checked migrations.
 
     @cached_property
     def of_operations(self) -> list[Finding]:
-        """The errors and warnings of the checks on operations, and on their copies."""
+        """The findings from the per-operation checks and from copy-then-drop."""
         return list(lint(self.checked, self.schedule.verdicts, self.connection))
 
     @cached_property
     def gaps(self) -> list[Finding]:
-        """The constraints that are missing for a time while they are replaced."""
+        """The findings about constraints that go missing while being replaced."""
         return list(report_gaps(self.schedule, self.checked))
 
     @cached_property
     def gap_warnings(self) -> list[Finding]:
-        """The warnings about constraints and indexes that are missing for a time."""
+        """The warnings about constraints and indexes that are temporarily missing."""
         arguments = self.schedule, self.checked, self.connection
         return [
             *report_late_constraints(*arguments),
@@ -78,7 +79,7 @@ class RolloutFindings:
 
     @cached_property
     def of_guards(self) -> list[Finding]:
-        """The errors that a guard of ``migrate`` refuses, in either stage."""
+        """The errors that ``migrate``'s own guards would raise, in either stage."""
         graph = self.loader.graph
         kept_fields = report_kept_fields(graph, self.checked)
         return [*kept_fields, *report_empty_backfills(graph, self.checked)]
@@ -93,54 +94,54 @@ class RolloutFindings:
         return list(report_probable_renames(subjects))
 
     def is_overruled(self, finding: Finding) -> bool:
-        """Return whether one of these findings only disagrees with a declared stage."""
+        """Return whether a finding is overruled by its migration's declared stage."""
         by_name = {str(judged.migration): judged for judged in self.checked}
         return is_overruled(finding, by_name[finding.migration])
 
-    # About all migrations of the schedule.
+    # Findings about all the migrations in the schedule.
 
     @cached_property
     def third_party_copies(self) -> list[Finding]:
-        """The error for the copies of third-party apps that would lose writes."""
+        """The errors about copies in third-party apps that would lose writes."""
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))
 
     @cached_property
     def early_drops(self) -> list[Finding]:
-        """The warnings about such copies whose source is dropped before the rollout."""
+        """The warnings about third-party copies whose source is dropped pre-deploy."""
         if self.schedule.is_backward:
             return []
         return list(report_early_drops(self.loader, self.schedule, self.connection))
 
     @cached_property
     def third_party_data_migrations(self) -> list[Diagnostic]:
-        """One note that names the data migrations of third-party apps."""
+        """A single note listing third-party data migrations that have no stage."""
         subjects = self._subjects_after_baseline
         return list(rows_at_stake.diagnose_third_party_data_migrations(subjects))
 
     def find_problems(self, reported: Sequence[Finding]) -> list[Finding]:
-        """Return why no stage or no order is safe, unless ``reported`` says so."""
+        """Return the stage and ordering errors that aren't already in ``reported``."""
         alias = self.connection.alias
         return list(report_problems(self.schedule.problems, reported, alias))
 
     def find_risks(self, history: History) -> list[Diagnostic]:
-        """Return what may break a release, although the project has to accept it."""
+        """Return warnings about changes that are allowed but may break a release."""
         return list(find_risks(self.schedule, history))
 
     @cached_property
     def exempt_copies(self) -> list[Diagnostic]:
-        """The copies that aren't errors, because the checks skip a file."""
+        """The warnings about copy-then-drop in migrations that the checks skip."""
         return list(find_exempt_copies(self.loader, self.schedule, self.connection))
 
     @cached_property
     def possible_copies(self) -> list[Diagnostic]:
-        """One warning if the rollout has both a data migration and a drop."""
+        """A single warning if the deployment has both a data migration and a drop."""
         backend = get_backend(self.connection)
         return list(diagnose_possible_copies(self.schedule, backend))
 
     @cached_property
     def rows_at_stake(self) -> list[Diagnostic]:
-        """The warnings about data migrations and renames that can cost rows."""
+        """The warnings about data migrations and renames that may lose data."""
         if self.schedule.is_backward:
             backend = get_backend(self.connection)
             return list(diagnose_unreversed_copies(self.schedule, backend))
@@ -154,7 +155,7 @@ class RolloutFindings:
 
     @cached_property
     def forgotten_keys(self) -> list[Finding]:
-        """The warnings about foreign keys that leave only the state."""
+        """The warnings about foreign keys that are only removed from the state."""
         if self.schedule.is_backward:
             return []
         return list(report_forgotten_keys(self._subjects_after_baseline, self.loader))
@@ -169,7 +170,7 @@ class RolloutFindings:
 
     @cached_property
     def referenced_tables(self) -> set[str]:
-        """The old release's tables to which a new foreign key refers."""
+        """The old release's tables that a new foreign key points to."""
         return find_referenced_tables(self.schedule)
 
 
@@ -179,10 +180,10 @@ def examine(
     connection: BaseDatabaseWrapper,
     checked: Sequence[JudgedMigration] | None = None,
 ) -> RolloutFindings:
-    """Return the findings of a schedule.
+    """Return the findings for a schedule.
 
-    A caller that has already selected the project's migrations passes them as
-    ``checked``.
+    ``checked`` defaults to the project's own migrations after the baseline. Pass it if
+    you've already selected them.
     """
     if checked is None:
         checked = select_own(loader, schedule.judged)

@@ -1,4 +1,4 @@
-"""Run the checks on the migrations of a rollout."""
+"""Run the checks on each operation in a deployment."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -34,7 +34,7 @@ from syzygy.database.backends import get_backend
 from syzygy.stages.classifier import JudgedMigration
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
-# The checks that look at one operation, by their codes.
+# The checks that look at a single operation, keyed by code.
 _CHECKS = {
     "atomic-backfill": check_atomic_backfill,
     "nulls-not-filled": check_nulls_not_filled,
@@ -58,7 +58,7 @@ _CHECKS = {
 def select_own(
     loader: MigrationLoader, rollout: Iterable[JudgedMigration]
 ) -> list[JudgedMigration]:
-    """Return the migrations that are neither third-party nor before the baseline."""
+    """Return the project's own migrations, except squashed and baseline ones."""
     exempt = find_exempt_migrations(loader)
     own_migrations = []
     for judged in rollout:
@@ -74,9 +74,9 @@ def lint(
     scheduled: Mapping[MigrationKey, Verdict],
     connection: BaseDatabaseWrapper,
 ) -> Iterator[Finding]:
-    """Yield the findings in migrations that are deployed together. Sends no query.
+    """Yield the findings for migrations that are deployed together.
 
-    ``scheduled`` has the verdicts of their schedule.
+    ``scheduled`` holds their verdicts after scheduling. This doesn't run any queries.
     """
     findings: dict[tuple[MigrationKey, int], list[Finding]] = defaultdict(list)
     subjects = get_subjects(rollout, scheduled, get_backend(connection))
@@ -99,15 +99,17 @@ def lint(
 
 
 def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
-    """Return whether a finding only disagrees with the stage that a project declares.
+    """Return whether a migration's declared stage overrules a finding.
 
-    A declared stage decides. ``check_migrations`` reports such a finding like any
-    other, but ``check`` and ``migrate`` only warn.
+    If a finding only disagrees with the author's choice of stage, the author wins.
+    ``check_migrations`` still reports it as usual, but ``check`` and ``migrate`` only
+    warn.
     """
     if not judged.verdict.is_declared or finding.rounds_values:
         return False
     if any(info.conversion for info in judged.flattened):
-        # In one stage, it has no sync triggers for what the old release writes.
+        # A conversion that runs in a single stage has no sync triggers to pick up the
+        # old release's writes.
         return False
     unsafe_codes = {
         item.verdict.code
@@ -118,7 +120,7 @@ def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
 
 
 def _is_accepted(finding: Finding, subject: LintedOperation) -> bool:
-    """Return whether an override accepts an error of an operation."""
+    """Return whether a stage override for this migration downgrades an error."""
     if finding.code == ATOMIC_BACKFILL:
         return False
     return conf.is_overridden_by_name(*subject.judged.key)
@@ -127,7 +129,7 @@ def _is_accepted(finding: Finding, subject: LintedOperation) -> bool:
 def _report_conflicting_operations(
     judged: JudgedMigration, *, drops_copied_data: bool
 ) -> Iterator[Finding]:
-    # An operation that is unsafe by itself is reported by check_unsafe() instead.
+    # Operations that are unsafe on their own are reported by check_unsafe() instead.
     for refusal in judged.refusals:
         if refusal.position is None:
             verdict = refusal.verdict
@@ -139,7 +141,7 @@ def _report_conflicting_operations(
 
 
 def run_checks(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield the findings for an operation, even those that the project accepts."""
+    """Yield all the findings for an operation, including ignored and accepted ones."""
     for code, check in _CHECKS.items():
         for finding in check(subject):
             yield replace(finding, code=finding.code or code)

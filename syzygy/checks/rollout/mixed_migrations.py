@@ -1,4 +1,4 @@
-"""The advice on a mixed migration: one with operations of both stages."""
+"""Advice on splitting a migration that has both pre- and post-deploy operations."""
 
 from syzygy.analysis.naming import name_operation
 from syzygy.analysis.operation_info import is_schema_only
@@ -23,7 +23,7 @@ _GENERATE_AGAIN = (
 
 
 def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> Prose:
-    """Return the fix for a migration of the project for which no stage is safe."""
+    """Return the fix for one of the project's migrations that has no safe stage."""
     is_mixed = refusal.position is None and Trait.MIXED in refusal.verdict.traits
     if is_mixed and not judged.migration.replaces:
         return with_installed_case(_advise_on_split(judged), judged.migration.app_label)
@@ -31,7 +31,7 @@ def advise_on_refusal(judged: JudgedMigration, refusal: Refusal) -> Prose:
 
 
 def _advise_on_split(judged: JudgedMigration) -> Prose:
-    """Return how to split a migration, or why no split works."""
+    """Explain how to split a migration, or why it can't be split."""
     migration = judged.migration
     operations = judged.operations
     if not all(item.verdict.safe for item in operations):
@@ -70,12 +70,12 @@ def _advise_on_split(judged: JudgedMigration) -> Prose:
 
 
 def _is_data_migration(item: JudgedOperation) -> bool:
-    """Return whether the right stage of an operation depends on its purpose."""
+    """Return whether the right stage for an operation depends on what it's for."""
     return item.verdict.code in {OPAQUE.code, PREPARE.code, UNKNOWN.code}
 
 
 def _describe_stages(operations: list[JudgedOperation]) -> Prose:
-    """Return the stage of each schema change. The data migrations get none."""
+    """List the stage for each schema change, leaving data migrations to the author."""
     steps = []
     for item in operations:
         if _is_data_migration(item):
@@ -91,7 +91,7 @@ def _describe_stages(operations: list[JudgedOperation]) -> Prose:
 
 
 def _describe_conflict(operations: list[JudgedOperation]) -> Prose:
-    """Name the first pre-deploy operation that depends on a postponed operation."""
+    """Describe the first pre-deploy operation that depends on a postponed one."""
     end = len(operations)
     while (first_part := find_first_part(operations[:end])) is None:
         end -= 1

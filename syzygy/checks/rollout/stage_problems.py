@@ -1,4 +1,4 @@
-"""Turns the errors of the stage classifier into findings."""
+"""Turn errors about stages, ordering, and conversions into findings."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -26,7 +26,10 @@ _UPGRADE_WITH_DOWNTIME = (
 def report_kept_fields(
     graph: MigrationGraph, rollout: Iterable[JudgedMigration]
 ) -> Iterator[Finding]:
-    """Yield an error for each conversion that would overwrite a field which stays."""
+    """Yield an error for each conversion whose old field is never removed.
+
+    Such a conversion would overwrite a field that's still in use.
+    """
     for judged in rollout:
         kept = [
             Finding.of(error.diagnostic)
@@ -36,7 +39,7 @@ def report_kept_fields(
 
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
-    """Yield an error for each conversion to a field that the rollout doesn't add."""
+    """Yield an error for each conversion to a field that's already deployed."""
     added = {info.added for each in rollout for info in analyze_migration(each)}
     for migration in rollout:
         for located in find_conversions([migration]):
@@ -62,9 +65,9 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
 def report_problems(
     problems: Iterable[Problem], findings: Sequence[Finding], alias: str
 ) -> Iterator[Finding]:
-    """Yield the problems of a schedule that aren't among the findings already.
+    """Yield a finding for each of a schedule's problems that isn't in ``findings`` yet.
 
-    No comment ignores them, because no comment can give a migration a stage.
+    These can't be ignored, since a comment can't give a migration a stage.
     """
     reported = {(each.code, each.migration, each.position) for each in findings}
     for problem in problems:
