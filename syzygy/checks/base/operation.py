@@ -75,7 +75,7 @@ class LintedOperation:
     @property
     def altered_columns(self) -> list[AlteredColumn]:
         """The ``table_changes`` that alter an existing column."""
-        return [each for each in self.table_changes if isinstance(each, AlteredColumn)]
+        return [item for item in self.table_changes if isinstance(item, AlteredColumn)]
 
     def find_life(self, name: FieldOrModel) -> Life:
         """Look up a field or model by the name it has at this operation.

@@ -147,7 +147,7 @@ def _find_additions(
             continue
         if not _is_similar(old, addition.field, drop.model):
             continue
-        if not any(_may_fill(each, life, addition.field) for each in subject.rollout):
+        if not any(_may_fill(item, life, addition.field) for item in subject.rollout):
             yield name, other.migration
 
 

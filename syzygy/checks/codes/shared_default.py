@@ -47,7 +47,7 @@ def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
     operation = subject.operation
     alter_field = get_alter_field_without_backfill(subject)
     columns = subject.altered_columns
-    if alter_field and any(each.old.null and not each.new.null for each in columns):
+    if alter_field and any(col.old.null and not col.new.null for col in columns):
         field = alter_field.field
         fix: Prose = suggest_backfill(alter_field, goal="Give each row its own value")
     elif isinstance(operation, AddField) and subject.has_effect:

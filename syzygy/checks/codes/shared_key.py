@@ -78,7 +78,7 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
         _, model_name = constraint.model
         names = list(constraint.columns)
         name = names[0]
-        fields = [f"{model_name}.{each}" for each in names]
+        fields = [f"{model_name}.{field_name}" for field_name in names]
         reason = (
             "The existing rows and those that the old release inserts get the same "
             f"value in {' and '.join(fields)}, so they violate {constraint}."

@@ -77,7 +77,7 @@ class PreDeployChecks(Checks):
         return self._key_recorder.recording(step)
 
 
-def _find_errors(found: RolloutFindings) -> list[Finding]:
+def _find_errors(results: RolloutFindings) -> list[Finding]:
     """Return the check errors that stop the command.
 
     The caller adds the schedule's problems, which stop it too. This leaves out warnings
@@ -86,28 +86,28 @@ def _find_errors(found: RolloutFindings) -> list[Finding]:
     """
     errors = [
         finding
-        for finding in [*found.of_operations, *found.gaps]
-        if finding.is_error and not found.is_overruled(finding)
+        for finding in [*results.of_operations, *results.gaps]
+        if finding.is_error and not results.is_overruled(finding)
     ]
-    return [*errors, *found.third_party_copies]
+    return [*errors, *results.third_party_copies]
 
 
 def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     schedule = planner.schedule
-    found = examine(planner.loader, schedule, planner.connection)
-    yield from found.find_risks(planner.history)
-    yield from (finding.diagnose() for finding in found.gap_warnings)
-    yield from (finding.diagnose() for finding in found.forgotten_keys)
-    yield from (finding.diagnose() for finding in found.early_drops)
-    yield from found.exempt_copies
-    yield from found.rows_at_stake
-    yield from found.possible_copies
-    if found.referenced_tables:
+    results = examine(planner.loader, schedule, planner.connection)
+    yield from results.find_risks(planner.history)
+    yield from (finding.diagnose() for finding in results.gap_warnings)
+    yield from (finding.diagnose() for finding in results.forgotten_keys)
+    yield from (finding.diagnose() for finding in results.early_drops)
+    yield from results.exempt_copies
+    yield from results.rows_at_stake
+    yield from results.possible_copies
+    if results.referenced_tables:
         reason = (
             "That lasts until the undo is finished." if schedule.is_backward else ""
         )
         yield replace(
-            diagnose_failing_deletions(found.referenced_tables), reason=reason
+            diagnose_failing_deletions(results.referenced_tables), reason=reason
         )
 
 
@@ -137,9 +137,9 @@ def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
     loader = planner.loader
     applied = frozenset(loader.applied_migrations)
     key = "findings", memo.identify(planner.selection.migrations), applied
-    found = examine(loader, schedule, planner.connection)
-    findings = memo.recall(key, partial(_find_errors, found))
-    return [*findings, *found.find_problems(findings)]
+    results = examine(loader, schedule, planner.connection)
+    findings = memo.recall(key, partial(_find_errors, results))
+    return [*findings, *results.find_problems(findings)]
 
 
 def _refuse_all_problems(planner: PreDeployPlanner) -> None:
@@ -171,6 +171,6 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     else:
         # Skip migrations that have to be split anyway. Avoiding a lock may take a
         # different split, which will show up when the new files are checked.
-        mixed = {each.key for each in planner.schedule.judged if each.needs_splitting}
+        mixed = {item.key for item in planner.schedule.judged if item.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
         yield from diagnose_refused_locks(steps)

@@ -250,12 +250,12 @@ def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
     some other way.
     """
     sentences = []
-    if fields := format_names(str(each) for each in targets if each.field):
+    if fields := format_names(str(target) for target in targets if target.field):
         sentences.append(
             f"After the rollout, NULL is no longer allowed in {fields}. Rows that the "
             "old release inserts may have NULL there."
         )
-    if models := format_names(str(each) for each in targets if not each.field):
+    if models := format_names(str(target) for target in targets if not target.field):
         sentences.append(
             f"After the rollout, a stricter constraint or type applies to {models}. "
             "Rows that the old release writes may violate it."

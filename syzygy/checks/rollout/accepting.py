@@ -87,8 +87,8 @@ def find_acceptances(
     if not all(map(_may_be_declared, declared)):
         return []
     accepted = _declare(schedule, pre_deploy)
-    found = examine(loader, accepted, connection)
-    errors = _get_errors(found)
+    results = examine(loader, accepted, connection)
+    errors = _get_errors(results)
     if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
         return []
 
@@ -98,7 +98,7 @@ def find_acceptances(
         migration = judged.migration
         ignored = errors_by_migration.get(str(migration), [])
         is_declared = judged.key in pre_deploy
-        is_editable = _is_editable(judged, found)
+        is_editable = _is_editable(judged, results)
         needs_override = is_declared and not is_editable
         codes = {finding.code for finding in ignored}
         if needs_override:
@@ -119,16 +119,16 @@ def find_acceptances(
     return acceptances
 
 
-def _get_errors(found: RolloutFindings) -> list[Finding]:
-    findings = [*found.of_operations, *found.gaps, *found.of_guards]
+def _get_errors(results: RolloutFindings) -> list[Finding]:
+    findings = [*results.of_operations, *results.gaps, *results.of_guards]
     return [finding for finding in findings if finding.is_error]
 
 
-def _is_editable(judged: JudgedMigration, found: RolloutFindings) -> bool:
+def _is_editable(judged: JudgedMigration, results: RolloutFindings) -> bool:
     """Return whether the user can declare a stage by editing the migration's file."""
     if conf.is_installed(judged.migration.app_label):
         return False
-    is_own = any(each.key == judged.key for each in found.checked)
+    is_own = any(other.key == judged.key for other in results.checked)
     # An override in the settings would take precedence over a stage in the file.
     return is_own and not conf.get_override(*judged.key)
 
@@ -146,8 +146,8 @@ def _may_be_declared(judged: JudgedMigration) -> bool:
     """Return whether an offer can state the full cost of making this pre-deploy."""
     # Look at the verdicts directly, since the checks skip some migrations, such as
     # those of third-party apps.
-    verdicts = [each for item in judged.operations for each in item.verdict.changes]
-    if any(not each.safe and each.code not in OFFERED_CODES for each in verdicts):
+    verdicts = [change for item in judged.operations for change in item.verdict.changes]
+    if any(not change.safe and change.code not in OFFERED_CODES for change in verdicts):
         return False
     return not _only_changes_rows_after_rollout(judged)
 
@@ -210,15 +210,15 @@ def find_stage_offers(
     that, but their author may know. Unlike :func:`find_acceptances`, this returns its
     notes regardless of any other errors.
     """
-    found = examine(loader, schedule, connection)
+    results = examine(loader, schedule, connection)
     offers = []
     for judged in schedule.judged:
-        problems = [each for each in schedule.problems if each.cause == judged.key]
-        if len(problems) < 2 or not _is_editable(judged, found):
+        problems = [item for item in schedule.problems if item.cause == judged.key]
+        if len(problems) < 2 or not _is_editable(judged, results):
             continue
         if any(has_stop(problem.error.migration) for problem in problems):
             continue
-        if _only_restricts(judged) and _is_solved_by_stage(judged, found):
+        if _only_restricts(judged) and _is_solved_by_stage(judged, results):
             offers.append(_offer_stage(judged, len(problems)))
     return offers
 
@@ -237,13 +237,13 @@ def _only_restricts(judged: JudgedMigration) -> bool:
     )
 
 
-def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool:
+def _is_solved_by_stage(judged: JudgedMigration, results: RolloutFindings) -> bool:
     """Return whether making a migration pre-deploy solves the problems it causes.
 
     Doing so mustn't cause any new errors, or move a drop or a post-deploy data
     migration to before the rollout.
     """
-    schedule = found.schedule
+    schedule = results.schedule
     declared = _declare(schedule, {judged.key})
     for other in schedule.judged:
         if other.verdict.is_declared and other.verdict.stage is Stage.PRE_DEPLOY:
@@ -259,10 +259,10 @@ def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool
         for problem in schedule.problems
         if problem.cause != judged.key
     }
-    if any((each.migration, each.cause) not in unrelated for each in declared.problems):
+    if any((item.migration, item.cause) not in unrelated for item in declared.problems):
         return False
-    known = {(error.migration, error.code) for error in _get_errors(found)}
-    errors = _get_errors(examine(found.loader, declared, found.connection))
+    known = {(error.migration, error.code) for error in _get_errors(results)}
+    errors = _get_errors(examine(results.loader, declared, results.connection))
     return all((error.migration, error.code) in known for error in errors)
 
 
@@ -304,7 +304,7 @@ def diagnose_offers(
     if all(map(_only_ignores_copy, acceptances)):
         return  # The error itself suggests this comment and says when it's harmless.
     offered = {offer.location for offer in stage_offers}
-    if any(each.codes or each.migration not in offered for each in acceptances):
+    if any(item.codes or item.migration not in offered for item in acceptances):
         yield _offer_acceptances(acceptances)
 
 
@@ -316,14 +316,14 @@ def _only_ignores_copy(acceptance: Acceptance) -> bool:
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
     """Return a note that lists the risks of accepting the errors, then the edits."""
     edits = [
-        (f"the class in {shorten_path(each.path)}", _write_edit(each))
-        for each in acceptances
-        if each.codes or each.needs_stage
+        (f"the class in {shorten_path(acceptance.path)}", _write_edit(acceptance))
+        for acceptance in acceptances
+        if acceptance.codes or acceptance.needs_stage
     ]
     overrides = "\n".join(
-        f'"{each.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
-        for each in acceptances
-        if each.needs_override
+        f'"{acceptance.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
+        for acceptance in acceptances
+        if acceptance.needs_override
     )
     if overrides:
         edits.append(("MIGRATION_STAGES_OVERRIDE, in the settings", overrides))

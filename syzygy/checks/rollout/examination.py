@@ -163,7 +163,7 @@ class RolloutFindings:
     @cached_property
     def _subjects_after_baseline(self) -> list[LintedOperation]:
         baseline = find_baseline(self.loader)
-        rollout = [each for each in self.schedule.judged if each.key not in baseline]
+        rollout = [item for item in self.schedule.judged if item.key not in baseline]
         return get_subjects(
             rollout, self.schedule.verdicts, get_backend(self.connection)
         )

@@ -42,7 +42,7 @@ def _advise_on_split(judged: JudgedMigration) -> Prose:
     if first_part is None:
         return _describe_conflict(operations)
 
-    second_part = [each for each in range(len(operations)) if each not in first_part]
+    second_part = [index for index in range(len(operations)) if index not in first_part]
     files = [
         *separate(migration, first_part, Stage.PRE_DEPLOY),
         *separate(migration, second_part, Stage.POST_DEPLOY),
@@ -52,7 +52,7 @@ def _advise_on_split(judged: JudgedMigration) -> Prose:
         removal, addition = replacement.removal, replacement.addition
         if removal.migration is not migration or not replacement.is_in_one_file:
             continue
-        [file] = [each for each in files if removal.position in each.positions]
+        [file] = [part for part in files if removal.position in part.positions]
         if addition.position not in file.positions and not replacement.adds_first:
             return (
                 f"A split would separate operation {removal.position + 1} from "

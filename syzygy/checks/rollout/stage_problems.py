@@ -40,7 +40,7 @@ def report_kept_fields(
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
     """Yield an error for each conversion to a field that's already deployed."""
-    added = {info.added for each in rollout for info in analyze_migration(each)}
+    added = {info.added for file in rollout for info in analyze_migration(file)}
     for migration in rollout:
         for located in find_conversions([migration]):
             operation = located.operation
@@ -69,7 +69,7 @@ def report_problems(
 
     These can't be ignored, since a comment can't give a migration a stage.
     """
-    reported = {(each.code, each.migration, each.position) for each in findings}
+    reported = {(other.code, other.migration, other.position) for other in findings}
     for problem in problems:
         error, refusal = problem.error, problem.refusal
         name = str(problem.migration)
