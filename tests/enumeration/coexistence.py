@@ -28,7 +28,7 @@ EXCUSES = {
     r"warning\[removed-foreign-key\](?s:.*)can't delete": {Harm.NEW_DELETION_FAILS},
     r"warning\[constraint-gap\]": {Harm.INVALID_ROWS},
     rf"warning\[({BREAKING_CODES})\]": FAILURES,
-    r"warning: .*breaks? (a release|one of the releases)": FAILURES,
+    r"warning: .*breaks? (a release|one of the (two )?releases)": FAILURES,
 }
 
 

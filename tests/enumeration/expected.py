@@ -375,7 +375,8 @@ KNOWN_FAULTS = [
         reason="A rename is the previous file, so a plain migrate sees no new field.",
         page="checks.rst",
         sentence=(
-            "A field is new if the same rollout or the previous migration adds it."
+            "It counts as new if it's added in the same deployment or in the previous "
+            "migration."
         ),
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases=r"renamed/django/absent>int_null_default>rename_\w+>backfill",

@@ -47,9 +47,9 @@ error[rename-field]: Renaming this field would break one of the two releases.
     note: To rename the column as well, see "Rename a field" in the
           documentation.
 
-note: You can deploy without a fix, at this price:
-    - The old release may fail until that release stops (shop_book).
-    To accept these risks, add to the class in FILE:
+note: You can deploy without a fix, but there are risks:
+    - The old release may fail until it's shut down (shop_book).
+    To accept these risks, add this to the class in FILE:
       # syzygy: ignore[rename-field] Your reason.
       stage = Stage.PRE_DEPLOY  # from syzygy import Stage
 

@@ -38,7 +38,7 @@ def test_only_the_first_line_and_the_labels_have_colors(
     with pytest.raises(SystemExit, match="1"):
         command.run_from_argv(["manage.py", "migrate", "--pre-deploy", "--skip-checks"])
     headline, _, details = screen.getvalue().partition("\x1b[0m\n")
-    assert headline == "\x1b[31;1mCommandError: shop.0002_step is refused."
+    assert headline == "\x1b[31;1mCommandError: shop.0002_step was rejected."
     colored = re.findall(r"\x1b\[[\d;]+m(.+?)\x1b\[0m", details)
     assert colored == ["error[rename-field]:", "help:", *["note:"] * 3]
     assert details.endswith("Nothing was applied.\n")

@@ -77,9 +77,7 @@ def find_statements(output: str) -> list[str]:
 
 def read_offer(output: str) -> tuple[str, dict[int, str]]:
     """Return the price of accepting errors, and the lines for each file, by number."""
-    [offer] = [
-        each for each in find_diagnostics(output, "note") if "this price" in each
-    ]
+    [offer] = [each for each in find_diagnostics(output, "note") if "are risks" in each]
     price, _, edits = offer.partition("To accept these risks")
     found = re.findall(r"(\d+)_step.py:((?:\n {6}.*)+)", edits)
     return price, {int(number): indent(dedent(code), "    ") for number, code in found}

@@ -217,7 +217,7 @@ def describe_failing_release(
         return ""
     if stage is Stage.POST_DEPLOY:
         return f'The new release {" and ".join(failures)} until "migrate" has run.'
-    return f"The old release {' and '.join(failures)} until that release stops."
+    return f"The old release {' and '.join(failures)} until it's shut down."
 
 
 def _find_changed_tables(info: OperationInfo, judged: JudgedMigration) -> Iterator[str]:

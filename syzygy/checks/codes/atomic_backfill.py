@@ -1,6 +1,6 @@
-"""A ``Backfill`` is in an atomic migration, so ``migrate`` would fail on it.
+"""A ``Backfill`` is in an atomic migration, which would make ``migrate`` fail.
 
-Add ``atomic = False`` to the class of the migration.
+Set ``atomic = False`` on the ``Migration`` class.
 
 Bad::
 

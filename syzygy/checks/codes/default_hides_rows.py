@@ -1,11 +1,10 @@
-"""A new field gets a ``db_default``, which hides rows from its ``Backfill``.
+"""A new field gets a ``db_default``, which makes its ``Backfill`` skip rows.
 
-Syzygy sets that default before the rollout, even if its migration follows the backfill,
-because the new release relies on it.
-The rows that the old release inserts then get the default instead of NULL, and the
-backfill skips them.
+The new release relies on the default, so Syzygy sets it before the rollout even if its
+migration comes after the backfill. Rows that the old release inserts then get the
+default instead of NULL, and the backfill skips them.
 
-Add the ``db_default`` in a later rollout, after a ``RequiredStop``.
+Add the ``db_default`` in a later release, after a ``RequiredStop``.
 
 Bad::
 
@@ -24,7 +23,7 @@ and in the next migration::
         migrations.AlterField("product", "size", models.IntegerField(db_default=0)),
     ]
 
-Good, with the same three files, but without the ``db_default``::
+Good, with the same three migrations but no ``db_default``::
 
     operations = [
         migrations.AddField("product", "size", models.IntegerField(null=True)),
@@ -39,8 +38,8 @@ and in the next migration::
 
     operations = [migrations.AlterField("product", "size", models.IntegerField())]
 
-The same happens to a ``RunPython`` or a ``RunSQL`` that fills the NULLs, but the
-check doesn't find these.
+A ``RunPython`` or ``RunSQL`` that fills in NULLs has the same problem, but this check
+doesn't detect it.
 """
 
 from collections.abc import Iterator
@@ -77,16 +76,16 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
         if other.may_backfill(life):
             yield Finding(
                 reasons=(
-                    "The rows that the old release inserts get the db_default instead "
+                    "Rows that the old release inserts will get the db_default instead "
                     f"of NULL. The Backfill in {other.migration} looks for NULL, so it "
-                    "can miss them."
+                    "may miss them."
                 ),
                 advice=(
                     (
-                        f"Remove the db_default of {name} from this operation and from "
-                        "the model, and add it in a later release.",
-                        "To make that release wait for this one, begin it with a "
-                        f'RequiredStop: see "{EXPLAIN} required-stops".',
+                        f"Remove the db_default from {name}, both here and in the "
+                        "model, and add it in a later release.",
+                        "To make that release wait for this one, start it with a "
+                        f'RequiredStop. See "{EXPLAIN} required-stops".',
                     )
                 ),
                 is_error=True,

@@ -1,6 +1,6 @@
-"""The migration can't be reverted, so the release can't be rolled back.
+"""The migration can't be unapplied, so the release can't be rolled back.
 
-Give the ``RunPython`` or ``RunSQL`` a reverse. If there is nothing to revert, use
+Give the ``RunPython`` or ``RunSQL`` a reverse. If there's nothing to reverse, use
 ``RunPython.noop`` or ``RunSQL.noop``.
 
 Bad::
@@ -37,9 +37,9 @@ def check_irreversible(subject: LintedOperation) -> Iterator[Finding]:
     if subject.operation.reversible:
         return
     yield Finding(
-        reasons="The operation has no reverse, so Django can't revert its migration.",
+        reasons="The operation has no reverse, so Django can't unapply its migration.",
         advice=Paragraph(
-            "Give the operation a reverse. If there is nothing to revert, add:",
+            "Give the operation a reverse. If there's nothing to reverse, add:",
             code=argument,
         ),
     )

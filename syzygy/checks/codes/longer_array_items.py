@@ -1,10 +1,10 @@
-"""The items of an ``ArrayField`` get longer, and the old release truncates them.
+"""An ``ArrayField`` now allows longer items, but the old release will truncate them.
 
 When the old release saves a row, Django casts the array to the old type, such as
-``varchar(10)[]``. That also rounds decimals.
+``varchar(10)[]``. Decimals are rounded in the same way.
 
-Deploy the migration with code that still writes short items, and ignore the finding.
-Write longer items only in a later release.
+Deploy the migration with code that still writes short items, and ignore the warning.
+Wait until a later release to write longer ones.
 
 Bad, if the new release writes longer tags::
 
@@ -17,7 +17,7 @@ Good::
     tags = ArrayField(models.CharField(max_length=50))
     operations = [migrations.AlterField("product", "tags", tags)]
 
-Nothing enforces the order of the two releases, unless you add a ``RequiredStop``.
+Nothing enforces the order of the two releases unless you add a ``RequiredStop``.
 """
 
 from collections.abc import Iterator
@@ -41,8 +41,8 @@ def check_longer_array_items(subject: LintedOperation) -> Iterator[Finding]:
                 reasons="The old release truncates longer items when it saves a row.",
                 advice=(
                     (
-                        "In the release that has this migration, keep writing items "
-                        "that fit the old size. Use the new size only in a later "
+                        "Keep writing items that fit the old size in the release that "
+                        "includes this migration. Don't use the new size until a later "
                         "release.",
                         KEEP_RELEASES_APART,
                     )

@@ -1,10 +1,10 @@
-"""A ``ConvertFields`` would lose some of the existing values.
+"""A ``ConvertFields`` would lose some of the existing data.
 
-Converting a value forwards and then backwards doesn't give the same value. So
-something is lost when the old field is dropped, such as the time of a datetime, the
-zeros of "007", or the difference between NULL and a default.
+Converting a value forwards and then backwards doesn't return the original, so something
+will be lost when the old field is dropped. That might be the time in a datetime, the
+leading zeros in "007", or the difference between NULL and a default.
 
-Correct the expressions or the rows. If the loss is intended, add
+Fix the expressions or the rows. If the loss is intentional, add
 ``# syzygy: ignore[lossy-conversion]`` above the ``ConvertFields``.
 
 Bad, because a stock of 25 comes back as 20 or 30::
@@ -19,7 +19,7 @@ Bad, because a stock of 25 comes back as 20 or 30::
         migrations.RemoveField("product", "stock"),
     ]
 
-Good, because each stock comes back as it was::
+Good, because every value comes back unchanged::
 
     operations = [
         migrations.AddField("product", "tenths", models.IntegerField(default=0)),
@@ -31,8 +31,8 @@ Good, because each stock comes back as it was::
         migrations.RemoveField("product", "stock"),
     ]
 
-``migrate --pre-deploy`` finds this error in the real rows. The ``rehearse`` command
-finds it in generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
+``migrate --pre-deploy`` checks your real rows for this error, and ``rehearse`` checks
+generated ones. ``check_migrations`` can't detect it because it doesn't read any rows.
 """
 
 from collections.abc import Iterator
@@ -53,8 +53,8 @@ from syzygy.utils.output import pluralize
 
 LOSSY_CONVERSION = "lossy-conversion"
 _FIX = (
-    "Correct the expressions or the rows.",
-    'If these values may be lost, add the comment "# syzygy: '
+    "Fix the expressions or the rows.",
+    "If you don't mind losing these values, add \"# syzygy: "
     f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.',
 )
 # How many characters of a long value to show on each side of the first difference.
@@ -71,7 +71,7 @@ def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Fin
         if not errors.is_caused_by_rows(error):
             raise
         reason = errors.get_reason(error)
-        reasons = [f"A row of {table} can't be converted and restored: {reason}"]
+        reasons = [f"A row in {table} can't be converted and then restored: {reason}"]
     if reasons:
         yield Finding(tuple(reasons), _FIX, is_error=True, code=LOSSY_CONVERSION)
 
@@ -89,10 +89,10 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
         located = replace(finding, migration=str(migration), operation=operation)
         if conf.is_third_party(migration.app_label):
             ignoring = Paragraph(
-                "If these values may be lost, add to the settings:",
+                "If you don't mind losing these values, add this to your settings:",
                 code=format_ignoring(LOSSY_CONVERSION, [migration]),
             )
-            located = replace(located, advice=("Correct the rows.", ignoring))
+            located = replace(located, advice=("Fix the rows.", ignoring))
         raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 

@@ -2,9 +2,9 @@
 
 The new release would use tables or columns that don't match the database.
 
-Run ``makemigrations``, and commit the result.
+Run ``makemigrations`` and commit the result.
 
-Bad without a migration, because each query for products fails::
+Bad without a migration, because every query for products fails::
 
     class Product(models.Model):
         size = models.IntegerField(null=True)  # New.
@@ -15,9 +15,9 @@ Good, as ``makemigrations`` writes it::
         migrations.AddField("product", "size", models.IntegerField(null=True)),
     ]
 
-Unlike ``makemigrations --check``, this check skips the changes that are known not to
-reach the database, such as a help text or choices. It also skips third-party apps,
-and apps without a ``models`` module. ``rehearse`` reports the error as well.
+Unlike ``makemigrations --check``, this check skips changes that are known not to affect
+the database, such as ``help_text`` or ``choices``. It also skips third-party apps and
+apps without a ``models`` module. ``rehearse`` reports this error too.
 
 To ignore the error for one model, put ``# syzygy: ignore[missing-migration]`` in the
 model's class.
@@ -170,7 +170,7 @@ def _report(operation: Operation, app_config: AppConfig) -> Iterator[Finding]:
     command = f"manage.py makemigrations {app_config.label}"
     yield Finding(
         reasons="This change to the models isn't in any migration.",
-        advice=f'Run "{command}", and commit the result.',
+        advice=f'Run "{command}" and commit the result.',
         is_error=True,
         code=FINDING_CODE,
         operation=operation.describe(),

@@ -1,11 +1,11 @@
-"""The old release can't delete a row that a new foreign key refers to.
+"""The old release can't delete a row that a new foreign key points to.
 
-The old release doesn't know the key, so it can't apply ``on_delete``, and gets an
-``IntegrityError``.
+It doesn't know about the foreign key, so it can't apply ``on_delete`` and gets an
+``IntegrityError`` instead.
 
-If such deletions are rare, do nothing. Otherwise add the field with
-``db_constraint=False``, and add the constraint after the rollout. "Add a foreign key"
-in ``docs/changes.rst`` has the steps.
+If these deletions are rare, you don't need to do anything. Otherwise, add the field
+with ``db_constraint=False`` and add the constraint after the rollout. See "Add a
+foreign key" in ``docs/changes.rst`` for the steps.
 
 Bad, if brands are often deleted::
 
@@ -19,8 +19,7 @@ Good, if post-deploy migrations clean up the orphans and add the constraint::
     )
     operations = [migrations.AddField("product", "brand", key)]
 
-No data is lost, so ``check_migrations`` prints a note, and doesn't count it as a
-warning.
+Since no data is lost, ``check_migrations`` prints this as a note rather than a warning.
 """
 
 from collections.abc import Iterator
@@ -44,7 +43,7 @@ def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
     """Return a warning about the tables found by :func:`find_referenced_tables`."""
     names = format_names(sorted(tables))
     headline = (
-        f"The old release can't delete rows of {names} that a new foreign key refers "
+        f"The old release can't delete rows in {names} that a new foreign key points "
         "to."
     )
     return Diagnostic(Level.WARNING, headline, code=NEW_FOREIGN_KEY)

@@ -1,6 +1,6 @@
-"""A new field becomes NOT NULL, but the old release inserts rows with NULL in it.
+"""A new field becomes NOT NULL, but the old release leaves it NULL in new rows.
 
-Give the field a default. Or fill it with a ``Backfill``, in a migration between the
+Give the field a default, or fill it with a ``Backfill`` in a migration between the
 ``AddField`` and the ``AlterField``.
 
 Bad::
@@ -39,8 +39,8 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
         return
     reason = (
-        f"{operation.name} becomes NOT NULL. The old release doesn't know the field, "
-        "so the rows that it inserts have NULL there."
+        f"{operation.name} becomes NOT NULL, but the old release doesn't know about "
+        "the field and leaves it NULL in the rows it inserts."
     )
     fix = suggest_backfill(operation, goal="Backfill the field")
     yield Finding(reason, fix, is_error=True)
@@ -66,11 +66,11 @@ def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | N
 def suggest_backfill(operation: AlterField, goal: str) -> Prose:
     """Return advice on adding a ``Backfill`` before an operation."""
     backfill = Paragraph(
-        f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
+        f"{goal} in an earlier migration with atomic = False. Import Backfill from "
         "syzygy.operations:",
         code=f'Backfill("{operation.model_name}", "{operation.name}", value=...)',
     )
     return backfill, (
-        f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '
-        'other fields, see "--explain derive".'
+        f'See "{EXPLAIN} initialize" for what your code must do, or "--explain derive" '
+        "if the value has to stay in sync with other fields."
     )

@@ -1,13 +1,13 @@
-"""A model loses a field and gains a similar one, and nothing copies the values.
+"""A model loses a field and gains a similar one, and nothing copies the data.
 
-If you have renamed the field, its values will be dropped. ``makemigrations`` doesn't
-recognize a rename if another option changes too, even the help text.
+If you meant to rename the field, its data will be lost. ``makemigrations`` doesn't
+detect a rename if any other option changes too, even ``help_text``.
 
-If the migrations aren't deployed yet, give the new field the old column with
-``db_column``. For a ``ManyToManyField``, give it the old join table with ``db_table``.
-Then revert the two migrations in your own database, delete their files, and run
-``makemigrations`` again. Once the removal is deployed, only a backup has the values. If
-the fields are unrelated, add ``# syzygy: ignore[probable-rename]`` above the
+If the migrations haven't been deployed yet, point the new field at the old column with
+``db_column`` (or at the old join table with ``db_table``, for a ``ManyToManyField``).
+Then unapply the two migrations locally, delete them, and rerun ``makemigrations``. Once
+the removal has been deployed, you can only recover the data from a backup. If the
+fields are unrelated, add ``# syzygy: ignore[probable-rename]`` above the
 ``RemoveField``.
 
 Bad::
@@ -36,10 +36,10 @@ Good, as ``makemigrations`` writes it once ``code`` has ``db_column="sku"``::
         ),
     ]
 
-Two fields are similar if they have the same class, and the new field can store all
-values of the old field. Relations must also refer to the same model. The check compares
-the migrations of one rollout. It skips third-party apps, and each field that a data
-migration or a conversion mentions.
+Two fields are similar if they have the same class and the new one can store any value
+the old one could. Relations must also point to the same model. The check compares the
+migrations in a single deployment. It skips third-party apps and any field that a data
+migration or conversion mentions.
 """
 
 from collections.abc import Iterator, Sequence
@@ -98,9 +98,9 @@ def report_probable_renames(subjects: Sequence[LintedOperation]) -> Iterator[Fin
     renames = [rename for subject in subjects for rename in _find_renames(subject)]
     for rename in renames:
         reason = (
-            f"This rollout removes {rename.drop}, and adds a similar field: "
-            f"{rename.new_names}. Nothing copies the values of {rename.drop.name}, so "
-            "they will be dropped."
+            f"This deployment removes {rename.drop} and adds a similar field: "
+            f"{rename.new_names}. Nothing copies the data in {rename.drop.name}, so "
+            "it will be lost."
         )
         finding = Finding(reason, _advise(renames), code=PROBABLE_RENAME)
         removal = rename.removal
@@ -175,21 +175,21 @@ def _advise(renames: Sequence[_Rename]) -> Prose:
     options = [f"{rename.new_names}: {rename.option}" for rename in renames]
     steps = (
         Paragraph(
-            "If your own database has applied these migrations, revert them:",
+            "If you've applied these migrations locally, unapply them:",
             code="\n".join(sorted(map(str, migrations))),
         ),
-        "Delete their files, and those that depend on them. Save any operation that "
-        "you wrote by hand.",
-        Paragraph("In models.py, add to the new field:", code="\n".join(options)),
-        'Run "makemigrations".',
+        "Delete the migrations and any that depend on them. Save any handwritten code "
+        "first.",
+        Paragraph("In models.py, add this to the new field:", code="\n".join(options)),
+        "Run makemigrations.",
     )
     return (
         Paragraph(
-            "If you have renamed the field, and the migrations aren't deployed yet, "
-            "keep its values:",
+            "If you renamed the field and the migrations haven't been deployed yet, "
+            "you can still keep its data:",
             steps=steps,
         ),
-        "If the removal is deployed, only a backup has the values. Don't revert it.",
-        "If the fields are unrelated, and the values may be dropped, add "
+        "If the removal is deployed, don't unapply it. Only a backup has the data.",
+        "If the fields are unrelated and you don't mind losing the data, add "
         f'"# syzygy: ignore[{PROBABLE_RENAME}]" above the removal.',
     )

@@ -1,12 +1,12 @@
-"""Renaming a model can break its permissions and the generic relations to it.
+"""Renaming a model can break its permissions and any generic relations to it.
 
-Django renames the model's content type, which the old release looks up by name. For
-the rest of the rollout, the old release can't follow generic relations to the model.
-The generic relations that it creates meanwhile stay broken for good.
+Django renames the model's content type, which the old release looks up by name. For the
+rest of the rollout, the old release can't follow generic relations to the model, and
+any that it creates are permanently broken.
 
-If you use the model's permissions or generic relations, keep the name of the class,
-and change its ``verbose_name``. Otherwise add
-``# syzygy: ignore[rename-content-type]`` to the migration.
+If you use the model's permissions or generic relations, keep the class name and change
+``verbose_name`` instead. Otherwise, add ``# syzygy: ignore[rename-content-type]`` to
+the migration.
 
 Bad, even if the table keeps its name::
 
@@ -17,7 +17,7 @@ Good::
     operations = [migrations.AlterModelOptions("Brand", {"verbose_name": "label"})]
 
 Django 6.1 renames the model's permissions, so users lose them in the old release.
-Earlier versions create new permissions instead. Users then lack these in the new
+Earlier versions create new permissions instead, which users won't have in the new
 release until you grant them, even after ``migrate``.
 """
 
@@ -51,18 +51,18 @@ def check_rename_content_type(subject: LintedOperation) -> Iterator[Finding]:
     else:
         permissions = (
             "Django doesn't rename the model's permissions, so users lose them in the "
-            'new release, also after "migrate".'
+            'new release, even after "migrate".'
         )
     yield Finding(
         reasons=(
             (
                 permissions,
-                "The old release can't follow generic relations to the model, and "
-                "those that it creates during the rollout stay broken for good.",
+                "The old release can't follow generic relations to the model, and any "
+                "that it creates during the rollout will be permanently broken.",
             )
         ),
         advice=(
             "If you use the model's permissions or generic relations, keep the class "
-            "name, and set verbose_name."
+            "name and set verbose_name instead."
         ),
     )

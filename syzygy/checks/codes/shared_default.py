@@ -1,10 +1,10 @@
-"""A new or newly required field has a random default, which its rows will share.
+"""A new or newly required field has a random default, but its rows will share a value.
 
-The default is called only once. The existing rows get that value, and so do the rows
-that the old release inserts.
+The default is only called once. All existing rows get that value, and so do any that
+the old release inserts.
 
-Give a new field ``unique=True``: Syzygy then calls the default for each row. If an
-existing field becomes required, first fill its NULLs with a ``Backfill``.
+For a new field, set ``unique=True`` so that Syzygy calls the default for each row. If
+an existing field becomes required, fill in its NULLs with a ``Backfill`` first.
 
 Bad::
 
@@ -16,8 +16,8 @@ Good::
     token = models.UUIDField(default=uuid.uuid4, unique=True)
     operations = [migrations.AddField("product", "token", token)]
 
-The check doesn't call the default. It looks for names such as ``uuid4``, ``secrets``
-and ``random`` in its code.
+The check doesn't call the default. It searches its code for names such as ``uuid4``,
+``secrets``, and ``random``.
 """
 
 import re
@@ -61,4 +61,4 @@ def check_shared_default(subject: LintedOperation) -> Iterator[Finding]:
     if not subject.table or field.unique or field.has_db_default():
         return
     if callable(field.default) and any(map(_RANDOM.search, read_names(field.default))):
-        yield Finding("The default is called once, so rows share a random value.", fix)
+        yield Finding("The default is only called once, so rows share its value.", fix)

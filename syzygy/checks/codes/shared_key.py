@@ -1,10 +1,10 @@
-"""A unique constraint has only new fields, in which all rows get the same value.
+"""A unique constraint covers only new fields, and every row has the same value in them.
 
-Django evaluates a default once, even if it is a callable such as ``uuid4``. The
-existing rows get that value, and so do the rows that the old release inserts. The
-new release would start on these duplicates, and ``migrate`` would then fail.
+Django evaluates a default only once, even if it's a callable such as ``uuid4``. All
+existing rows get that value, and so do any that the old release inserts. The new
+release would start with these duplicates in place, and ``migrate`` would then fail.
 
-Add the field with ``null=True`` and no default. Give each row its own value with a
+Add the field with ``null=True`` and no default, give each row its own value with a
 ``Backfill``, and then add the constraint.
 
 Bad::
@@ -80,12 +80,12 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
         name = names[0]
         fields = [f"{model_name}.{field_name}" for field_name in names]
         reason = (
-            "The existing rows and those that the old release inserts get the same "
-            f"value in {' and '.join(fields)}, so they violate {constraint}."
+            "Existing rows and any that the old release inserts all get the same "
+            f"value in {' and '.join(fields)}, so they'll violate {constraint}."
         )
         exception = "the table has at most one such row"
         if constraint.terms:
-            exception = "its condition selects at most one of these rows"
+            exception = "its condition matches at most one of these rows"
         steps = (
             f"Give {name} null=True and no default in its AddField.",
             Paragraph(
@@ -93,12 +93,12 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
                 "from syzygy.operations:",
                 code=f'Backfill("{model_name}", "{name}", from_row=...)',
             ),
-            f"In a third migration, give {name} its final options with an AlterField, "
+            f"In a third migration, give {name} its final options with an AlterField "
             "and add the constraint.",
         )
         fix = (
             Paragraph("Give each row its own value:", steps=steps),
-            f'"{EXPLAIN} initialize" says what your code must do.',
+            f'See "{EXPLAIN} initialize" for what your code must do.',
             f'If {exception}, add "# syzygy: ignore[shared-key]".',
         )
         yield Finding(reason, fix, is_error=True)

@@ -1,18 +1,17 @@
-"""A rename that declares a stage breaks one of the two releases.
+"""Even with a declared stage, a rename breaks one of the two releases.
 
-If the rename runs before the rollout, the old release fails on the table until that
-release stops. If it runs after the rollout, the new release fails on the table
-until ``migrate`` has run.
+If it runs before the rollout, the old release's queries on the table fail until that
+release is shut down. If it runs after the rollout, the new release's queries fail until
+``migrate`` has run.
 
-Rename only the field or the model. Keep the name in the database with ``db_column``
+Rename the field or model in Python only, and keep its database name with ``db_column``
 or ``db_table``.
 
-Bad, with the ``RenameField`` of ``syzygy.operations``, which takes a stage::
+Bad, using ``RenameField`` from ``syzygy.operations``, which takes a stage::
 
     operations = [RenameField("product", "stock", "rest", Stage.PRE_DEPLOY)]
 
-Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
-column::
+Good, because ``rest = IntegerField(db_column="stock")`` keeps the column name::
 
     operations = [
         migrations.AlterField(

@@ -1,6 +1,6 @@
-"""The operation breaks the old or the new release, whichever stage it runs in.
+"""The operation breaks one of the two releases, whichever stage it runs in.
 
-The finding has a more specific code, such as ``rename-table``. Follow its advice, or
+The message has a more specific code, such as ``rename-table``. Follow its advice or
 pass that code to ``check_migrations --explain``.
 
 Bad, because the old release still queries the table ``shop_brand``::
@@ -77,11 +77,11 @@ def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
         if is_rounded:
             yield Finding(
                 reasons=(
-                    f"{column.table}.{column.name} may round or truncate what the "
-                    f"{release} release writes, without an error."
+                    f"{column.table}.{column.name} may silently round or truncate "
+                    f"values that the {release} release writes."
                 ),
                 advice=(
-                    'Remove the declared stage, and run "check_migrations" for advice.'
+                    'Remove the declared stage, then run "check_migrations" for advice.'
                 ),
                 is_error=True,
                 code=ALTER_TYPE,

@@ -104,7 +104,7 @@ def _find_warnings(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
     yield from results.possible_copies
     if results.referenced_tables:
         reason = (
-            "That lasts until the undo is finished." if schedule.is_backward else ""
+            "This lasts until the rollback finishes." if schedule.is_backward else ""
         )
         yield replace(
             diagnose_failing_deletions(results.referenced_tables), reason=reason
@@ -151,9 +151,9 @@ def _refuse_all_problems(planner: PreDeployPlanner) -> None:
     stage_offers = find_stage_offers(*rollout)
     diagnostics += diagnose_offers(stage_offers, find_acceptances(*rollout))
     names = list(group_by_migration(errors))
-    summary = f"{names[0]} is refused."
+    summary = f"{names[0]} was rejected."
     if len(names) > 1:
-        summary = f"{len(names)} migrations are refused."
+        summary = f"{len(names)} migrations were rejected."
     refusal = DiagnosedError(summary, diagnostics, "Nothing was applied.")
     refusals.note_forgotten_migrate(refusal, planner.journal, planner.selection)
     raise refusal from None

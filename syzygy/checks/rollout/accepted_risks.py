@@ -47,8 +47,8 @@ from syzygy.stages.schedule import Schedule
 from syzygy.utils.output import cut_off, format_database_options, format_names
 
 _STOP_OLD_RELEASE = (
-    'If clients change this data, stop the old release, and run "migrate{options}" '
-    "before you start the new release."
+    'If clients change this data, stop the old release and run "migrate{options}" '
+    "before you start the new one."
 )
 
 
@@ -115,13 +115,13 @@ def _find_risks_of_stage(
     if verdict.code != FALLBACK:
         yield from _find_renames(schedule, judged)
         return
-    reason = f"It runs {verdict.stage}, which is the fallback for such a migration."
+    reason = f"It runs {verdict.stage}, the fallback stage for migrations like this."
     if not schedule.is_backward:
         failure = describe_failing_release([judged], cast("Stage", verdict.stage))
         reason = f"{reason} {failure}".strip()
     yield Diagnostic(
         Level.WARNING,
-        "A migration that has no safe stage may break a release.",
+        "This migration has no safe stage and may break a release.",
         location=str(judged.migration),
         reason=(reason, verdict.reason),
     )
@@ -143,12 +143,12 @@ def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagn
             stage = Stage.PRE_DEPLOY if is_running else Stage.POST_DEPLOY
             failure = describe_failure(tables, stage)
         elif is_running:
-            failure = f"The new release fails on {names} until that release stops."
+            failure = f"The new release fails on {names} until it's shut down."
         else:
-            failure = f"The old release fails on {names} until the undo is finished."
+            failure = f"The old release fails on {names} until the rollback finishes."
         yield Diagnostic(
             Level.WARNING,
-            "A rename breaks one of the releases.",
+            "A rename will break one of the two releases.",
             location=str(judged.migration),
             operation=format_names(name_operation(item.operation) for item in items),
             reason=failure,
@@ -184,9 +184,9 @@ def _find_reinstated(judged: JudgedMigration) -> Iterator[Diagnostic]:
             code=CONSTRAINT_GAP,
             location=str(judged.migration),
             reason=(
-                f"An earlier operation removes a restriction of {format_names(names)}, "
-                "and this migration restores it. In between, "
-                f"{format_names(tables)} may accept rows that both releases forbid."
+                f"An earlier operation lifts a restriction on {format_names(names)}, "
+                f"and this migration restores it. In between, {format_names(tables)} "
+                "may accept rows that both releases consider invalid."
             ),
         )
 
@@ -199,19 +199,19 @@ def _find_risks_of_reversal(
         return
     verdict = schedule.verdicts[judged.key]
     if verdict.stage is Stage.PRE_DEPLOY and find_reversed_code(judged.migration):
-        reason = "A migration that it depends on has to be reverted now."
+        reason = "A migration that it depends on has to be unapplied now."
         if verdict.code == UNDO_CODE:
             reason = verdict.reason
         yield Diagnostic(
             Level.WARNING,
-            "The rollback may lose what the new release writes.",
+            "The rollback may lose data that the new release writes.",
             location=str(judged.migration),
             reason=(
                 (
-                    "This data migration is reverted before the old release starts, "
-                    f"while the new release is still running. {reason}",
-                    "The reverse may delete what the new release reads, and that "
-                    "release's later writes aren't copied back.",
+                    "This data migration is unapplied before the old release starts, "
+                    f"while the new one is still running. {reason}",
+                    "Its reverse may delete data that the new release reads, and "
+                    "anything that release writes afterward won't be copied back.",
                 )
             ),
             advice="To avoid both problems, stop the new release first.",
@@ -236,7 +236,7 @@ def _find_missed_rows(
     for (preparing, restricting), targets in pairs.items():
         yield Diagnostic(
             Level.WARNING,
-            'Rows that the old release writes may stop "migrate".',
+            'Rows that the old release writes may make "migrate" fail.',
             location=str(restricting),
             reason=_describe_missed_rows(preparing, list(targets.values())),
             advice=_advise_on_rows(list(targets), get_state()),
@@ -252,8 +252,8 @@ def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
     sentences = []
     if fields := format_names(str(target) for target in targets if target.field):
         sentences.append(
-            f"After the rollout, NULL is no longer allowed in {fields}. Rows that the "
-            "old release inserts may have NULL there."
+            f"After the rollout, NULL is no longer allowed in {fields}, but the old "
+            "release may insert rows with NULL there."
         )
     if models := format_names(str(target) for target in targets if not target.field):
         sentences.append(
@@ -261,7 +261,7 @@ def _describe_missed_rows(preparing: Migration, targets: list[Drop]) -> str:
             "Rows that the old release writes may violate it."
         )
     sentences.append(
-        f"{preparing} runs before the rollout, so it can't correct those rows."
+        f"{preparing} runs before the rollout, so it won't be able to fix those rows."
     )
     return " ".join(sentences)
 
@@ -274,14 +274,14 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
         connection = subject.backend.connection
         queries += find_queries(app_label, subject.operation, state, connection)
     if not queries:
-        return 'If "migrate" fails on a row, correct that row, and run it again.'
+        return 'If "migrate" fails on a row, fix the row and rerun the command.'
     shown, omitted_count = cut_off(queries)
-    advice = Paragraph('Before "migrate", correct these rows:', code="\n".join(shown))
+    advice = Paragraph('Fix these rows before "migrate":', code="\n".join(shown))
     if not omitted_count:
         return advice
     return advice, (
-        f"There are {omitted_count} more queries (see -v 2). If you repeat "
-        '"migrate --pre-deploy", it prints those that find rows.'
+        f"There are {omitted_count} more queries (see -v 2). Rerun "
+        '"migrate --pre-deploy" to see the ones that find rows.'
     )
 
 
@@ -327,9 +327,9 @@ def _find_accepted_errors(
 def _describe_failure(subject: LintedOperation, *, is_backward: bool) -> str:
     """Describe what happens to a release if an operation runs in the wrong stage."""
     if subject.stage is Stage.POST_DEPLOY:
-        end = "that release stops" if is_backward else '"migrate" has run'
+        end = "it's shut down" if is_backward else '"migrate" has run'
         return f"The new release may fail until {end}."
     if subject.info.is_python and not is_backward:
         return ROWS_ARE_MISSED
-    end = "the undo is finished" if is_backward else "that release stops"
+    end = "the rollback finishes" if is_backward else "it's shut down"
     return f"The old release may fail until {end}."

@@ -28,11 +28,11 @@ from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
-_OLD_RELEASE_FAILS = "The old release may fail until that release stops."
+_OLD_RELEASE_FAILS = "The old release may fail until it's shut down."
 _NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
-_DROPPED_IN_USE = "Until it is replaced, the old release fails on what is dropped."
-_WRITES_REJECTED = "The database may reject writes of the old release."
-_COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
+_DROPPED_IN_USE = "Until it's shut down, the old release fails on anything dropped."
+_WRITES_REJECTED = "The database may reject the old release's writes."
+_COPIED_WRITES_LOST = "Writes to the copied data may be lost."
 _IMPORT_COMMENT = "# from syzygy import Stage"
 _DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
@@ -275,22 +275,22 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
     )
     reason = (
         Paragraph(
-            "It is postponed only because the old release may violate what it adds:",
+            "It's only postponed because the old release may violate what it adds:",
             items=restrictions,
         ),
         "Syzygy hasn't checked whether the old release writes such rows. If it does, "
-        "the stage makes these writes fail until that release stops.",
+        "declaring the stage will make those writes fail until it's shut down.",
     )
     path = shorten_path(get_path(migration.__module__))
     return Diagnostic(
         Level.NOTE,
-        f"One declared stage resolves the conflicts of {count} migrations with "
-        f"{migration}.",
+        f"Declaring one stage would resolve the conflicts between {count} migrations "
+        f"and {migration}.",
         location=str(migration),
         reason=reason,
         advice=Paragraph(
-            "If you have checked that the old release never writes such rows, add to "
-            f"the class in {path}:",
+            "If you've confirmed that the old release never writes such rows, add this "
+            f"to the class in {path}:",
             code=_DECLARATION,
         ),
     )
@@ -326,12 +326,12 @@ def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
         if acceptance.needs_override
     )
     if overrides:
-        edits.append(("MIGRATION_STAGES_OVERRIDE, in the settings", overrides))
+        edits.append(("MIGRATION_STAGES_OVERRIDE in your settings", overrides))
     reason = [Paragraph(items=tuple(_describe_risks(acceptances)))]
     for number, (place, code) in enumerate(edits):
-        beginning = "And to" if number else "To accept these risks, add to"
+        beginning = "Add this to" if number else "To accept these risks, add this to"
         reason.append(Paragraph(f"{beginning} {place}:", code=code))
-    headline = "You can deploy without a fix, at this price:"
+    headline = "You can deploy without a fix, but there are risks:"
     return Diagnostic(Level.NOTE, headline, reason=tuple(reason))
 
 

@@ -135,7 +135,7 @@ def _report_conflicting_operations(
             verdict = refusal.verdict
             fix = advise_on_refusal(judged, refusal)
             if drops_copied_data:
-                fix = "First decide on copy-then-drop, which no split fixes.", fix
+                fix = "Resolve copy-then-drop first, since a split won't fix it.", fix
             finding = Finding(verdict.reason, fix, is_error=True, code=verdict.code)
             yield from add_locations([finding], judged.migration)
 

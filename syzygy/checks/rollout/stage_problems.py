@@ -19,7 +19,7 @@ from syzygy.utils.output import format_database_options
 
 _UPGRADE_WITH_DOWNTIME = (
     'Stop the old release, run "migrate{options}" without --pre-deploy, and start the '
-    "new release. You can't edit the file of a third-party app."
+    "new one. You can't edit a third-party app's migrations."
 )
 
 
@@ -49,10 +49,10 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
                 continue
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "
-                '"migrate --pre-deploy" refuses the conversion.',
+                '"migrate --pre-deploy" will reject the conversion.',
                 (
-                    "Convert to a field that the same rollout adds.",
-                    "If the AddField isn't deployed yet, add \"# syzygy: "
+                    "Convert to a field that's added in the same deployment.",
+                    "If the AddField hasn't been deployed yet, add \"# syzygy: "
                     f'ignore[{CONVERT.code}]".',
                 ),
                 is_error=True,

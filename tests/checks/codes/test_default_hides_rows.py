@@ -22,7 +22,7 @@ def test_db_default_has_to_wait_for_a_later_rollout(books: Books) -> None:
     books.add(ADD_TOTAL)
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
     books.add(GIVE_DB_DEFAULT)
-    with pytest.raises(CommandError, match="Remove the db_default of total"):
+    with pytest.raises(CommandError, match="Remove the db_default from total"):
         migrate("--pre-deploy")
     assert applied() == ["0001"]
 

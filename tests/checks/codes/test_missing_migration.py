@@ -143,7 +143,7 @@ def test_generated_file_is_split_as_the_review_advises(shop: Shop) -> None:
     shop.write("shop/models.py", customer.replace("phone =", "# phone ="))
     succeed(shop, "makemigrations --disable-syzygy --name mixed")
     output, _ = shop.run("python manage.py check_migrations")
-    assert "delete it instead: makemigrations splits it" in output
+    assert "delete it and let makemigrations do the split" in output
     (shop.folder / "shop/migrations/0002_mixed.py").unlink()
     succeed(shop, "makemigrations")
     assert not find_diagnostics(succeed(shop, "check_migrations"))

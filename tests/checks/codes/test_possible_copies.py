@@ -9,7 +9,7 @@ from tests.support.books import Books, column, execute, migrate
 from tests.support.diagnostics import find_diagnostics, find_warnings
 from tests.support.sources import check_migrations, refusal, write
 
-LINE = "This rollout has both a data migration"
+LINE = "This deployment has both a data migration"
 PRE_DEPLOY = "stage = Stage.PRE_DEPLOY"
 POST_DEPLOY = "stage = Stage.POST_DEPLOY"
 IGNORE = "# syzygy: ignore[copy-then-drop]"
@@ -84,8 +84,8 @@ def test_refused_copy_loses_nothing_if_the_old_release_is_stopped(books: Books) 
     write_rollout(books, [(ADD,), (COPY, PRE_DEPLOY), (DROP,)])
     message = refusal()
     assert LINE not in message + check_migrations()
-    assert "A later drop alone doesn't help" in message
-    assert "To lose nothing, you can also stop the old release" in message
+    assert "Just delaying the drop won't help" in message
+    assert "avoid data loss by stopping the old release" in message
     execute("UPDATE shop_book SET pages = 7")
     migrate()
     assert column("total") == [7]

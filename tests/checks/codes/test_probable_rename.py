@@ -79,7 +79,7 @@ def test_advice_keeps_the_values(books: Books, kind: str) -> None:
     options = options | changes
     output = make(books.project, rename(models, field_class(**options)))
     [warning] = find_warnings(output, CODE)
-    assert "Nothing copies the values of old, so they will be dropped." in warning
+    assert "Nothing copies the data in old, so it will be lost." in warning
     [reviewed] = find_warnings(check_migrations(), CODE)
     assert reviewed.partition("help:")[2] == warning.partition("help:")[2]
 

@@ -27,7 +27,7 @@ REQUIRE = 'm.AlterField("book", "pages", models.IntegerField(default=0))'
 SAVE = 'm.RunSQL("UPDATE shop_book SET title = pages", "")'
 OLD_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('old', 2)"
 NEW_INSERT = "INSERT INTO shop_book (title, total) VALUES ('new', 3)"
-BETWEEN = "What it writes between the two can be lost."
+BETWEEN = "Anything it writes between the two may be lost."
 LAYOUTS = {
     "one file": [f"{ADD}, {COPY}, {DROP}"],
     "three files": [ADD, COPY, DROP],
@@ -206,7 +206,7 @@ def test_drop_by_the_fallback_does_not_overtake_an_own_copy(
     write(shop, 3, 'm.AddField("book", "pages", models.TextField(null=True))')
     write_own(shop, SAVE, "stage = 'post_deploy'")
     message = refusal()
-    assert "Only if nothing is copied" in message
+    assert "only if nothing is actually copied" in message
     paste("MIGRATION_STAGES_OVERRIDE", message, settings)
     migrate("--pre-deploy")
     migrate()
@@ -471,7 +471,7 @@ def test_required_fields_get_one_warning_with_their_queries(wide_shop: Books) ->
     assert len(find_queries(find_warnings(complete)[0])) == len(MANY)
     output = migrate("--pre-deploy")
     assert len(find_warnings(output)) == 1
-    assert 'If you repeat "migrate --pre-deploy", it prints those' in output
+    assert 'Rerun "migrate --pre-deploy" to see the ones' in output
     execute(
         "INSERT INTO shop_book (title, n0, n1, n2, n3, n4) VALUES ('b', 1, 1, 1, 1, 1)"
     )
@@ -497,7 +497,7 @@ def test_query_of_the_warning_finds_the_rows_to_correct(
     write(shop, 2, 'm.RunSQL("UPDATE shop_book SET pages = id", "")')
     write(shop, 3, restriction)
     output = migrate("--pre-deploy")
-    assert "shop.0002_step runs before the rollout, so it can't correct" in output
+    assert "shop.0002_step runs before the rollout, so it won't be able" in output
     [sql] = find_queries(output)
     assert not query(sql)
     execute(f"INSERT INTO shop_book (title, pages) VALUES ('a', {values})")
@@ -511,7 +511,7 @@ def test_index_by_sql_gets_no_guessed_query(shop: Books) -> None:
     write(shop, 2, 'm.RunSQL("DELETE FROM shop_book WHERE id > 1", "")')
     write(shop, 3, 'm.RunSQL("CREATE UNIQUE INDEX once ON shop_book (pages)", "")')
     output = migrate("--pre-deploy")
-    assert "shop.0002_step runs before the rollout, so it can't correct" in output
+    assert "shop.0002_step runs before the rollout, so it won't be able" in output
     assert "SELECT" not in output
 
 
@@ -566,7 +566,7 @@ def test_file_is_not_split_if_both_parts_run_before_the_rollout(shop: Books) -> 
     write(shop, 3, f'{widen}, m.AddField("book", "n", models.IntegerField(null=True))')
     output = migrate("--pre-deploy")
     assert len(re.findall("Applying shop.0002", output)) == 1
-    assert "is the fallback" in output
+    assert "the fallback stage" in output
     assert applied() == ["0001", "0002", "0003"]
     migrate()
     shop.assert_same_as_django()

@@ -82,7 +82,7 @@ def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> No
     operations = [ADD, DROP, rename]
     write(shop, 2, ", ".join(operations))
     message = refusal()
-    assert "keep its name in the database with db_column" in message
+    assert "keep the database name with db_column" in message
     assert re.search(r"operation 3 .* may depend on operation 2", message)
     assert "File 1" not in message
     write(shop, 2, f"{ADD}, {DROP}")

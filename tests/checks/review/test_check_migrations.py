@@ -428,7 +428,7 @@ def test_deleted_migration_is_reported_unless_it_was_squashed(shop: Project) -> 
     path = shop.path("shop", "0001_initial")
     text = path.read_text()
     renamed = path.rename(shop.path("shop", "0001_new"))
-    assert "The file was renamed or deleted." in run_review("--since", "HEAD")
+    assert "The file was renamed or deleted" in run_review("--since", "HEAD")
     renamed.unlink()
     shop.write("shop", "0001_squashed", as_squashed(text))
     assert codes("--since", "HEAD") == set()
@@ -844,7 +844,7 @@ def test_system_checks_are_explained() -> None:
 
 def test_each_code_has_an_explanation_in_plain_text() -> None:
     assert run_review("--explain", "irreversible").startswith(
-        "The migration can't be reverted"
+        "The migration can't be unapplied"
     )
     examples: list[str] = []
     for code in CODES:

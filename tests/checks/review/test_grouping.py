@@ -41,12 +41,12 @@ DROP = 'm.RemoveField("book", "X")'
     ("operations", "attributes", "code", "advice"),
     [
         ('m.RenameField("book", "X", "X2")', "", "rename-field", "To rename the"),
-        (f"{add_integer('X2')}, {DROP}", "", "ambiguous-stage", "splits it for you"),
+        (f"{add_integer('X2')}, {DROP}", "", "ambiguous-stage", "do the split"),
         (
             f"{COPY}, {DROP}",
             "stage = Stage.PRE_DEPLOY",
             "copy-then-drop",
-            "Move the values",
+            "Move the data",
         ),
     ],
 )
@@ -55,7 +55,7 @@ def test_advice_appears_once_and_machines_get_it_for_each_place(
 ) -> None:
     write_each(shop, operations, attributes)
     message = refusal()
-    assert message.startswith("4 migrations are refused.")
+    assert message.startswith("4 migrations were rejected.")
     for text in (message, check_migrations()):
         assert text.count(advice) == 1
         assert text.index(advice) < text.index("To accept these risks")
@@ -108,8 +108,8 @@ def test_errors_come_last(shop: Books) -> None:
 def test_acceptance_says_what_it_gives_up(shop: Books) -> None:
     write(shop, 2, f"{COPY}, {DROP}".replace("X", "a"))
     consequences, _ = read_offer(refusal())
-    assert "fails on what is dropped (shop.book.a)" in consequences
-    assert "writes to the copied data may be lost" in consequences
+    assert "fails on anything dropped (shop.book.a)" in consequences
+    assert "Writes to the copied data may be lost" in consequences
 
 
 def test_pair_of_migrations_is_named_once(shop: Books) -> None:

@@ -300,8 +300,8 @@ def test_declared_stage_does_not_end_a_conversion_early(
 @pytest.mark.parametrize(
     ("operation", "stage", "failure"),
     [
-        (DROP, "PRE", "The old release may fail until the undo is finished."),
-        (ADD, "POST", "The new release may fail until that release stops."),
+        (DROP, "PRE", "The old release may fail until the rollback finishes."),
+        (ADD, "POST", "The new release may fail until it's shut down."),
         (DROP, "POST", ""),
     ],
 )
@@ -332,11 +332,11 @@ def test_declared_stage_does_not_round_values(
     declaration = f"stage = Stage.{stage}_DEPLOY"
     head = "from syzygy.operations import AlterField"
     write(books, 2, f'AlterField("book", "n", {new}, {declaration})', head=head)
-    assert "shop_book.n may round" in refusal()
+    assert "shop_book.n may silently round" in refusal()
     operation = f'm.AlterField("book", "n", {new})'
     write(books, 2, operation, declaration)
     message = refusal()
-    assert "shop_book.n may round" in message
+    assert "shop_book.n may silently round" in message
     assert "To accept" not in message
     write(books, 2, operation, f"{declaration}  # syzygy: ignore[alter-type]")
     migrate("--pre-deploy")
@@ -344,7 +344,7 @@ def test_declared_stage_does_not_round_values(
 
 def test_only_the_operation_vouches_for_texts_in_a_number_column(shop: Books) -> None:
     write(shop, 2, RETYPE, "stage = Stage.POST_DEPLOY")
-    assert "may round" in refusal()
+    assert "may silently round" in refusal()
     field = "models.TextField(null=True)"
     head = "from syzygy.operations import AlterField"
     write(
@@ -356,9 +356,9 @@ def test_only_the_operation_vouches_for_texts_in_a_number_column(shop: Books) ->
 def test_override_that_rounds_values_is_announced(shop: Books, settings: Any) -> None:
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
     write(shop, 2, f'm.AlterField("book", "pages", {CENTS})')
-    assert "may round" in migrate("--pre-deploy")
+    assert "may silently round" in migrate("--pre-deploy")
     migrate()
-    assert "may round" in migrate("--pre-deploy", "--undo")
+    assert "may silently round" in migrate("--pre-deploy", "--undo")
 
 
 @pytest.mark.parametrize("form", ["{}", "m.SeparateDatabaseAndState([{0}], [{0}])"])

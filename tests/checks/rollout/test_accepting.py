@@ -73,7 +73,7 @@ def test_one_message_has_all_that_accepts_the_break(
 @pytest.mark.parametrize(
     ("operations", "stage", "warning"),
     [
-        (RETYPE, "pre_deploy", "The old release may fail until that release stops."),
+        (RETYPE, "pre_deploy", "The old release may fail until it's shut down."),
         (f"{ADD}, {DROP}", "pre_deploy", "The old release uses this column."),
         (f"{ADD}, {DROP}", "post_deploy", 'new release may fail until "migrate"'),
     ],
@@ -169,7 +169,7 @@ def test_warning_about_an_early_backfill_names_the_rows(shop: Books) -> None:
 
 
 UPDATE = "m.RunSQL(\"UPDATE shop_book SET title = 'b' WHERE title = 'a'\", '')"
-ONE_STAGE = "One declared stage"
+ONE_STAGE = "Declaring one stage"
 
 
 def write_all(shop: Books, *files: str | tuple[str, str]) -> None:
@@ -183,10 +183,10 @@ def test_stage_that_resolves_several_errors_is_offered_once(shop: Books) -> None
     write_all(shop, REQUIRE, UPDATE, UPDATE, UPDATE)
     [offer] = find_diagnostics(refusal(), "note")
     assert offer in check_migrations()
-    assert "of 3 migrations with shop.0002_step" in offer
+    assert "between 3 migrations and shop.0002_step" in offer
     price, _, code = offer.partition("0002_step.py:\n")
     assert "The old release may still write NULL." in price
-    assert "makes these writes fail" in price
+    assert "make those writes fail" in price
 
     write(shop, 2, REQUIRE, code.strip())
     check()

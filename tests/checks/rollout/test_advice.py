@@ -72,7 +72,7 @@ def test_file_of_an_installed_application_needs_no_edit(
     message = refusal()
     [command] = re.findall(r'help: Don\'t edit this file.*? run "(.+?)"', message)
     if way == "override":
-        [entry] = re.findall(r"MIGRATION_STAGES_OVERRIDE, .*\n(.*),  #", message)
+        [entry] = re.findall(r"MIGRATION_STAGES_OVERRIDE in .*\n(.*),  #", message)
         settings.MIGRATION_STAGES_OVERRIDE = eval(f"{{{entry}}}", {"Stage": Stage})
         migrate(PRE)
     else:

@@ -37,7 +37,7 @@ REQUIRE = 'm.AlterField("book", "notes", models.IntegerField())'
 UNIQUE = 'm.AlterUniqueTogether("book", {("notes",)})'
 
 # What a test can observe, and the words with which an offer has to announce it.
-OLD_FAILS = "old release (may fail|fails)|may reject writes of the old release"
+OLD_FAILS = "old release (may fail|fails)|reject the old release's writes"
 NEW_FAILS = "new release may fail"
 WRITES_LOST = "may be lost"
 

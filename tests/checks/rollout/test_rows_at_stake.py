@@ -79,7 +79,7 @@ def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
     with patch.object(ProjectState, "from_apps", return_value=state):
         call_command("makemigrations", "shop", interactive=False, stdout=written)
     for output in [written.getvalue(), *plan_and_run()]:
-        assert output.count("stay broken for good") == 1
+        assert output.count("permanently broken") == 1
     assert re.search(r"When they run:\n  either +shop\.0002", written.getvalue())
 
 

@@ -63,7 +63,7 @@ def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
     books.assert_same_as_django()
     migrate()
 
-    assert "old release fails on shop_book until the undo" in migrate(PRE, "--undo")
+    assert "old release fails on shop_book until the rollback" in migrate(PRE, "--undo")
     assert read_columns() == {"size"}
     migrate("--undo")
     assert schema() == before
@@ -82,7 +82,7 @@ def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
     books.assert_same_as_django()
 
     output = migrate(PRE, "--undo")
-    assert "The new release fails on shop_book until that release stops." in output
+    assert "The new release fails on shop_book until it's shut down." in output
     assert schema() == before
 
 
@@ -107,7 +107,7 @@ def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) ->
     assert read_columns() == {"n"}
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
     output = migrate(PRE)
-    assert "runs pre-deploy, which is the fallback" in output
+    assert "runs pre-deploy, the fallback stage" in output
     assert OLD_FAILS in output
     books.assert_same_as_django()
 

@@ -174,7 +174,7 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
     shop.add(*fills, stage="post_deploy")
     write(shop, 4, unique)
     [warning] = find_warnings(check_migrations(), "constraint-gap")
-    assert 'keep the order, and add "# syzygy: ignore[constraint-gap]"' in warning
+    assert 'current order and add "# syzygy: ignore[constraint-gap]"' in warning
     write(shop, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
     assert not find_warnings(check_migrations() + migrate(PRE), "constraint-gap")
     migrate()
@@ -194,7 +194,7 @@ def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> No
     assert "no issues" in check()
     for output in (check_migrations(), migrate(PRE, "--plan")):
         [warning] = find_warnings(output, "constraint-gap")
-        assert "a migration of its own, directly after" in warning
+        assert "its own migration, right after" in warning
     for number in range(3, shop.count + 1):
         shop.project.path("shop", f"{number:04}_step").unlink()
         shop.project.forget("shop", f"{number:04}_step")
@@ -555,9 +555,9 @@ def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
     write(books, 3, f"{removal}, {addition}")
     for output in (check_migrations(), migrate(PRE, "--plan")):
         [warning] = find_warnings(output, "wrong-stage")
-        assert "a migration of its own, after this one" in warning
+        assert "its own migration, after this one" in warning
         assert comment in warning
-        assert "loses an index" in warning.splitlines()[0]
+        assert "will lose an index" in warning.splitlines()[0]
     if is_moved:
         write(books, 3, addition)
         write(books, 4, removal)
