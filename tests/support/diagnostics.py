@@ -82,9 +82,7 @@ def read_offer(output: str) -> tuple[str, dict[int, str]]:
     Return the part that describes the consequences, and a dictionary that maps each
     migration's number to the lines to add to its file.
     """
-    [offer] = [
-        each for each in find_diagnostics(output, "note") if "this price" in each
-    ]
+    [offer] = [each for each in find_diagnostics(output, "note") if "are risks" in each]
     price, _, edits = offer.partition("To accept these risks")
     found = re.findall(r"(\d+)_step.py:((?:\n {6}.*)+)", edits)
     return price, {int(number): indent(dedent(code), "    ") for number, code in found}

@@ -1,6 +1,6 @@
-"""A ``Backfill`` is in an atomic migration, so ``migrate`` would fail on it.
+"""A ``Backfill`` is in an atomic migration, which would make ``migrate`` fail.
 
-Add ``atomic = False`` to the class of the migration.
+Set ``atomic = False`` on the ``Migration`` class.
 
 Bad::
 
@@ -22,7 +22,7 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 
-# The code of an error that is no risk to accept, because the migration can't run.
+# Overriding the stage doesn't accept this error, since the migration can't run at all.
 ATOMIC_BACKFILL = "atomic-backfill"
 
 

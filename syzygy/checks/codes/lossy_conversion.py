@@ -1,10 +1,10 @@
-"""A ``ConvertFields`` would lose some of the existing values.
+"""A ``ConvertFields`` would lose some of the existing data.
 
-Converting a value forwards and then backwards doesn't give the same value. So
-something is lost when the old field is dropped, such as the time of a datetime, the
-zeros of "007", or the difference between NULL and a default.
+Converting a value forwards and then backwards doesn't return the original, so something
+will be lost when the old field is dropped. That might be the time in a datetime, the
+leading zeros in "007", or the difference between NULL and a default.
 
-Correct the expressions or the rows. If the loss is intended, add
+Fix the expressions or the rows. If the loss is intentional, add
 ``# syzygy: ignore[lossy-conversion]`` above the ``ConvertFields``.
 
 Bad, because a stock of 25 comes back as 20 or 30::
@@ -19,7 +19,7 @@ Bad, because a stock of 25 comes back as 20 or 30::
         migrations.RemoveField("product", "stock"),
     ]
 
-Good, because each stock comes back as it was::
+Good, because every value comes back unchanged::
 
     operations = [
         migrations.AddField("product", "tenths", models.IntegerField(default=0)),
@@ -31,8 +31,8 @@ Good, because each stock comes back as it was::
         migrations.RemoveField("product", "stock"),
     ]
 
-``migrate --pre-deploy`` finds this error in the real rows. The ``rehearse`` command
-finds it in generated rows. ``check_migrations`` reads no rows, so it doesn't find it.
+``migrate --pre-deploy`` checks your real rows for this error, and ``rehearse`` checks
+generated ones. ``check_migrations`` can't detect it because it doesn't read any rows.
 """
 
 from collections.abc import Iterator
@@ -53,16 +53,16 @@ from syzygy.utils.output import pluralize
 
 LOSSY_CONVERSION = "lossy-conversion"
 _FIX = (
-    "Correct the expressions or the rows.",
-    'If these values may be lost, add the comment "# syzygy: '
+    "Fix the expressions or the rows.",
+    "If you don't mind losing these values, add \"# syzygy: "
     f'ignore[{LOSSY_CONVERSION}]" above ConvertFields.',
 )
-# The characters of a long value that are shown on each side of the first difference.
+# How many characters of a long value to show on each side of the first difference.
 _CONTEXT = 40
 
 
 def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Finding]:
-    """Yield an error if a conversion can't restore the values of the rows."""
+    """Yield an error if converting the rows and converting back would change them."""
     table = conversion.table
     try:
         losses = find_losses(conversion, is_converted=is_converted)
@@ -71,15 +71,16 @@ def report_losses(conversion: Conversion, *, is_converted: bool) -> Iterator[Fin
         if not errors.is_caused_by_rows(error):
             raise
         reason = errors.get_reason(error)
-        reasons = [f"A row of {table} can't be converted and restored: {reason}"]
+        reasons = [f"A row in {table} can't be converted and then restored: {reason}"]
     if reasons:
         yield Finding(tuple(reasons), _FIX, is_error=True, code=LOSSY_CONVERSION)
 
 
 def refuse_losses(conversion: Conversion, migration: Migration, position: int) -> None:
-    """Raise ``CommandError`` if a conversion has a loss that isn't accepted.
+    """Raise ``CommandError`` if a conversion would lose data, unless that's ignored.
 
-    Its operation is at ``position`` in ``migration``, which is as its file has it.
+    ``position`` is the index of the ``ConvertFields`` in ``migration``, which must be
+    the original migration as written in its file.
     """
     if is_ignored(LOSSY_CONVERSION, migration, position):
         return
@@ -88,10 +89,10 @@ def refuse_losses(conversion: Conversion, migration: Migration, position: int) -
         located = replace(finding, migration=str(migration), operation=operation)
         if conf.is_third_party(migration.app_label):
             ignoring = Paragraph(
-                "If these values may be lost, add to the settings:",
+                "If you don't mind losing these values, add this to your settings:",
                 code=format_ignoring(LOSSY_CONVERSION, [migration]),
             )
-            located = replace(located, advice=("Correct the rows.", ignoring))
+            located = replace(located, advice=("Fix the rows.", ignoring))
         raise make_refusal(located.diagnose(), "The old fields are unchanged.")
 
 
@@ -117,7 +118,7 @@ def _format_value(value: object) -> str:
 
 
 def _find_difference(text: str, other: str) -> int:
-    """Return the position of the first character in which two texts differ."""
+    """Return the index of the first character where two strings differ."""
     for position, character in enumerate(text):
         if not other.startswith(character, position):
             return position
@@ -125,7 +126,7 @@ def _find_difference(text: str, other: str) -> int:
 
 
 def _shorten(text: str, position: int) -> str:
-    """Return an excerpt of a text around a position."""
+    """Return an excerpt of ``text`` around ``position``."""
     if len(text) > position + _CONTEXT:
         text = f"{text[: position + _CONTEXT]}..."
     if position > _CONTEXT:

@@ -1,6 +1,6 @@
-"""A new field becomes NOT NULL, but the old release inserts rows with NULL in it.
+"""A new field becomes NOT NULL, but the old release leaves it NULL in new rows.
 
-Give the field a default. Or fill it with a ``Backfill``, in a migration between the
+Give the field a default, or fill it with a ``Backfill`` in a migration between the
 ``AddField`` and the ``AlterField``.
 
 Bad::
@@ -39,15 +39,19 @@ def check_nulls_not_filled(subject: LintedOperation) -> Iterator[Finding]:
     if operation is None or not subject.verdict.has(Trait.NEEDS_BACKFILL):
         return
     reason = (
-        f"{operation.name} becomes NOT NULL. The old release doesn't know the field, "
-        "so the rows that it inserts have NULL there."
+        f"{operation.name} becomes NOT NULL, but the old release doesn't know about "
+        "the field and leaves it NULL in the rows it inserts."
     )
     fix = suggest_backfill(operation, goal="Backfill the field")
     yield Finding(reason, fix, is_error=True)
 
 
 def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | None:
-    """Return an ``AlterField`` on a table in use, unless a backfill precedes it."""
+    """Return the operation if it's an ``AlterField`` that no backfill has prepared for.
+
+    Return ``None`` if the old release doesn't use the table, or if an earlier
+    post-deploy operation may fill the field.
+    """
     if not isinstance(subject.operation, AlterField) or not subject.table:
         return None
     model = subject.migration.app_label, subject.operation.model_name_lower
@@ -60,13 +64,13 @@ def get_alter_field_without_backfill(subject: LintedOperation) -> AlterField | N
 
 
 def suggest_backfill(operation: AlterField, goal: str) -> Prose:
-    """Return the advice to precede an operation with a ``Backfill``."""
+    """Return advice on adding a ``Backfill`` before an operation."""
     backfill = Paragraph(
-        f"{goal} in an earlier migration that has atomic = False. Import Backfill from "
+        f"{goal} in an earlier migration with atomic = False. Import Backfill from "
         "syzygy.operations:",
         code=f'Backfill("{operation.model_name}", "{operation.name}", value=...)',
     )
     return backfill, (
-        f'"{EXPLAIN} initialize" says what your code must do. For a value that follows '
-        'other fields, see "--explain derive".'
+        f'See "{EXPLAIN} initialize" for what your code must do, or "--explain derive" '
+        "if the value has to stay in sync with other fields."
     )

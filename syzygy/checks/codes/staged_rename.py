@@ -1,18 +1,17 @@
-"""A rename that declares a stage breaks one of the two releases.
+"""Even with a declared stage, a rename breaks one of the two releases.
 
-If the rename runs before the rollout, the old release fails on the table until that
-release stops. If it runs after the rollout, the new release fails on the table
-until ``migrate`` has run.
+If it runs before the rollout, the old release's queries on the table fail until that
+release is shut down. If it runs after the rollout, the new release's queries fail until
+``migrate`` has run.
 
-Rename only the field or the model. Keep the name in the database with ``db_column``
+Rename the field or model in Python only, and keep its database name with ``db_column``
 or ``db_table``.
 
-Bad, with the ``RenameField`` of ``syzygy.operations``, which takes a stage::
+Bad, using ``RenameField`` from ``syzygy.operations``, which takes a stage::
 
     operations = [RenameField("product", "stock", "rest", Stage.PRE_DEPLOY)]
 
-Good, because ``rest = IntegerField(db_column="stock")`` keeps the name of the
-column::
+Good, because ``rest = IntegerField(db_column="stock")`` keeps the column name::
 
     operations = [
         migrations.AlterField(
@@ -32,11 +31,11 @@ from syzygy.stages.rules.verdicts import describe_failure
 def check_staged_rename(subject: LintedOperation) -> Iterator[Finding]:
     """Yield a warning for a rename that declares a stage."""
     verdict = subject.verdict
-    # check_unsafe() reports a rename that declares no stage.
+    # Renames without a declared stage are reported by check_unsafe().
     if not verdict.safe or not verdict.renamed_tables:
         return
     stage = verdict.stage
-    if subject.judged.verdict.is_declared:  # The migration overrules its operations.
+    if subject.judged.verdict.is_declared:  # The migration's stage takes precedence.
         stage = subject.judged.verdict.stage
     yield Finding(
         reasons=describe_failure(verdict.renamed_tables, stage),

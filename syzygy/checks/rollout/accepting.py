@@ -1,4 +1,9 @@
-"""Say what a project has to write to deploy a rollout despite its errors."""
+"""Tell users how to deploy despite an error, and what it will cost them.
+
+An *offer* is a note that lists the risks, followed by the stages, ignore comments, and
+settings to paste in. For example, a user can deploy a renamed column as it is if they
+accept that the old release may fail until it's shut down.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,17 +28,17 @@ from syzygy.stages.schedule import Schedule, add_dependencies, make_schedule
 
 _PRE_DEPLOY = Verdict(DECLARED, Stage.PRE_DEPLOY, "The migration declares this stage.")
 
-_OLD_RELEASE_FAILS = "The old release may fail until that release stops."
+_OLD_RELEASE_FAILS = "The old release may fail until it's shut down."
 _NEW_RELEASE_FAILS = 'The new release may fail until "migrate" has run.'
-_DROPPED_IN_USE = "Until it is replaced, the old release fails on what is dropped."
-_WRITES_REJECTED = "The database may reject writes of the old release."
-_COPIED_WRITES_LOST = "What a release writes to the copied data may be lost."
+_DROPPED_IN_USE = "Until it's shut down, the old release fails on anything dropped."
+_WRITES_REJECTED = "The database may reject the old release's writes."
+_COPIED_WRITES_LOST = "Writes to the copied data may be lost."
 _IMPORT_COMMENT = "# from syzygy import Stage"
 _DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
-# The errors that have an offer. A test pastes each offer, and deploys it while both
-# releases write. Any other error could cost more than the offer says, such as a command
-# that fails, or values that change.
+# The errors that come with an offer. A test pastes in each offer and deploys the result
+# while both releases are writing. Accepting any other error could cost more than the
+# offer says, such as a failed command or altered values.
 OFFERED_CODES = {
     "adds-and-drops",
     "ambiguous-plan",
@@ -50,29 +55,30 @@ OFFERED_CODES = {
 
 @dataclass(frozen=True)
 class Acceptance:
-    """What a project has to write to accept the errors of one migration."""
+    """The edits needed to accept one migration's errors, and the risks involved."""
 
     migration: str
     path: str
-    # The finding codes for an ignore comment.
+    # The codes to list in an ignore comment.
     codes: list[str]
-    # Whether the migration has to become pre-deploy: in its file, or in the settings.
+    # Whether it has to be made pre-deploy in its file or in the settings, respectively.
     needs_stage: bool
     needs_override: bool
-    # Each consequence, with the fields and tables that it concerns, if they are known.
+    # Maps each consequence to the affected fields and tables, if they're known.
     risks: dict[str, list[str]]
 
 
 def find_acceptances(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Acceptance]:
-    """Return all stages, comments and settings that accept the errors of a schedule.
+    """Return the stages, comments, and settings that accept all of a schedule's errors.
 
-    The migrations in question then run before the rollout, like a plain ``migrate``.
-    That includes the errors which only these stages cause. Return nothing unless all
-    errors have one of the ``OFFERED_CODES``. Also return nothing if the offer would
-    pass a required stop, or advance a post-deploy migration that only changes rows: the
-    price would be wrong rows, and not failing requests.
+    With these edits, the affected migrations run before the rollout, as they would with
+    a plain ``migrate``. The edits also cover any errors that the new stages cause.
+
+    Return an empty list unless every error is in ``OFFERED_CODES``. Do the same if the
+    edits would bypass a required stop or move a data-only post-deploy migration before
+    the rollout, since that would risk incorrect data rather than just failed requests.
     """
     if any(has_stop(problem.error.migration) for problem in schedule.problems):
         return []
@@ -81,8 +87,8 @@ def find_acceptances(
     if not all(map(_may_be_declared, declared)):
         return []
     accepted = _declare(schedule, pre_deploy)
-    found = examine(loader, accepted, connection)
-    errors = _get_errors(found)
+    results = examine(loader, accepted, connection)
+    errors = _get_errors(results)
     if accepted.problems or any(error.code not in OFFERED_CODES for error in errors):
         return []
 
@@ -92,7 +98,7 @@ def find_acceptances(
         migration = judged.migration
         ignored = errors_by_migration.get(str(migration), [])
         is_declared = judged.key in pre_deploy
-        is_editable = _is_editable(judged, found)
+        is_editable = _is_editable(judged, results)
         needs_override = is_declared and not is_editable
         codes = {finding.code for finding in ignored}
         if needs_override:
@@ -113,22 +119,22 @@ def find_acceptances(
     return acceptances
 
 
-def _get_errors(found: RolloutFindings) -> list[Finding]:
-    findings = [*found.of_operations, *found.gaps, *found.of_guards]
+def _get_errors(results: RolloutFindings) -> list[Finding]:
+    findings = [*results.of_operations, *results.gaps, *results.of_guards]
     return [finding for finding in findings if finding.is_error]
 
 
-def _is_editable(judged: JudgedMigration, found: RolloutFindings) -> bool:
-    """Return whether the project can declare a stage in the file of a migration."""
+def _is_editable(judged: JudgedMigration, results: RolloutFindings) -> bool:
+    """Return whether the user can declare a stage by editing the migration's file."""
     if conf.is_installed(judged.migration.app_label):
         return False
-    is_own = any(each.key == judged.key for each in found.checked)
-    # A stage in the file would have no effect next to an override.
+    is_own = any(other.key == judged.key for other in results.checked)
+    # An override in the settings would take precedence over a stage in the file.
     return is_own and not conf.get_override(*judged.key)
 
 
 def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
-    """Return the migrations that solve all problems if they are pre-deploy."""
+    """Return the migrations that must be pre-deploy to resolve all the problems."""
     pre_deploy = set()
     for problem in schedule.problems:
         migration = problem.migration
@@ -137,10 +143,11 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
 
 
 def _may_be_declared(judged: JudgedMigration) -> bool:
-    """Return whether the offer can state the price of making a migration pre-deploy."""
-    # These verdicts also count where no check reports them, as in a third-party app.
-    verdicts = [each for item in judged.operations for each in item.verdict.changes]
-    if any(not each.safe and each.code not in OFFERED_CODES for each in verdicts):
+    """Return whether an offer can state the full cost of making this pre-deploy."""
+    # Look at the verdicts directly, since the checks skip some migrations, such as
+    # those of third-party apps.
+    verdicts = [change for item in judged.operations for change in item.verdict.changes]
+    if any(not change.safe and change.code not in OFFERED_CODES for change in verdicts):
         return False
     return not _only_changes_rows_after_rollout(judged)
 
@@ -157,7 +164,7 @@ def _declare(schedule: Schedule, pre_deploy: set[MigrationKey]) -> Schedule:
 
 
 def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
-    """Return whether a migration has post-deploy work, and changes no schema."""
+    """Return whether a migration has post-deploy work but no schema changes."""
     stages = {
         judged.verdict.stage,
         *(item.verdict.required_stage for item in judged.operations),
@@ -174,7 +181,7 @@ def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
 def _find_risks(
     judged: JudgedMigration, stage: Stage | None, ignored: Iterable[Finding]
 ) -> dict[str, list[str]]:
-    """Return the ``risks`` of an :class:`Acceptance` for a migration in a stage."""
+    """Return :attr:`Acceptance.risks` for running a migration in ``stage``."""
     is_pre_deploy = stage is not Stage.POST_DEPLOY
     failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
     risks: dict[str, list[str]] = {}
@@ -196,26 +203,28 @@ def _find_risks(
 def find_stage_offers(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Diagnostic]:
-    """Return a note for each restriction whose stage alone solves several problems.
+    """Suggest making a migration pre-deploy where that alone fixes several conflicts.
 
-    Files don't show that the old release already obeys a restriction, but its author
-    may know. Unlike the acceptances, these notes don't depend on the other errors.
+    This is for migrations that are postponed only because they add a restriction, such
+    as a constraint. The old release may already satisfy it. Migration files don't show
+    that, but their author may know. Unlike :func:`find_acceptances`, this returns its
+    notes regardless of any other errors.
     """
-    found = examine(loader, schedule, connection)
+    results = examine(loader, schedule, connection)
     offers = []
     for judged in schedule.judged:
-        problems = [each for each in schedule.problems if each.cause == judged.key]
-        if len(problems) < 2 or not _is_editable(judged, found):
+        problems = [item for item in schedule.problems if item.cause == judged.key]
+        if len(problems) < 2 or not _is_editable(judged, results):
             continue
         if any(has_stop(problem.error.migration) for problem in problems):
             continue
-        if _only_restricts(judged) and _is_solved_by_stage(judged, found):
+        if _only_restricts(judged) and _is_solved_by_stage(judged, results):
             offers.append(_offer_stage(judged, len(problems)))
     return offers
 
 
 def _only_restricts(judged: JudgedMigration) -> bool:
-    """Return whether a migration is postponed for nothing but its restrictions."""
+    """Return whether a migration is postponed only because it adds restrictions."""
     if judged.verdict.is_declared or not judged.verdict.safe:
         return False
     if any(info.is_about_rows for info in judged.flattened):
@@ -228,16 +237,17 @@ def _only_restricts(judged: JudgedMigration) -> bool:
     )
 
 
-def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool:
-    """Return whether making a migration pre-deploy solves the problems that it causes.
+def _is_solved_by_stage(judged: JudgedMigration, results: RolloutFindings) -> bool:
+    """Return whether making a migration pre-deploy solves the problems it causes.
 
-    That must cause no new error, and advance no drop or post-deploy data migration.
+    Doing so mustn't cause any new errors, or move a drop or a post-deploy data
+    migration to before the rollout.
     """
-    schedule = found.schedule
+    schedule = results.schedule
     declared = _declare(schedule, {judged.key})
     for other in schedule.judged:
         if other.verdict.is_declared and other.verdict.stage is Stage.PRE_DEPLOY:
-            continue  # Its author has chosen that stage.
+            continue  # The author chose to make this one pre-deploy.
         has_drops = any(item.drops for item in other.operations)
         must_wait = has_drops or _only_changes_rows_after_rollout(other)
         was_postponed = schedule.verdicts[other.key].stage is Stage.POST_DEPLOY
@@ -249,10 +259,10 @@ def _is_solved_by_stage(judged: JudgedMigration, found: RolloutFindings) -> bool
         for problem in schedule.problems
         if problem.cause != judged.key
     }
-    if any((each.migration, each.cause) not in unrelated for each in declared.problems):
+    if any((item.migration, item.cause) not in unrelated for item in declared.problems):
         return False
-    known = {(error.migration, error.code) for error in _get_errors(found)}
-    errors = _get_errors(examine(found.loader, declared, found.connection))
+    known = {(error.migration, error.code) for error in _get_errors(results)}
+    errors = _get_errors(examine(results.loader, declared, results.connection))
     return all((error.migration, error.code) in known for error in errors)
 
 
@@ -265,22 +275,22 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
     )
     reason = (
         Paragraph(
-            "It is postponed only because the old release may violate what it adds:",
+            "It's only postponed because the old release may violate what it adds:",
             items=restrictions,
         ),
         "Syzygy hasn't checked whether the old release writes such rows. If it does, "
-        "the stage makes these writes fail until that release stops.",
+        "declaring the stage will make those writes fail until it's shut down.",
     )
     path = shorten_path(get_path(migration.__module__))
     return Diagnostic(
         Level.NOTE,
-        f"One declared stage resolves the conflicts of {count} migrations with "
-        f"{migration}.",
+        f"Declaring one stage would resolve the conflicts between {count} migrations "
+        f"and {migration}.",
         location=str(migration),
         reason=reason,
         advice=Paragraph(
-            "If you have checked that the old release never writes such rows, add to "
-            f"the class in {path}:",
+            "If you've confirmed that the old release never writes such rows, add this "
+            f"to the class in {path}:",
             code=_DECLARATION,
         ),
     )
@@ -289,12 +299,12 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
 def diagnose_offers(
     stage_offers: Sequence[Diagnostic], acceptances: Sequence[Acceptance]
 ) -> Iterator[Diagnostic]:
-    """Yield a note for each offer. Leave out acceptances that add nothing."""
+    """Yield a note for each offer, leaving out the acceptances if they're redundant."""
     yield from stage_offers
     if all(map(_only_ignores_copy, acceptances)):
-        return  # The finding offers that comment, and says when it is harmless.
+        return  # The error itself suggests this comment and says when it's harmless.
     offered = {offer.location for offer in stage_offers}
-    if any(each.codes or each.migration not in offered for each in acceptances):
+    if any(item.codes or item.migration not in offered for item in acceptances):
         yield _offer_acceptances(acceptances)
 
 
@@ -304,29 +314,29 @@ def _only_ignores_copy(acceptance: Acceptance) -> bool:
 
 
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
-    """Return what a project gives up if it accepts errors, and then what to write."""
+    """Return a note that lists the risks of accepting the errors, then the edits."""
     edits = [
-        (f"the class in {shorten_path(each.path)}", _write_edit(each))
-        for each in acceptances
-        if each.codes or each.needs_stage
+        (f"the class in {shorten_path(acceptance.path)}", _write_edit(acceptance))
+        for acceptance in acceptances
+        if acceptance.codes or acceptance.needs_stage
     ]
     overrides = "\n".join(
-        f'"{each.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
-        for each in acceptances
-        if each.needs_override
+        f'"{acceptance.migration}": Stage.PRE_DEPLOY,  {_IMPORT_COMMENT}'
+        for acceptance in acceptances
+        if acceptance.needs_override
     )
     if overrides:
-        edits.append(("MIGRATION_STAGES_OVERRIDE, in the settings", overrides))
+        edits.append(("MIGRATION_STAGES_OVERRIDE in your settings", overrides))
     reason = [Paragraph(items=tuple(_describe_risks(acceptances)))]
     for number, (place, code) in enumerate(edits):
-        beginning = "And to" if number else "To accept these risks, add to"
+        beginning = "Add this to" if number else "To accept these risks, add this to"
         reason.append(Paragraph(f"{beginning} {place}:", code=code))
-    headline = "You can deploy without a fix, at this price:"
+    headline = "You can deploy without a fix, but there are risks:"
     return Diagnostic(Level.NOTE, headline, reason=tuple(reason))
 
 
 def _write_edit(acceptance: Acceptance) -> str:
-    """Return the lines for the class of a migration."""
+    """Return the lines to add to the ``Migration`` class."""
     lines = []
     if acceptance.codes:
         lines.append(f"# syzygy: ignore[{', '.join(acceptance.codes)}] Your reason.")
@@ -336,10 +346,10 @@ def _write_edit(acceptance: Acceptance) -> str:
 
 
 def _describe_risks(acceptances: Sequence[Acceptance]) -> Iterator[str]:
-    """Yield each consequence once, with the fields, tables or migrations concerned."""
+    """Yield each consequence once, with the affected fields, tables, or migrations."""
     concerned: dict[str, list[str]] = {}
     for acceptance in acceptances:
-        # The name of the only migration goes without saying.
+        # There's no need to name the migration if it's the only one.
         own_name = [acceptance.migration] if len(acceptances) > 1 else []
         for risk, names in acceptance.risks.items():
             concerned.setdefault(risk, []).extend(names or own_name)

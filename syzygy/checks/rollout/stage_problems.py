@@ -1,4 +1,4 @@
-"""Turns the errors of the stage classifier into findings."""
+"""Turn errors about stages, ordering, and conversions into findings."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
@@ -19,14 +19,17 @@ from syzygy.utils.output import format_database_options
 
 _UPGRADE_WITH_DOWNTIME = (
     'Stop the old release, run "migrate{options}" without --pre-deploy, and start the '
-    "new release. You can't edit the file of a third-party app."
+    "new one. You can't edit a third-party app's migrations."
 )
 
 
 def report_kept_fields(
     graph: MigrationGraph, rollout: Iterable[JudgedMigration]
 ) -> Iterator[Finding]:
-    """Yield an error for each conversion that would overwrite a field which stays."""
+    """Yield an error for each conversion whose old field is never removed.
+
+    Such a conversion would overwrite a field that's still in use.
+    """
     for judged in rollout:
         kept = [
             Finding.of(error.diagnostic)
@@ -36,8 +39,8 @@ def report_kept_fields(
 
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
-    """Yield an error for each conversion to a field that the rollout doesn't add."""
-    added = {info.added for each in rollout for info in analyze_migration(each)}
+    """Yield an error for each conversion to a field that's already deployed."""
+    added = {info.added for file in rollout for info in analyze_migration(file)}
     for migration in rollout:
         for located in find_conversions([migration]):
             operation = located.operation
@@ -46,10 +49,10 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
                 continue
             finding = Finding(
                 f"The old release also has {', '.join(operation.forwards)}, so "
-                '"migrate --pre-deploy" refuses the conversion.',
+                '"migrate --pre-deploy" will reject the conversion.',
                 (
-                    "Convert to a field that the same rollout adds.",
-                    "If the AddField isn't deployed yet, add \"# syzygy: "
+                    "Convert to a field that's added in the same deployment.",
+                    "If the AddField hasn't been deployed yet, add \"# syzygy: "
                     f'ignore[{CONVERT.code}]".',
                 ),
                 is_error=True,
@@ -62,11 +65,11 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
 def report_problems(
     problems: Iterable[Problem], findings: Sequence[Finding], alias: str
 ) -> Iterator[Finding]:
-    """Yield the problems of a schedule that aren't among the findings already.
+    """Yield a finding for each of a schedule's problems that isn't in ``findings`` yet.
 
-    No comment ignores them, because no comment can give a migration a stage.
+    These can't be ignored, since a comment can't give a migration a stage.
     """
-    reported = {(each.code, each.migration, each.position) for each in findings}
+    reported = {(other.code, other.migration, other.position) for other in findings}
     for problem in problems:
         error, refusal = problem.error, problem.refusal
         name = str(problem.migration)
