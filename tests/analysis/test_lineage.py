@@ -246,7 +246,7 @@ def test_field_can_be_omitted_while_its_rename_and_removal_are_postponed(
 
 
 @each_renaming
-def test_temporary_default_is_dropped_by_an_undo(
+def test_temporary_default_is_dropped_by_a_rollback(
     books: Books, renaming: Renaming
 ) -> None:
     deploy(books)

@@ -204,7 +204,7 @@ def test_postponed_constraint_is_announced_below_its_own_file(books: Books) -> N
 
 @pytest.mark.parametrize("null", [False, True])
 @pytest.mark.parametrize("is_rollback", [False, True])
-def test_generated_cast_is_undone_after_an_interrupted_backfill(
+def test_generated_cast_is_rolled_back_after_an_interrupted_backfill(
     books: Books, null: bool, is_rollback: bool
 ) -> None:
     """Unlike a conversion by hand, its file also alters and renames the old field."""
@@ -214,7 +214,7 @@ def test_generated_cast_is_undone_after_an_interrupted_backfill(
     arguments = ["--pre-deploy"]
     if is_rollback:
         roll_out()
-        arguments.append("--undo")
+        arguments += ["--rollback-to", old_release()]
     with (
         patch(
             "syzygy.database.rows.conversions.Conversion.backfill",
@@ -239,14 +239,14 @@ def test_generated_cast_is_undone_after_an_interrupted_backfill(
     ],
     ids=["required", "optional", "text"],
 )
-def test_generated_cast_is_undone_although_its_field_has_a_default(
+def test_generated_cast_is_rolled_back_although_its_field_has_a_default(
     books: Books,
     old: models.Field,
     new: models.Field,
     values: list[object],
     first_step: list[str],
 ) -> None:
-    """In a plain undo, the old column returns with that default in each row."""
+    """In a one-step rollback, the old column returns with that default in each row."""
     books.deploy("'', 7", "'', 8", a=old)
     before = schema()
     change_type(new)

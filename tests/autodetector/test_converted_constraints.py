@@ -60,7 +60,7 @@ def test_conversion_is_written_and_deployed(
 
 
 @each_kind
-def test_conversion_is_undone(books: Books, options: dict[str, Any]) -> None:
+def test_conversion_is_rolled_back(books: Books, options: dict[str, Any]) -> None:
     books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
     change_day_to_moment()
     migrate()

@@ -336,7 +336,7 @@ def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
 def test_privileges_on_the_journal_are_named(shop: Books) -> None:
     shop.add(ADD_STOCK)
     migrate(PRE)
-    tables = "syzygy_rollout, syzygy_temporary_change"
+    tables = "syzygy_release, syzygy_rollout, syzygy_temporary_change"
     with as_role(shop, f"ALL ON {tables}"):
         with pytest.raises(CommandError, match=r"needs the privileges SELECT, .* on"):
             migrate()
@@ -773,7 +773,7 @@ def test_sigterm_does_not_wait_for_the_statement(
         execute(f"KILL {session}")
 
 
-def test_undo_runs_with_closed_input(shop: Books) -> None:
+def test_rollback_runs_with_closed_input(shop: Books) -> None:
     shop.add(ADD_STOCK)
     migrate()
     shop.monkeypatch.setattr("sys.stdin", None)
@@ -812,7 +812,7 @@ def test_unsupported_database_is_migrated_without_the_journal(
 ) -> None:
     shop.add(*operations)
     assert "journal" not in migrate_unsupported("--plan", "-v2")
-    assert migrate_unsupported().count("--undo has no record") == 1
+    assert migrate_unsupported().count("can't be rolled back") == 1
     assert "syzygy" not in str(connection.introspection.table_names())
     shop.assert_same_as_django()
     migrate_unsupported("shop", "0001")
@@ -820,10 +820,11 @@ def test_unsupported_database_is_migrated_without_the_journal(
 
 
 @only_sqlite
-def test_both_stages_on_an_unsupported_database_can_be_undone(
+def test_both_stages_on_an_unsupported_database_can_be_rolled_back(
     shop: Books,
 ) -> None:
     shop.add(ADD_STOCK)
-    assert "no record" not in migrate_unsupported(PRE) + migrate_unsupported()
-    migrate_unsupported("--undo")
+    output = migrate_unsupported(PRE) + migrate_unsupported()
+    assert "can't be rolled back" not in output
+    migrate_unsupported("--rollback-to", old_release())
     assert schema() == schema("other")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from typing import Any
 
 import pytest
 from django.db.models import IntegerField
@@ -95,12 +96,19 @@ def test_review_that_fails_is_json(shop: Books) -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "status"),
-    [(["--undo"], 1), (["--undo", "9"], 2), (["shop", "0009"], 1)],
-    ids=["guard", "bad input", "Django's error"],
+    [
+        (["--rollback-to", "v1"], 1),
+        (["--rollback-to", "v9"], 1),
+        (["shop", "0009"], 1),
+    ],
+    ids=["guard", "unknown release", "Django's error"],
 )
 def test_refusal_without_a_code_is_json(
-    shop: Books, arguments: list[str], status: int
+    shop: Books, settings: Any, arguments: list[str], status: int
 ) -> None:
+    settings.MIGRATION_RELEASE = "v1"
+    migrate()
+    settings.MIGRATION_RELEASE = "v2"
     write(shop, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
     roll_out()
     output, error, actual_status = run_plan(*arguments, "--format=json")

@@ -23,7 +23,6 @@ from django.db.models import (
     Q,
     UniqueConstraint,
 )
-from django.utils import timezone
 
 from tests.settings import VENDOR
 from tests.support.changes import BASE, Step, develop, part
@@ -31,6 +30,7 @@ from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.resuming import ResumeRefusal
+from tests.support.rollbacks import old_release
 from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
@@ -191,10 +191,10 @@ def test_killed_migrate_resumes_at_every_statement(
     state = develop(project, ProjectState(), OLD)
     for alias in connections:
         migrate_quietly("--database", alias)
-    start = timezone.now().isoformat()
+    old = old_release()
     for step in STEPS:
         state = develop(project, state, step)
-    for goal in (["shop"], ["--undo", start]):
+    for goal in (["shop"], ["--rollback-to", old]):
         for stage in (["--pre-deploy"], []):
             run_killed(project, *goal, *stage)
             migrate_quietly(*goal, *stage, "--database", "other")

@@ -41,7 +41,7 @@ def _release(books: Books) -> None:
         ({"stage": "post_deploy"}, COMPLETE),
         ({"pre_deploy": True, "stage": Stage.PRE_DEPLOY}, PRE_DEPLOYED),
         ({"pre_deploy": True, "stage": Stage.POST_DEPLOY}, PRE_DEPLOYED),
-        ({"undo": False, "quorum": "1", "wait": "0"}, COMPLETE),
+        ({"rollback_to": False, "quorum": "1", "wait": "0"}, COMPLETE),
         # Django accepts these.
         ({"verbosity": False, "interactive": None, "fake": 0, "plan": "1"}, DEPLOYED),
     ],
@@ -67,7 +67,7 @@ def test_stage_that_was_asked_for_runs(
         ("migrate", {"pre_deploy": True, "stage": "post_deploy"}),
         ("migrate", {"fake": "false"}),
         ("migrate", {"allow_long_locks": "no"}),
-        ("migrate", {"undo": ""}),
+        ("migrate", {"rollback_to": ""}),
         ("migrate", {"format": "JSON", "plan": True}),
         ("migrate", {"quorum": 1.5}),
         ("migrate", {"quorum_timeout": None}),
@@ -80,7 +80,7 @@ def test_stage_that_was_asked_for_runs(
         ("check_migrations", {"format": "xml"}),
         ("check_migrations", {"explain": ["long-lock"]}),
         ("rehearse", {"since": True}),
-        ("rehearse", {"revert": "0"}),
+        ("rehearse", {"rollback": "0"}),
         ("makemigrations", {"disable_syzygy": "false"}),
     ],
     ids=str,
@@ -101,8 +101,8 @@ def test_flag_and_keyword_must_agree() -> None:
 
 def test_empty_argument_does_not_apply_everything() -> None:
     """A script has passed a variable that isn't set."""
-    with pytest.raises(CommandError, match="undo"):
-        migrate("--undo", "")
+    with pytest.raises(CommandError, match=r"rollback[-_]to"):
+        migrate("--rollback-to", "")
     assert applied() == DEPLOYED
 
 

@@ -30,7 +30,7 @@ from tests.support.books import (
 )
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
-from tests.support.rollbacks import choose, old_release
+from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 
 PRE = "--pre-deploy"
@@ -177,21 +177,21 @@ def test_callback_of_the_project_prints_the_only_duration(
     [REMOVE_CODE, ADD_SIZE, *add_fields(1)],
     ids=["postponed", "temporary-change", "only-the-record"],
 )
-def test_printed_commands_finish_a_rollout_and_undo_it(
+def test_printed_commands_finish_a_rollout_and_its_rollback(
     books: Books, operation: Any
 ) -> None:
     books.deploy(code=char(null=True))
     before = snapshot()
     books.add(operation)
     first = migrate(PRE)
-    text = run_next_command(migrate(PRE))
+    run_next_command(migrate(PRE))
     migrate_with_django()
     assert snapshot() == snapshot("other")
     assert read_status()["next"] == "Nothing."
-    assert find_commands(first)[-1] == []
+    assert find_commands(first) == [[]]
 
-    begin, finish = choose(text, lambda name: False) or find_commands(first)[:2]
-    assert find_commands(migrate(*begin)) == [finish]
+    finish = ["--rollback-to", old_release()]
+    assert find_commands(migrate(PRE, *finish)) == [finish]
     migrate(*finish)
     assert snapshot() == before
     assert is_undeployed(read_status()["next"])
@@ -202,11 +202,7 @@ def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:
     books.add(ADD_SIZE)
     books.add(REMOVE_CODE)
     text = migrate(PRE, "shop", "0002", "--database", "other")
-    assert find_commands(text) == [
-        [PRE, "--undo", "1", "--database", "other"],
-        ["--undo", "1", "--database", "other"],
-        ["shop", "0002", "--database", "other"],
-    ]
+    assert find_commands(text) == [["shop", "0002", "--database", "other"]]
     run_next_command(text)
     assert column("code", "other") == []
     assert applied() == ["0001"]
@@ -226,9 +222,9 @@ def test_next_command_finishes_migrating_backwards(books: Books) -> None:
     before = snapshot()
     books.add(REMOVE_CODE)
     migrate()
-    assert "finish the undo" in migrate(PRE, "shop", "0001")
+    assert "finish the rollback" in migrate(PRE, "shop", "0001")
     text = migrate(PRE, "shop", "0001")
-    assert "finish the undo" in text
+    assert "finish the rollback" in text
     run_next_command(text)
     assert snapshot() == before
 
@@ -282,7 +278,7 @@ def test_no_migrations_is_printed_only_if_nothing_changes(books: Books) -> None:
     assert NO_MIGRATIONS not in migrate(PRE)
 
 
-def test_plain_migrate_alone_prints_no_hint_on_undoing(books: Books) -> None:
+def test_plain_migrate_alone_prints_no_next_command(books: Books) -> None:
     books.deploy()
     books.add(ADD_SIZE)
     assert migrate().endswith("Applying shop.0002_step... OK\n")

@@ -23,6 +23,7 @@ from tests.support.books import (
 )
 from tests.support.interference import before_statement
 from tests.support.planned import recording_ddl
+from tests.support.rollbacks import old_release
 
 INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
 
@@ -118,14 +119,17 @@ def test_backfill_changes_no_schema(large: Books) -> None:
     assert sent == []
 
 
-@pytest.mark.parametrize("arguments", [["--fake"], ["--pre-deploy", "--undo"]], ids=str)
-def test_backfill_stops_between_two_batches(books: Books, arguments: list[str]) -> None:
+@pytest.mark.parametrize("is_rollback", [False, True])
+def test_backfill_stops_between_two_batches(books: Books, is_rollback: bool) -> None:
     books.deploy(*["'a', NULL"] * 150, n=IntegerField(null=True))
     books.add(Backfill("Book", "n", 7), atomic=False)
     migrate("--pre-deploy")
+    arguments = ["--fake"]
+    if is_rollback:
+        arguments = ["--pre-deploy", "--rollback-to", old_release()]
     # This runs when the first batch is about to begin.
     with before_statement(
         "SELECT .*shop_book.* LIMIT 100$", lambda: migrate(*arguments)
     ):
-        assert "shop.0002_step was applied or undone" in backfill()
+        assert "shop.0002_step was applied or rolled back" in backfill()
     assert column("n") == [7] * 100 + [None] * 50

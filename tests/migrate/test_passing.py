@@ -16,7 +16,6 @@ from tests.settings import VENDOR
 from tests.support import ROOT
 from tests.support.books import Books, applied, column, execute, migrate, query
 from tests.support.clusters import Clusters, Migrate
-from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.processes import MANAGE, wait_until
 from tests.support.rollbacks import old_release
@@ -119,8 +118,8 @@ def test_command_arrives_at_each_statement_of_another(books: Books) -> None:
     add_backfill(books)
     assert all(each == {"old pre", "old post"} for each in find_passing(books, PRE))
     assert not any(find_passing(books))
-    assert not any(find_passing(books, PRE, "--undo"))
-    assert not any(find_passing(books, "--undo"))
+    assert not any(find_passing(books, PRE, "--rollback-to", old_release()))
+    assert not any(find_passing(books, "--rollback-to", old_release()))
 
 
 def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
@@ -223,9 +222,6 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
         return job
 
     job = deploy(job)  # An urgent fix.
-    # That fix has no rollout of its own, so a bare --undo would revert the job's.
-    with refused_with("unclear-undo"):
-        migrate("--rollback-to", old_release(), "--plan")
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]

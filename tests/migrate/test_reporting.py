@@ -13,9 +13,9 @@ ADD_AGAIN = 'm.AddField("book", "stars", models.IntegerField(null=True))'
 ALTER = 'm.AlterField("book", "stars", models.IntegerField(null=True))'
 
 
-@pytest.mark.parametrize("is_undone", [False, True])
+@pytest.mark.parametrize("is_rolled_back", [False, True])
 def test_second_attempt_at_a_field_names_the_withdrawn_migration(
-    books: Books, is_undone: bool
+    books: Books, is_rolled_back: bool
 ) -> None:
     books.deploy("'a', 1", pages=IntegerField(null=True))
     write(books, 2, ADD)
@@ -23,7 +23,7 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     migrate("--pre-deploy")
     remove(books, 3)
     remove(books, 2)
-    if is_undone:
+    if is_rolled_back:
         migrate("--rollback-to", old_release())
     write(books, 2, ADD_AGAIN)
     again = books.project.path("shop", "0002_again")

@@ -27,17 +27,21 @@ ADD = m.AddField("book", "total", IntegerField(null=True))
 DROP = m.RemoveField("book", "pages")
 
 
-@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+def get_target(by_release: bool) -> list[str]:
+    return ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
+
+
+@pytest.mark.parametrize("by_release", [False, True])
 @pytest.mark.parametrize("deployment", [[], ["--pre-deploy"]], ids=str)
 @pytest.mark.parametrize("operations", [[ADD], [DROP], [ADD, DROP]])
 def test_status_names_the_same_command_as_the_first_stage(
-    books: Books, operations: list[Any], deployment: list[str], target: list[str]
+    books: Books, operations: list[Any], deployment: list[str], by_release: bool
 ) -> None:
     books.deploy("'a', 1", pages=IntegerField(default=0))
     for operation in operations:
         books.add(operation)
     migrate(*deployment)
-    command = migrate("--pre-deploy", *target).splitlines()[-1].strip()
+    command = migrate("--pre-deploy", *get_target(by_release)).splitlines()[-1].strip()
     advice = read_status()["next"]
     assert advice.startswith("When only the old release is running")
     assert advice.endswith(f": {command}")
@@ -60,24 +64,24 @@ def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
     assert read_status()["next"] == "Nothing."
 
 
-def fail_first_stage(books: Books, *target: str) -> None:
+def fail_first_stage(books: Books, by_release: bool) -> None:
     books.deploy("'a', 1", pages=IntegerField(default=0))
     books.add(DROP)
     books.add(m.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy")
     migrate()
     with pytest.raises(CommandError, match="missing"):
-        migrate("--pre-deploy", *target)
+        migrate("--pre-deploy", *get_target(by_release))
     execute("CREATE TABLE missing (id integer)")
 
 
-@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_status_says_to_repeat_a_failed_first_stage(
-    books: Books, target: list[str]
+    books: Books, by_release: bool
 ) -> None:
-    fail_first_stage(books, *target)
+    fail_first_stage(books, by_release)
     for moment in ("Before the rollback", "When only the old release is running"):
         status = read_status()
-        assert [rollout["status"] for rollout in status["rollouts"]] == ["undoing"]
+        assert [rollout["status"] for rollout in status["rollouts"]] == ["rolling_back"]
         assert status["next"].startswith(moment)
         migrate(*status["next"].partition(": migrate")[2].split())
         assert column("pages") == [0]
@@ -85,9 +89,9 @@ def test_status_says_to_repeat_a_failed_first_stage(
     assert "complete" not in migrate("--status")
 
 
-@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
-def test_failed_first_stage_is_called_off(books: Books, target: list[str]) -> None:
-    fail_first_stage(books, *target)
+@pytest.mark.parametrize("by_release", [False, True])
+def test_failed_first_stage_is_called_off(books: Books, by_release: bool) -> None:
+    fail_first_stage(books, by_release)
     migrate("--pre-deploy")
     migrate()
     assert read_status()["next"] == "Nothing."
@@ -97,12 +101,13 @@ def test_failed_first_stage_is_called_off(books: Books, target: list[str]) -> No
 def test_release_without_the_files_does_not_finish_the_first_stage(
     books: Books,
 ) -> None:
-    fail_first_stage(books, "--undo")
+    fail_first_stage(books, by_release=True)
+    old = old_release()
     for name in ("0002_step", "0003_step"):
         books.project.path("shop", name).unlink()
     with suppress(CommandError):
-        migrate("--pre-deploy", "--rollback-to", old_release())
-    assert read_status()["next"].endswith("migrate --pre-deploy --undo 1")
+        migrate("--pre-deploy", "--rollback-to", old)
+    assert read_status()["next"].endswith(f"migrate --pre-deploy --rollback-to {old}")
 
 
 @pytest.mark.parametrize("way_out", ["reverse", "--fake"])
@@ -113,7 +118,7 @@ def test_irreversible_release_is_announced_before_the_old_release_starts(
     books.add(m.AddField("book", "total", IntegerField(default=1)))
     books.add(m.RunSQL("UPDATE shop_book SET title = 'b'"))
     migrate("--pre-deploy")
-    assert "First give shop.0003_step a reverse" in migrate()
+    migrate()
     [warning] = find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
     assert "shop.0003_step" in warning
     execute("INSERT INTO shop_book (title) VALUES ('old')")

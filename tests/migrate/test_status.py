@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pytest
 from django.core.management import CommandError
@@ -32,7 +32,7 @@ from tests.support.schema import schema
 from tests.support.sources import write
 
 PRE = "--pre-deploy"
-UNDO = ["--undo"]
+RELEASE = ["--rollback-to", "v1"]
 TARGET = ["shop", "0001"]
 # Each of these fails until its table exists.
 FAILS_FORWARDS = 'm.RunSQL("SELECT id FROM forwards", "")'
@@ -82,7 +82,7 @@ def complete(books: Books, target: list[str]) -> None:
     roll_out()
 
 
-def fail_first_undo(books: Books, target: list[str]) -> None:
+def fail_first_rollback_stage(books: Books, target: list[str]) -> None:
     roll_out()
     fail("backwards", PRE, *target)
 
@@ -97,17 +97,17 @@ def begin_abort(books: Books, target: list[str]) -> None:
     migrate(PRE, *target)
 
 
-def fail_second_undo(books: Books, target: list[str]) -> None:
+def fail_second_rollback_stage(books: Books, target: list[str]) -> None:
     begin_rollback(books, target)
     fail("backwards", *target)
 
 
-def undo(books: Books, target: list[str]) -> None:
+def roll_back(books: Books, target: list[str]) -> None:
     begin_rollback(books, target)
     migrate(*target)
 
 
-def undo_with_leftovers(books: Books, target: list[str]) -> None:
+def roll_back_with_leftovers(books: Books, target: list[str]) -> None:
     roll_out()
     execute("UPDATE shop_book SET code = NULL")
     migrate(PRE, *target)
@@ -135,23 +135,30 @@ class State(NamedTuple):
 
 DEPLOYMENTS = [fail_pre_deploy, pre_deploy, fail_post_deploy, fail_only_stage, complete]
 ROLLBACKS = [
-    fail_first_undo,
+    fail_first_rollback_stage,
     begin_rollback,
     begin_abort,
-    fail_second_undo,
-    undo,
-    undo_with_leftovers,
+    fail_second_rollback_stage,
+    roll_back,
+    roll_back_with_leftovers,
 ]
 STATES = [
     *(State(reach, "new") for reach in DEPLOYMENTS),
-    *(State(reach, "old", target) for reach in ROLLBACKS for target in (UNDO, TARGET)),
-    State(withdraw, "old", UNDO),
+    *(
+        State(reach, "old", target)
+        for reach in ROLLBACKS
+        for target in (RELEASE, TARGET)
+    ),
+    State(withdraw, "old", RELEASE),
 ]
 
 
 @pytest.fixture
-def shop(books: Books) -> Books:
+def shop(books: Books, settings: Any) -> Books:
+    settings.MIGRATION_RELEASE = "v1"
     books.deploy("'a', 'c', 'n'", code=char(5), note=char(default=""))
+    # Without a label, each checkout is named by its fingerprint.
+    settings.MIGRATION_RELEASE = None
     for table in ("forwards", "backwards"):
         books.execute_in_both(f"CREATE TABLE {table} (id integer)")
     check_out(books, "new")
@@ -249,8 +256,8 @@ def test_journal_is_shown_if_a_dependency_is_missing(shop: Books) -> None:
 
 
 def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> None:
-    withdraw(shop, UNDO)
-    assert "which has shop.0004_step: migrate --undo 1" in read_status()["next"]
+    withdraw(shop, RELEASE)
+    assert "which has shop.0004_step: migrate --rollback-to v1" in read_status()["next"]
 
 
 def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> None:

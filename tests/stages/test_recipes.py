@@ -633,7 +633,7 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
     migrate(PRE, "--check")
     migrate_as_planned("--wait", "0")
     books.assert_same_as_django()
-    migrate("--undo", PRE)
+    migrate(PRE, "--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0004"]
     migrate("--rollback-to", old_release(), "--wait", "0")
     assert applied() == ["0001", "0002"]

@@ -251,7 +251,7 @@ def migrate_in_pieces(*arguments: str) -> None:
             connection.close()
             raise Killed(change)
 
-    while VENDOR == "postgresql":  # The others can't undo what was done.
+    while VENDOR == "postgresql":  # The others can't roll back their DDL.
         try:
             with before_each_change(kill):
                 migrate_quietly(*arguments)
@@ -595,7 +595,7 @@ def full_disk() -> Iterator[None]:
 def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Work that a full disk interrupted stays for the next run, unless it is undone."""
+    """Work that a full disk interrupted stays until the next run or a rollback."""
     before = schema()
     shop.add(
         "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]

@@ -17,6 +17,7 @@ from tests.support.books import (
 )
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, recording_ddl
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 CHECK = models.CheckConstraint(condition=models.Q(title__gt=""), name="titled")
@@ -146,7 +147,7 @@ def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
     MigrationExecutor(connection).migrate([("shop", "0002_step")])
     execute("INSERT INTO shop_book (title) VALUES ('a')")
     assert "Drop the journal, which is empty... OK" in migrate("shop", "0001")
-    assert "syzygy_rollout" not in connection.introspection.table_names()
+    assert "syzygy_" not in str(connection.introspection.table_names())
 
 
 def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
@@ -204,11 +205,9 @@ def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
     assert schema() == schema("other")
 
 
-@pytest.mark.parametrize(
-    "arguments", [["shop", "0001", "--pre-deploy"], ["--undo"]], ids=str
-)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_new_release_inserts_between_two_reverted_migrations(
-    books: Books, arguments: list[str]
+    books: Books, by_release: bool
 ) -> None:
     books.deploy(n=REQUIRED)
     books.add(
@@ -217,7 +216,10 @@ def test_new_release_inserts_between_two_reverted_migrations(
     )
     books.add(m.RemoveField("book", "n"))
     migrate()
-    migrate(*arguments)
+    if by_release:
+        migrate("--rollback-to", old_release())
+    else:
+        migrate("shop", "0001", "--pre-deploy")
     assert column("title") == ["new"]
 
 

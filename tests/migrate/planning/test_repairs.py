@@ -20,7 +20,6 @@ from tests.support.books import (
     execute,
     migrate,
     migrate_with_django,
-    query,
 )
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -117,7 +116,7 @@ def test_clean_up_may_precede_an_overtaken_constraint(
     books.assert_same_as_django()
 
 
-def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
+def test_new_clean_up_is_rolled_back_with_the_rollout_of_its_constraint(
     books: Books,
 ) -> None:
     fail_after_overtaking(books, ADD_SIZE)
@@ -130,7 +129,7 @@ def test_new_clean_up_is_undone_with_the_rollout_of_its_constraint(
 
 
 @pytest.mark.parametrize("has_drop", [False, True])
-def test_release_with_a_clean_up_is_undone_by_itself(
+def test_release_with_a_clean_up_is_rolled_back_by_itself(
     books: Books, has_drop: bool
 ) -> None:
     fail_after_overtaking(books, ADD_SIZE)
@@ -203,15 +202,15 @@ def test_clean_up_beside_a_record_without_a_file(books: Books, is_recent: bool) 
     assert column("title") == ["a", "c"]
 
 
-def test_repair_may_fail_and_be_undone(books: Books) -> None:
+def test_repair_may_fail_and_be_rolled_back(books: Books) -> None:
     before = schema()
     fail_after_overtaking(books, f"{HELP_TEXT}, {ADD_SIZE}")
-    [(rollout,)] = query("SELECT max(id) FROM syzygy_rollout")
+    old = old_release()
     insert_before(books, 2, "m.RunSQL('DELETE FROM missing', '')")
     with pytest.raises(CommandError, match="missing"):
         migrate("--wait=0")
-    migrate("--pre-deploy", "--undo", str(rollout))
-    migrate("--undo", str(rollout), "--wait=0")
+    migrate("--pre-deploy", "--rollback-to", old)
+    migrate("--rollback-to", old, "--wait=0")
     assert applied() == ["0001"]
     assert schema() == before
 

@@ -23,7 +23,6 @@ from django.db.models import (
     Q,
     UniqueConstraint,
 )
-from django.utils import timezone
 
 from syzygy.operations import Backfill
 from tests.support.books import (
@@ -279,15 +278,15 @@ def test_constraint_that_the_same_rollout_removes_is_skipped(
     books: Books, add: Any, remove: Any
 ) -> None:
     books.deploy("'a', -1", "'a', -1", n=IntegerField())
-    before, start = schema(), timezone.now().isoformat()
+    before = schema()
     books.add(add)
     books.add(remove, m.AddField("Book", "note", char(null=True)))
     skipped = "(skipped, because shop.0003_step removes the constraint)"
     assert skipped in migrate(PRE)
     assert skipped in migrate()
     assert applied() == ["0001", "0002", "0003"]
-    migrate(PRE, "--undo", start)
-    migrate("--undo", start)
+    migrate(PRE, "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
     assert schema() == before
 
 

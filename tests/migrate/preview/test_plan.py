@@ -33,6 +33,7 @@ from tests.support.books import (
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
 from tests.support.planned import migrate_as_planned, read_plan
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
@@ -53,7 +54,7 @@ def has_pending_changes(*arguments: str) -> bool:
     return False
 
 
-def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
+def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)
     books.add(m.RemoveField("Book", "code"))
@@ -66,11 +67,12 @@ def test_each_stage_and_its_undo_run_as_planned(books: Books) -> None:
     assert (removal["destructive"], default["destructive"]) == (True, False)
     assert default["description"] == "Drop the temporary default of shop_book.stock"
     assert not removal["unknown"]
+    target = "--rollback-to", old_release()
     assert not any(
-        step["destructive"] for step in migrate_as_planned(PRE, "--undo", verbosity=0)
+        step["destructive"] for step in migrate_as_planned(PRE, *target, verbosity=0)
     )
-    assert migrate_as_planned("--undo", verbosity=0)[0]["destructive"]
-    assert read_plan("--undo") == []
+    assert migrate_as_planned(*target, verbosity=0)[0]["destructive"]
+    assert read_plan(*target) == []
 
 
 @pytest.mark.parametrize("is_indexed", [False, True])
@@ -156,7 +158,7 @@ def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) ->
     assert "CREATE INDEX" not in migrate("--plan")
     assert "CREATE INDEX" in migrate("--plan", "-v", "2")
     assert schema() == before
-    assert "syzygy_rollout" not in connection.introspection.table_names()
+    assert "syzygy_" not in str(connection.introspection.table_names())
 
 
 def test_plan_runs_no_code_and_says_what_it_cannot_know(books: Books) -> None:

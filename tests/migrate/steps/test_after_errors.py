@@ -90,14 +90,19 @@ def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) 
 
 
 @only_mysql
-@pytest.mark.parametrize("rollback", [[PRE, "--undo"], ["--undo"], ["shop", "0001"]])
-def test_rollback_does_not_complete_a_drop(books: Books, rollback: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("stage", "by_release"), [([PRE], True), ([], True), ([], False)]
+)
+def test_rollback_does_not_complete_a_drop(
+    books: Books, stage: list[str], by_release: bool
+) -> None:
     books.deploy("'a', 7", n=IntegerField(null=True))
     books.add(REMOVE_N)
     migrate(PRE)
     with killed_before(DROP_N):
         migrate()
-    migrate(*rollback)
+    target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
+    migrate(*stage, *target)
     assert column("n") == [7]
     assert schema() == schema("other")
 
@@ -187,7 +192,7 @@ def test_old_release_does_not_complete_a_drop(books: Books) -> None:
 
 @only_mysql
 @pytest.mark.parametrize("statement", [DROP_N, "DROP TRIGGER IF EXISTS \\w+(?<!_0)$"])
-def test_interrupted_conversion_is_completed_before_it_is_undone(
+def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books: Books, statement: str
 ) -> None:
     books.deploy("'a', 7", n=IntegerField(null=True))
@@ -207,7 +212,7 @@ def test_interrupted_conversion_is_completed_before_it_is_undone(
 
 
 @only_mysql
-def test_drop_that_never_got_its_lock_can_be_undone(
+def test_drop_that_never_got_its_lock_can_be_rolled_back(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)

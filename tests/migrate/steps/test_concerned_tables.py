@@ -31,6 +31,7 @@ from tests.support.books import (
     query,
 )
 from tests.support.moments import client
+from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 KEY = "id", models.BigAutoField(primary_key=True)
@@ -63,8 +64,10 @@ def test_locked_table_that_only_refers_to_the_changed_one_delays_nothing(
     with client("BEGIN", "LOCK TABLE shop_review"):
         # Fail instead of waiting for ever.
         execute("SET statement_timeout = '20s'")
-        for arguments in ([PRE], ["--status"], [], ["--undo", PRE], ["--undo"]):
+        for arguments in ([PRE], ["--status"], []):
             migrate(*arguments)
+        for stage in ([PRE], []):
+            migrate(*stage, "--rollback-to", old_release())
         execute("RESET statement_timeout")
     assert applied() == ["0001", "0002"]
 

@@ -47,6 +47,7 @@ from tests.support.fields import char, money
 from tests.support.kills import run_killed
 from tests.support.postgresql import run_copy
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.rollout import BothReleases, migrate_quietly, values
 from tests.support.schema import snapshot
 
@@ -439,18 +440,18 @@ def test_killed_conversion_resumes_and_converts_no_row_twice(project: Project) -
     assert values(both.new, "amount") == amounts
     both.end()
     both.new.filter(pk__gt=200).update(amount=F("amount") - Decimal("0.60"))
-    undo = "--undo", both.time.isoformat()
-    run_killed(project, *undo, "--pre-deploy")
+    target = "--rollback-to", old_release()
+    run_killed(project, *target, "--pre-deploy")
     prices = [*range(1, 101), *range(100, 200), *range(199, 249)]
     assert values(both.old, "price") == prices
-    run_killed(project, *undo)
+    run_killed(project, *target)
     both.end_rollback()
     assert values(both.old, "price") == prices
 
 
 @pytest.mark.parametrize("step", ["get_create_triggers_sql", "backfill"])
 @pytest.mark.parametrize("null", [False, True])
-def test_conversion_that_stopped_before_its_backfill_is_undone(
+def test_conversion_that_stopped_before_its_backfill_is_rolled_back(
     project: Project, step: str, null: bool
 ) -> None:
     """The new field is still empty, and the old field needs nothing from it."""

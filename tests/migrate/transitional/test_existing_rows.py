@@ -120,7 +120,7 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
     migrate_with_django()
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('before')")
 
-    migrate_as_planned("--pre-deploy", "--undo", verbosity=0)
+    migrate_as_planned("--pre-deploy", "--rollback-to", old_release(), verbosity=0)
     assert_insert_gets_server_time("made", "listed", "changed", "seen")
     migrate("--rollback-to", old_release())
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])

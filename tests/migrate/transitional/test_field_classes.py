@@ -21,6 +21,7 @@ from tests.settings import VENDOR
 from tests.support.books import Books, execute, is_mariadb
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
 from tests.support.sources import check_migrations, refusal
@@ -251,17 +252,17 @@ def test_pre_deploy_leaves_nothing_to_do(
     rollout.develop(*get_operations(samples, make_old, make_new))
     pre_deploy()
     rollout.end()
-    pre_deploy("--undo", rollout.time.isoformat())
+    pre_deploy("--rollback-to", old_release())
 
 
 @pytest.mark.parametrize(
     ("forwards", "backwards"),
     [
         (["shop"], ["shop", "0001"]),
-        (["shop", "0003"], ["--undo", "1"]),
+        (["shop", "0003"], ["--rollback-to", "OLD"]),
         (["shop", "0003"], ["shop", "zero"]),
     ],
-    ids=["app-and-back-to-target", "target-and-undo", "target-and-back-to-zero"],
+    ids=["app-and-back-to-target", "target-and-rollback", "target-and-back-to-zero"],
 )
 def test_pre_deploy_with_arguments_leaves_nothing_to_do(
     project: Project, forwards: list[str], backwards: list[str]
@@ -274,7 +275,7 @@ def test_pre_deploy_with_arguments_leaves_nothing_to_do(
     )
     pre_deploy(*forwards)
     rollout.end()
-    pre_deploy(*backwards)
+    pre_deploy(*(old_release(1) if each == "OLD" else each for each in backwards))
 
 
 def test_postponed_constraint_stays_postponed(project: Project) -> None:

@@ -30,6 +30,7 @@ from tests.settings import VENDOR
 from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.changes import develop
 from tests.support.planned import recording_ddl
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, write
 
@@ -183,8 +184,9 @@ def rename_with_meta(books: Books, **options: Any) -> None:
 
 def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
     rename_with_meta(books)
+    back = ["--rollback-to", old_release()]
     with recording_ddl() as statements:
-        for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+        for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
             migrate(*arguments)
     assert applied() == ["0001"]
     assert [sql for sql in statements if "syzygy_" not in sql] == []
@@ -193,7 +195,8 @@ def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
 def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
     rename_with_meta(books, null=True)
     before = schema()
-    for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+    back = ["--rollback-to", old_release()]
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
         migrate(*arguments)
         for row in ("'a', 'attic'", "'z', 'hall'"):
             with pytest.raises(IntegrityError):

@@ -11,6 +11,7 @@ from django.db.models import IntegerField
 
 from tests.support.books import Books, execute, migrate, roll_out
 from tests.support.fields import refer
+from tests.support.rollbacks import old_release
 
 FIELDS: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
 ORPHAN = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"
@@ -39,7 +40,8 @@ def test_postponed_move_keeps_the_keys(
         [m.SeparateDatabaseAndState(state_operations=[creation])],
         dependencies=[("shop", dependency)],
     )
-    for options in [], ["--undo"]:
+    for is_rollback in False, True:
+        options = ["--rollback-to", old_release()] if is_rollback else []
         migrate("--pre-deploy", *options)
         with pytest.raises(IntegrityError):
             execute(ORPHAN)

@@ -64,7 +64,7 @@ def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
     books.assert_same_as_django()
     migrate()
 
-    assert "old release fails on shop_book until the undo" in migrate(
+    assert "old release fails on shop_book until the rollback" in migrate(
         PRE, "--rollback-to", old_release()
     )
     assert read_columns() == {"size"}
@@ -94,7 +94,9 @@ def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     migrate(PRE)
     books.project.path("shop", "0002_step").unlink()
-    with pytest.raises(CommandError, match=r"(?s)n was dropped or renamed.*a rename"):
+    with pytest.raises(
+        CommandError, match=r"(?s)n was dropped or renamed.*migrate --rollback-to"
+    ):
         migrate(PRE)
 
 
@@ -201,7 +203,7 @@ def test_temporary_default_follows_a_rename(
     ],
     ids=["removal", "unique_together"],
 )
-def test_undo_ends_the_temporary_changes_of_a_renamed_column(
+def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
     books: Books, later: Any
 ) -> None:
     options = {}

@@ -234,20 +234,21 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
     assert schema() == first
 
 
-@pytest.mark.parametrize("command", [["shop", "0001"], ["--undo"]], ids=" ".join)
+@pytest.mark.parametrize("by_release", [False, True])
 @pytest.mark.parametrize(
     "options",
     [{}, {"unique": True}, {"unique": True, "default": 1}, {"db_index": True}],
     ids=str,
 )
 def test_plain_command_reverts_a_required_field(
-    books: Books, options: dict[str, Any], command: list[str]
+    books: Books, options: dict[str, Any], by_release: bool
 ) -> None:
     books.deploy("'x', 7", "'y', 8", a=IntegerField(**options))
     before = schema()
     change_type(money(8, 2, null=True, unique="unique" in options))
     migrate()
-    migrate(*command)
+    target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
+    migrate(*target)
     assert column("a") == [7, 8]
     assert schema() == before
 

@@ -10,7 +10,7 @@ from django.db import migrations as m
 from django.db.models import IntegerField, UniqueConstraint
 
 from tests.settings import VENDOR
-from tests.support.books import Books, column, execute, migrate, roll_out
+from tests.support.books import Books, column, execute, migrate, read_status, roll_out
 from tests.support.fields import char, refer
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
@@ -57,9 +57,10 @@ def in_state(*operations: Any) -> Any:
 def test_state_operations_never_change_the_table(books: Books, files: Any) -> None:
     deploy(books)
     before = schema()
+    back = ["--rollback-to", read_status()["release"]["name"]]
     for operation in files:
         books.add(operation, stage="post_deploy")
-    for arguments in (["--pre-deploy"], [], ["--pre-deploy", "--undo"], ["--undo"]):
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
         migrate(*arguments)
         assert schema() == before
 

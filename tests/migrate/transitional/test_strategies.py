@@ -16,10 +16,10 @@ from django.db import connection, connections, transaction
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
-from django.utils import timezone
 
 from tests.support.changes import BASE, CHANGES, PAIRS, ReleaseChange, develop
 from tests.support.project import Project
+from tests.support.rollbacks import old_release
 from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
@@ -202,7 +202,7 @@ class PreparedDeployment:
         self.old = ModelUser(state)
         migrate_quietly()
         live(self.old)
-        self.origin, self.time = snapshot(), timezone.now()
+        self.origin, self.release = snapshot(), old_release()
         leaves = dict(MigrationLoader(None).graph.leaf_nodes())
         self.targets = [
             (app_label, leaves.get(app_label)) for app_label in project.packages
@@ -221,14 +221,14 @@ class PreparedDeployment:
         assert snapshot() == snapshot_of_django()
 
     def roll_back(self) -> None:
-        undo = "--undo", self.time.isoformat()
-        migrate_quietly("--pre-deploy", *undo)
+        target = "--rollback-to", self.release
+        migrate_quietly("--pre-deploy", *target)
         live(self.old, self.new)
-        migrate_quietly(*undo)  # It gets through, whatever the rows are.
+        migrate_quietly(*target)  # It gets through, whatever the rows are.
         with connection.constraint_checks_disabled(), transaction.atomic():
             for model in self.old.tables.values():
                 model._base_manager.all()._raw_delete("default")
-        migrate_quietly(*undo)
+        migrate_quietly(*target)
         live(self.old)
         found = snapshot()
         # Django gives a few constraints another name when they come back.
@@ -250,7 +250,7 @@ def _few_apps(settings: Any) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", CASES, ids=attrgetter("id"))
-def test_both_releases_work_during_a_rollout_and_its_undo(
+def test_both_releases_work_during_a_rollout_and_its_rollback(
     change: ReleaseChange, project: Project, database: None
 ) -> None:
     deployment = PreparedDeployment(change, project)

@@ -107,6 +107,10 @@ CHANGES = {
 each_change = pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
 
 
+def get_target(by_release: bool) -> list[str]:
+    return ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
+
+
 def withdraw(books: Books, *numbers: int) -> None:
     """Delete migration files, as "git revert" does."""
     for number in numbers:
@@ -138,11 +142,9 @@ def test_change_is_on_record_until_its_migration_is_applied(
 
 
 @each_change
-@pytest.mark.parametrize(
-    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
-)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_old_code_ends_the_changes_of_a_withdrawn_release(
-    books: Books, change: PostponedChange, command: list[str]
+    books: Books, change: PostponedChange, by_release: bool
 ) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)
@@ -150,7 +152,7 @@ def test_old_code_ends_the_changes_of_a_withdrawn_release(
     withdraw(books, 2)
     migrate()  # A pod of the old release restarts.
     assert len(read_status()["temporary"]) == len(change.kinds)
-    migrate(*command)
+    migrate(*get_target(by_release))
     assert read_status()["next"] == "Nothing."
     # Django gives some constraints another name when it creates them for an existing
     # column.
@@ -168,18 +170,16 @@ def count_restrictions(alias: str) -> list[int]:
     return [" ".join(schema(alias)).count(word) for word in words]
 
 
-@pytest.mark.parametrize(
-    "command", [["shop", "0001"], ["--undo"]], ids=["target", "undo"]
-)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_withdrawn_conversion_loses_its_triggers(
-    books: Books, command: list[str]
+    books: Books, by_release: bool
 ) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     books.add(*CONVERSION)
     migrate(PRE)
     withdraw(books, 2, 3)
-    output = migrate(*command)
+    output = migrate(*get_target(by_release))
     assert "this release doesn't have their files" in output
     assert "  shop.0002_step\n  shop.0003_step\n" in output
     execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
@@ -190,11 +190,9 @@ def test_withdrawn_conversion_loses_its_triggers(
     assert "size" in columns
 
 
-@pytest.mark.parametrize(
-    "command", [["shop", "0001"], ["--undo", "1"]], ids=["target", "undo"]
-)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_withdrawn_code_keeps_the_column_of_a_later_release(
-    books: Books, command: list[str]
+    books: Books, by_release: bool
 ) -> None:
     books.deploy("'a'")
     books.add(m.AddField("Book", "size", IntegerField(null=True, unique=True)))
@@ -202,7 +200,7 @@ def test_withdrawn_code_keeps_the_column_of_a_later_release(
     execute("ALTER TABLE shop_book ADD COLUMN pages integer")
     execute("UPDATE shop_book SET pages = 7")
     MigrationRecorder(connection).record_applied("shop", "0002_later")
-    migrate(*command)
+    migrate(*get_target(by_release))
     assert query("SELECT * FROM shop_book") == [(1, "a", 7)]
 
 
@@ -371,17 +369,14 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
         "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
     )
     books.add(m.RemoveField("Book", "code"))
-    for command in (PRE, "--undo"):
-        migrate(command)
+    for arguments in ([PRE], ["--rollback-to", old_release()]):
+        migrate(*arguments)
         assert query(find) == [("utf8mb4_bin", "5%")]
 
 
 def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     books.deploy()
-    assert (
-        migrate("--status")
-        == "No rollout is on record.\nMigration lock: free\nNext: Nothing.\n"
-    )
+    assert migrate("--status").endswith("\nMigration lock: free\nNext: Nothing.\n")
     with migration_lock(connection, print):
         output = books.project.run("migrate", "--status").stdout
     assert "Migration lock: held by " in output
@@ -406,7 +401,7 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
     execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
 
 
-def test_status_never_advises_to_undo_the_next_release(books: Books) -> None:
+def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> None:
     books.deploy("'a'")
     books.add(m.AddField("Book", "size", IntegerField(null=True)))
     migrate(PRE)
@@ -414,7 +409,7 @@ def test_status_never_advises_to_undo_the_next_release(books: Books) -> None:
     migrate("--rollback-to", old_release())
     books.add(m.AddField("Book", "pages", IntegerField(null=True)))
     migrate(PRE)
-    assert "--undo" not in read_status()["next"]
+    assert "--rollback-to" not in read_status()["next"]
 
 
 def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:

@@ -14,7 +14,8 @@ from django.db.models import Index, IntegerField
 from syzygy.operations import RequiredStop
 from tests.support.books import Books, applied, migrate, query, roll_out
 from tests.support.diagnostics import find_warnings
-from tests.support.rollbacks import old_release
+from tests.support.rollbacks import find_commands, old_release
+from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, remove, write
 
 STOP = "RequiredStop()"
@@ -164,13 +165,61 @@ def test_releases_are_rolled_back_one_at_a_time(shop: Books) -> None:
     roll_out()
     write(shop, 3, STOP)
     roll_out()
-    with pytest.raises(CommandError, match="one release at a time"):
-        migrate("--pre-deploy", "--rollback-to", old_release(1))
-    for rollout in "21":
-        migrate("--pre-deploy", "--undo", rollout)
-        migrate("--undo", rollout)
+    target = "--rollback-to", old_release(1)
+    with pytest.raises(CommandError, match="one release at a time") as error:
+        migrate("--pre-deploy", *target)
+    assert applied() == ["0001", "0002", "0003"]
+    first, second = find_commands(str(error.value))
+    assert first == ["--pre-deploy", *second]
+    migrate(*first)
+    migrate(*second)
+    assert applied() == ["0001", "0002"]
+    migrate("--pre-deploy", *target)
+    migrate(*target)
     assert applied() == ["0001"]
     assert WAITS in refusal()
+
+
+@pytest.mark.parametrize("stops", [1, 2])
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_advice_of_old_code_leads_back_across_stops(
+    shop: Books, stops: int, is_complete: bool
+) -> None:
+    """Old code can't see the stops, so each refusal names the next release back."""
+    files = {
+        2: (BACKFILL, "atomic = False"),
+        3: (STOP, ""),
+        4: (ADD, ""),
+        5: (BACKFILL.replace("pages", "total"), "atomic = False"),
+        6: (STOP, ""),
+    }
+    releases = [[2], [3, 4, 5], [6]][: stops + 1]
+    for numbers in releases:
+        migrate()
+        for number in numbers:
+            write(shop, number, *files[number])
+        migrate("--pre-deploy")
+    if is_complete:
+        migrate()
+    newer = [number for numbers in releases for number in numbers]
+    remove(shop, *newer)
+    first, second = find_commands(migrate("--pre-deploy"))
+    for number in newer:
+        write(shop, number, *files[number])
+
+    for numbers in reversed(releases[1:]):
+        before = applied()
+        with pytest.raises(CommandError) as error:
+            migrate(*first)
+        assert applied() == before
+        for arguments in find_commands(str(error.value)):
+            migrate(*arguments)
+        assert applied() == [f"{number:04}" for number in range(1, numbers[0])]
+        remove(shop, *numbers)
+    migrate(*first)
+    migrate(*second)
+    assert applied() == ["0001"]
+    assert schema() == schema("other")
 
 
 def test_stop_of_a_withdrawn_release_still_holds(shop: Books) -> None:
@@ -255,6 +304,7 @@ def write_third_party_app(books: Books, *last_operations: Operation) -> None:
 def test_third_party_app_with_a_stop_is_installed(
     shop: Books, is_squashed: bool
 ) -> None:
+    old = old_release()
     write_third_party_app(shop, m.AddField("Post", "n", IntegerField(null=True)))
     if is_squashed:
         call_command("squashmigrations", "press", "0004", "--noinput", "-v0")
@@ -265,9 +315,9 @@ def test_third_party_app_with_a_stop_is_installed(
     migrate()
     shop.assert_same_as_django()
 
-    migrate("--pre-deploy", "--rollback-to", old_release(1))
+    migrate("--pre-deploy", "--rollback-to", old)
     assert query("SELECT id, n FROM press_post") == [(1, None)]
-    migrate("--rollback-to", old_release())
+    migrate("--rollback-to", old)
     assert applied() == ["0001"]
 
 

@@ -30,7 +30,7 @@ def shop(books: Books) -> Books:
         m.RunSQL('alter index if exists public."by_title"\nrename to titles', REVERSE),
     ],
 )
-def test_rename_is_deployed_and_undone(shop: Books, operation: object) -> None:
+def test_rename_is_deployed_and_rolled_back(shop: Books, operation: object) -> None:
     before = schema()
     shop.add(operation)
     roll_out()

@@ -14,7 +14,7 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-REFUSAL = 'Nothing was undone.\n.* Run "migrate shop 0003_step" first'
+REFUSAL = 'Nothing was changed.\n.* Run "migrate shop 0003_step" first'
 
 
 @pytest.fixture
@@ -57,7 +57,7 @@ def remove_key(books: Books) -> None:
     books.add(m.RemoveField("Link", "tag"))
 
 
-def assert_undo_is_refused() -> None:
+def assert_rollback_is_refused() -> None:
     before = schema(), applied()
     with pytest.raises(CommandError, match=REFUSAL):
         migrate("--rollback-to", old_release())
@@ -65,34 +65,36 @@ def assert_undo_is_refused() -> None:
 
 
 @pytest.mark.parametrize(
-    "commands",
-    [[[]], [[PRE]], [[PRE], [], [PRE, "--undo"]]],
-    ids=["one-stage", "pre-deployed", "undone-in-two-stages"],
+    ("commands", "has_first_stage"),
+    [([[]], False), ([[PRE]], False), ([[PRE], []], True)],
+    ids=["one-stage", "pre-deployed", "rolled-back-in-two-stages"],
 )
-def test_undo_is_refused_until_the_keys_of_a_join_table_are_restored(
-    books: Books, original: list[str], commands: list[list[str]]
+def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
+    books: Books, original: list[str], commands: list[list[str]], has_first_stage: bool
 ) -> None:
     add_through_model(books)
     remove_key(books)
     for arguments in commands:
         migrate(*arguments)
-    assert_undo_is_refused()
+    if has_first_stage:
+        migrate(PRE, "--rollback-to", old_release())
+    assert_rollback_is_refused()
     migrate("shop", "0003_step")
     migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
     assert schema() == original
 
 
-def test_undo_is_refused_for_a_renamed_join_table(
+def test_rollback_is_refused_for_a_renamed_join_table(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books, table="shop_link")
     remove_key(books)
     migrate()
-    assert_undo_is_refused()
+    assert_rollback_is_refused()
 
 
-def test_undo_is_refused_while_rows_violate_a_restored_key(
+def test_rollback_is_refused_while_rows_violate_a_restored_key(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books)
@@ -100,7 +102,7 @@ def test_undo_is_refused_while_rows_violate_a_restored_key(
     migrate()
     execute("INSERT INTO shop_book_tags (book_id) VALUES (1)")
     assert "tag_id" in migrate("shop", "0003_step")
-    assert_undo_is_refused()
+    assert_rollback_is_refused()
     execute("DELETE FROM shop_book_tags")
     migrate("shop", "0003_step")
     migrate("--rollback-to", old_release())
@@ -114,20 +116,20 @@ def move_books(books: Books) -> None:
     books.add(m.SeparateDatabaseAndState(state_operations=[create]))
 
 
-def test_undo_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
+def test_rollback_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
     books.deploy("'a'")
     original = schema()
     move_books(books)
     books.add(m.AlterModelOptions("Volume", {"ordering": ["id"]}))
     books.add(m.RemoveField("Volume", "title"))
     migrate()
-    assert_undo_is_refused()
+    assert_rollback_is_refused()
     migrate("shop", "0003_step")
     migrate("--rollback-to", old_release())
     assert schema() == original
 
 
-def test_through_model_with_a_new_field_is_undone_at_once(
+def test_through_model_with_a_new_field_is_rolled_back_at_once(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books)
@@ -156,7 +158,7 @@ def test_moved_table_that_is_dropped_needs_no_restoring(books: Books) -> None:
     assert applied() == []
 
 
-def test_temporary_change_of_another_table_stops_no_undo(
+def test_temporary_change_of_another_table_stops_no_rollback(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books)

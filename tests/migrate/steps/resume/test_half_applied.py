@@ -17,6 +17,7 @@ from tests.support.books import (
     only_mysql,
     read_status,
 )
+from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 pytestmark = only_mysql
@@ -58,11 +59,12 @@ def test_refusal_says_what_has_run_before_an_edit(books: Books) -> None:
 
 
 @pytest.mark.parametrize("has_file", [False, True])
-@pytest.mark.parametrize("target", [["shop", "0001"], ["--undo"]], ids=str)
+@pytest.mark.parametrize("by_release", [False, True])
 def test_rollback_names_what_stays(
-    books: Books, target: list[str], has_file: bool
+    books: Books, by_release: bool, has_file: bool
 ) -> None:
     stop_halfway(books)
+    target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
     if not has_file:
         books.project.path("shop", "0002_step").unlink()
     for stage in (["--pre-deploy"], []):
