@@ -98,7 +98,7 @@ def test_review_that_fails_is_json(shop: Books) -> None:
     ("arguments", "status"),
     [
         (["--rollback-to", "v1"], 1),
-        (["--rollback-to", "v9"], 1),
+        (["--rollback-to", "v9"], 2),
         (["shop", "0009"], 1),
     ],
     ids=["guard", "unknown release", "Django's error"],
