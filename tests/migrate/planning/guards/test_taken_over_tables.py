@@ -80,8 +80,6 @@ def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
         migrate(PRE, "--rollback-to", old_release())
     assert_rollback_is_refused()
     migrate("shop", "0003_step")
-    if has_first_stage:
-        migrate(PRE, "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
     assert schema() == original
