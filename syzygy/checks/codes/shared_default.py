@@ -1,7 +1,7 @@
 """A new or newly required field has a random default, but its rows will share a value.
 
-The default is only called once. All existing rows get that value, and so do any that
-the old release inserts.
+The default is only called once. Every existing row that needs a value gets the same
+one, and so do the rows that the old release inserts.
 
 For a new field, set ``unique=True`` so that Syzygy calls the default for each row. If
 an existing field becomes required, fill in its NULLs with a ``Backfill`` first.

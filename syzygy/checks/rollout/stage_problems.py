@@ -39,7 +39,7 @@ def report_kept_fields(
 
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
-    """Yield an error for each conversion to a field that's already deployed."""
+    """Yield an error for each conversion to a field that ``rollout`` doesn't add."""
     added = {info.added for file in rollout for info in analyze_migration(file)}
     for migration in rollout:
         for located in find_conversions([migration]):
