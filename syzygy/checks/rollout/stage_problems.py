@@ -40,7 +40,9 @@ def report_kept_fields(
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
     """Yield an error for each conversion to a field that ``rollout`` doesn't add."""
-    added = {info.added for file in rollout for info in analyze_migration(file)}
+    added = {
+        info.added for migration in rollout for info in analyze_migration(migration)
+    }
     for migration in rollout:
         for located in find_conversions([migration]):
             operation = located.operation
