@@ -279,7 +279,8 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
             items=restrictions,
         ),
         "Syzygy hasn't checked whether the old release writes such rows. If it does, "
-        "declaring the stage will make those writes fail until it's shut down.",
+        "declaring the stage will make those writes fail until that release is shut "
+        "down.",
     )
     path = shorten_path(get_path(migration.__module__))
     return Diagnostic(

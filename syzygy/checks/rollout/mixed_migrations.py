@@ -107,8 +107,8 @@ def _describe_conflict(operations: list[JudgedOperation]) -> Prose:
     )
     if blocked.info.renamed:
         advice += (
-            " By then, the old release will be using what it renames, so keep the "
-            "database name with db_column or db_table."
+            " By then, the old release will be using the name that this operation "
+            "changes, so keep the database name with db_column or db_table."
         )
     earlier = name_operation(operations[blocker].operation)
     later = name_operation(blocked.operation)
