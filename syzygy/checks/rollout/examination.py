@@ -146,10 +146,11 @@ class RolloutFindings:
             backend = get_backend(self.connection)
             return list(diagnose_unreversed_copies(self.schedule, backend))
         subjects = self._subjects_after_baseline
+        alias = self.connection.alias
         return [
             *rows_at_stake.diagnose_own_data_migrations(subjects),
             *rows_at_stake.diagnose_renamed_models(subjects),
-            *rows_at_stake.diagnose_probable_renames(self.probable_renames),
+            *rows_at_stake.diagnose_probable_renames(self.probable_renames, alias),
             *self.third_party_data_migrations,
         ]
 
