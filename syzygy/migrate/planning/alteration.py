@@ -56,7 +56,7 @@ class _Situation:
     is_online: bool
     obstacle: Obstacle | None
     options: EditorOptions
-    # Constraints that go missing briefly because MySQL can't swap them atomically.
+    # Constraints that go missing for a while because MySQL can't swap them atomically.
     gaps: list[Replacement]
 
 
