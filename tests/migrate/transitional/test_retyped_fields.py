@@ -278,7 +278,7 @@ def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     change_type(FloatField(null=True))
     books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
     roll_out()
-    with pytest.raises(CommandError, match="give b a value that the old field can"):
+    with pytest.raises(CommandError, match="set b to a value that the old field"):
         migrate("--pre-deploy", "--rollback-to", old_release())
     execute("UPDATE shop_book SET b = 1")
     migrate("--pre-deploy", "--rollback-to", old_release())
