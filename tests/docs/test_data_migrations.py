@@ -273,7 +273,7 @@ def test_clean_up_before_the_rollout_misses_rows(books: Books) -> None:
         deployment.roll_out()
 
 
-def test_rollback_without_undo_leaves_stale_values(books: Books) -> None:
+def test_rollback_of_only_the_code_leaves_stale_values(books: Books) -> None:
     deployment = RecipeDeployment(books, derive(DERIVE), turns=2)
     deployment.develop(OLD)
     migrate()
@@ -311,10 +311,10 @@ def test_move_in_three_releases_is_rolled_back_all_the_way(
     for release in recipe.releases[1:]:
         deployment.develop(release)
         deployment.roll_out()
-        rollouts.append((str(len(rollouts) + 1), deployment.old, deployment.new))
-    for rollout, old, new in reversed(rollouts):
-        deployment.take_turns(new, old, "--pre-deploy", "--undo", rollout)
-        deployment.finish(old, "--undo", rollout)
+        rollouts.append((deployment.old_name, deployment.old, deployment.new))
+    for target, old, new in reversed(rollouts):
+        deployment.take_turns(new, old, "--pre-deploy", "--rollback-to", target)
+        deployment.finish(old, "--rollback-to", target)
     assert not deployment.wrong_rows
 
 

@@ -75,10 +75,10 @@ def make_parser() -> argparse.ArgumentParser:
         help="whether they count as large, on a server (default: in half of the runs)",
     )
     parser.add_argument(
-        "--no-undos",
+        "--no-rollbacks",
         action="store_false",
-        dest="has_undos",
-        help="leave out the pipelines undo, abort and withdraw, and half of the time",
+        dest="has_rollbacks",
+        help="leave out the pipelines rollback, abort and withdraw, to halve the time",
     )
     parser.add_argument(
         "--minutes", type=float, default=math.inf, help="begin no case after this time"
@@ -219,7 +219,9 @@ def main() -> int:
         writers = Writers(set_up_project(stack))
         database = writers.project.database
         tables = Tables.SMALL if database.vendor == "sqlite" else options.tables
-        setting = Setting(database.connection.display_name, tables, options.has_undos)
+        setting = Setting(
+            database.connection.display_name, tables, options.has_rollbacks
+        )
         results = read_results(options.save, str(setting))
         if options.failed:
             failed = {name for name, result in results.items() if find_faults(result)}

@@ -143,10 +143,10 @@ INTENDED = [
             "The rollback of a conversion stops at a text that the old field can't "
             "take, and names its row."
         ),
-        kinds={Kind.UNDO_STOPS},
+        kinds={Kind.ROLLBACK_STOPS},
         cases="pair/syzygy/datetime>text",
         databases="SQLite",
-        pipelines="undo",
+        pipelines="rollback",
         details=r"(?s).*a value that the old field can take.*",
     ),
     Expected(
@@ -162,14 +162,14 @@ INTENDED = [
         details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
     ),
     Expected(
-        reason="An undo obeys a unique constraint that only the state has.",
+        reason="A rollback obeys a unique constraint that only the state has.",
         page="rare-cases.rst",
         sentence=(
             "If a rollback restores a required column of a large table, and a unique "
             "constraint on it in the state only, the column allows NULL until you give "
             "each row a value."
         ),
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         cases=r"handwritten/django/\w+>forget_\w+_remove_field>\w+",
         details=(rf"(lacks shop_book: .*(NOT NULL|UNIQUE).*\n){{1,3}}has {COLUMN}"),
     ),
@@ -216,7 +216,7 @@ INTENDED = [
         reason="Syzygy stops where Django would truncate a value.",
         page="rare-cases.rst",
         sentence="Syzygy stops instead, also when it reverts the opposite change.",
-        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES, Kind.UNDO_STOPS},
+        kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES, Kind.ROLLBACK_STOPS},
         cases=r"\w+/\w+/((uuid\w*|datetime)>char\w+|char\w+>(?!char)\w+)",
         databases="PostgreSQL",
         details=r"(?s).*value too long for type character varying.*",
@@ -256,9 +256,9 @@ KNOWN_FAULTS = [
             "If the first type can't store that value, a rollback stops until you "
             "correct the row."
         ),
-        kinds={Kind.UNDO_STOPS},
+        kinds={Kind.ROLLBACK_STOPS},
         cases="add/django/.*",
-        pipelines="undo",
+        pipelines="rollback",
         details=REJECTED_VALUE,
     ),
     Expected(
@@ -268,9 +268,9 @@ KNOWN_FAULTS = [
             "If the old field rejects that value, the rollback stops until you correct "
             "the rows."
         ),
-        kinds={Kind.UNDO_STOPS},
+        kinds={Kind.ROLLBACK_STOPS},
         cases="remove/syzygy/.*",
-        pipelines="undo",
+        pipelines="rollback",
         details=r"(?s).*a value that the old field can take.*",
     ),
     Expected(
@@ -279,14 +279,14 @@ KNOWN_FAULTS = [
         sentence="Syzygy can apply such a file in two stages, but can't revert it.",
         kinds={Kind.CRASH},
         cases=r"reference/\w+/remove>remove_to_field",
-        pipelines="undo",
+        pipelines="rollback",
         details=r"(?s).*Delete model Review: No such model or field.*",
     ),
     Expected(
         reason="Django's files delete a parent, and drop the key of its child with it.",
         page="rare-cases.rst",
         sentence="a rollback doesn't restore the foreign key to the parent.",
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         cases=r"model/\w+/(remove_parent>remove_unmanaged|add_unmanaged>remove_parent)",
         details=r"lacks shop_book: .*FOREIGN KEY \(.?item_ptr_id.*",
     ),
@@ -294,7 +294,7 @@ KNOWN_FAULTS = [
         reason="A negated check is added while its converted column allows NULL.",
         page="rare-cases.rst",
         sentence="A condition can keep a needless ``IS NOT NULL``.",
-        kinds={Kind.SCHEMA, Kind.UNDO_SCHEMA},
+        kinds={Kind.SCHEMA, Kind.ROLLBACK_SCHEMA},
         cases=r"reference/\w+/\w+>(add|remove)_check",
         details=r"(?i)lacks .*not_19.*\nhas .*not_19.* IS NOT NULL.*",
     ),
@@ -302,7 +302,7 @@ KNOWN_FAULTS = [
         reason="Django only renames a column whose index changes too.",
         page="rare-cases.rst",
         sentence="On SQLite, such an index can stop a rollback until you drop it.",
-        kinds={Kind.SCHEMA, Kind.UNDO_STOPS},
+        kinds={Kind.SCHEMA, Kind.ROLLBACK_STOPS},
         cases=r"add/django/(int_column>int_index|int_index>int_column)",
         databases="SQLite",
         details=r"(lacks|has) shop_book: CREATE INDEX .*|(?s:.*error in index .*)",
@@ -311,7 +311,7 @@ KNOWN_FAULTS = [
         reason="A restored unique constraint has Django's name, not the server's.",
         page="rare-cases.rst",
         sentence=RESTORED_NAME,
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         databases="PostgreSQL|MySQL|MariaDB",
         details=(
             r"lacks (.* )\w+_key( .*)\nlacks (.* )\w+_key( .*)"
@@ -323,7 +323,7 @@ KNOWN_FAULTS = [
         reason="A restored check of a field has Django's name, not the server's.",
         page="rare-cases.rst",
         sentence=RESTORED_NAME,
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         cases=r"remove/\w+/positive>\w+",
         databases="PostgreSQL",
         details=r"lacks (.* shop_book_f)(_check .*)\nhas \1_[0-9a-f]{8}\2",
@@ -332,7 +332,7 @@ KNOWN_FAULTS = [
         reason="The index of a restored foreign key has another name.",
         page="rare-cases.rst",
         sentence=RESTORED_NAME,
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         databases="MySQL|MariaDB",
         details=RENAMED_INDEXES,
     ),
@@ -340,7 +340,7 @@ KNOWN_FAULTS = [
         reason="A restored foreign key has an index that MySQL wouldn't need.",
         page="rare-cases.rst",
         sentence="a restored foreign key can get an index that it doesn't need.",
-        kinds={Kind.UNDO_SCHEMA},
+        kinds={Kind.ROLLBACK_SCHEMA},
         cases="model/.*",
         databases="MySQL|MariaDB",
         details=rf"(?:{RENAMED_INDEXES})\n{OWN_INDEX}|{OWN_INDEX_BETWEEN}",
@@ -401,8 +401,8 @@ KNOWN_FAULTS = [
         details=INDEX_NAMED_AFTER_KEY,
     ),
     Expected(
-        reason="An undo can't cast a temporary default back to an integer.",
-        kinds={Kind.UNDO_STOPS},
+        reason="A rollback can't cast a temporary default back to an integer.",
+        kinds={Kind.ROLLBACK_STOPS},
         cases="add/django/int_db_default>(bool|char10_index)",
         databases="PostgreSQL",
         details=r"(?s).*default for column .f. cannot be cast automatically.*",

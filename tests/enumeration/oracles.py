@@ -26,8 +26,8 @@ OTHER_COLUMNS = {"id", "derived", "_order"}
 
 
 @dataclass
-class Undo:
-    """The commands of an undo, up to the first one that has failed."""
+class Rollback:
+    """The commands of a rollback, up to the first one that has failed."""
 
     # The database before the rollout.
     first: Snapshot
@@ -127,22 +127,22 @@ class Oracles:
         if not is_clean_refusal(run):
             yield from self.judge_migrate(run, FIRST_ROWS)
 
-    def judge_undo(self, undo: Undo) -> Objections:
-        """Oracles 3 and 4, for an undo that has the files of the new release."""
-        yield from self._judge_values(undo)
-        last = undo.runs[-1]
-        if undo.repeated is None:
-            yield from self._judge_end(last, undo.first, undo.new_rows)
+    def judge_rollback(self, rollback: Rollback) -> Objections:
+        """Oracles 3 and 4, for a rollback that has the files of the new release."""
+        yield from self._judge_values(rollback)
+        last = rollback.runs[-1]
+        if rollback.repeated is None:
+            yield from self._judge_end(last, rollback.first, rollback.new_rows)
             return
-        if not last.has_succeeded and undo.repeated.has_succeeded:
-            yield self._classify_stopped_undo(last, undo.new_rows), last.error
-        yield from self._judge_end(undo.repeated, undo.first, ())
+        if not last.has_succeeded and rollback.repeated.has_succeeded:
+            yield self._classify_stopped_rollback(last, rollback.new_rows), last.error
+        yield from self._judge_end(rollback.repeated, rollback.first, ())
 
     def _judge_end(
         self, last: Run, first: Snapshot, new_rows: Sequence[Row]
     ) -> Objections:
         if not last.has_succeeded:
-            yield self._classify_stopped_undo(last, new_rows), last.error
+            yield self._classify_stopped_rollback(last, new_rows), last.error
             return
         differences = compare_schemas(first, last.after)
         if not differences:
@@ -150,36 +150,36 @@ class Oracles:
         django = self.django.revert(new_rows)
         if django and django.has_succeeded:
             if django.after.schema != last.after.schema:
-                yield Kind.UNDO_SCHEMA, differences
+                yield Kind.ROLLBACK_SCHEMA, differences
         elif NOT_RESTORED in last.report.output:
             yield Kind.NOT_RESTORED, differences
         else:
-            yield Kind.UNDO_SCHEMA, differences
+            yield Kind.ROLLBACK_SCHEMA, differences
 
-    def _classify_stopped_undo(self, last: Run, new_rows: Sequence[Row]) -> Kind:
+    def _classify_stopped_rollback(self, last: Run, new_rows: Sequence[Row]) -> Kind:
         reverts = [self.django.revert(new_rows), self.original.revert(new_rows)]
         djangos = [run for run in reverts if run]
         if _has_crashed(last, *djangos):
             return Kind.CRASH
         if any(django.has_succeeded for django in djangos):
-            return Kind.UNDO_STOPS
+            return Kind.ROLLBACK_STOPS
         if new_rows:
-            return Kind.UNDO_STOPS_AT_NEW_ROWS
-        return Kind.UNDO_STOPS_LIKE_DJANGO if djangos else Kind.UNDO_STOPS
+            return Kind.ROLLBACK_STOPS_AT_NEW_ROWS
+        return Kind.ROLLBACK_STOPS_LIKE_DJANGO if djangos else Kind.ROLLBACK_STOPS
 
-    def judge_withdrawal(self, undo: Undo) -> Objections:
-        """Oracles 3 and 4, for an undo without the files. Their columns stay."""
-        yield from self._judge_values(undo)
-        [run] = undo.runs
+    def judge_withdrawal(self, rollback: Rollback) -> Objections:
+        """Oracles 3 and 4, for a rollback without the files. Their columns stay."""
+        yield from self._judge_values(rollback)
+        [run] = rollback.runs
         if not run.has_succeeded:
-            yield Kind.CRASH if _has_crashed(run) else Kind.UNDO_STOPS, run.error
+            yield Kind.CRASH if _has_crashed(run) else Kind.ROLLBACK_STOPS, run.error
 
-    def _judge_values(self, undo: Undo) -> Objections:
-        yield Kind.UNDO_LOSES, undo.find_lost_old_values()
-        yield Kind.UNDO_LOSES_NEW, undo.find_lost_new_values()
+    def _judge_values(self, rollback: Rollback) -> Objections:
+        yield Kind.ROLLBACK_LOSES, rollback.find_lost_old_values()
+        yield Kind.ROLLBACK_LOSES_NEW, rollback.find_lost_new_values()
 
     def judge_redo(self, run: Run) -> Objections:
-        """Oracle 2, for the ``migrate`` that follows an undo."""
+        """Oracle 2, for the ``migrate`` that follows a rollback."""
         if not run.has_succeeded and self.django.can_redo():
             yield Kind.REDO_STOPS, run.error
 

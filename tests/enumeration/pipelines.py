@@ -13,7 +13,7 @@ from tests.enumeration.cases import Case, Family, Writer, scramble
 from tests.enumeration.coexistence import judge_warnings
 from tests.enumeration.databases import Snapshot
 from tests.enumeration.deployment import Checkpoint, Deployment, Run
-from tests.enumeration.oracles import Oracles, Undo, is_clean_refusal
+from tests.enumeration.oracles import Oracles, Rollback, is_clean_refusal
 from tests.enumeration.reference import Reference
 from tests.enumeration.results import Finding, Kind, Objections, Result
 from tests.enumeration.rows import ALL_ROWS, FIRST_ROWS, NEW_ROWS, Row
@@ -23,8 +23,9 @@ from tests.simulator.commands import Status
 logger = logging.getLogger(__name__)
 
 LARGE_TABLE_BYTES = base.LARGE_TABLE_BYTES
-UNDO_AT_ONCE = [["--undo"]]
-UNDO_IN_STAGES = [["--pre-deploy", "--undo"], ["--undo"]]
+# The commands of a rollback, without the option that names the old release.
+AT_ONCE: list[list[str]] = [[]]
+IN_STAGES = [["--pre-deploy"], []]
 
 # Up to six cases have the same twin. The key is its name and the pipeline.
 _twin_outcomes: dict[tuple[str, str], list[twins.Outcome]] = {}
@@ -46,11 +47,11 @@ class Setting:
     # Such as "PostgreSQL" or "MariaDB".
     server: str
     tables: Tables
-    has_undos: bool
+    has_rollbacks: bool
 
     def __str__(self) -> str:
-        undos = "" if self.has_undos else ", no undos"
-        return f"{self.server}, {self.tables} tables{undos}"
+        rollbacks = "" if self.has_rollbacks else ", no rollbacks"
+        return f"{self.server}, {self.tables} tables{rollbacks}"
 
 
 def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None:
@@ -89,8 +90,8 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
     pipelines.run()
     if case.releases:
         pipelines.run_check()
-    if rollout.earlier and setting.has_undos:
-        pipelines.run_redo()
+    if rollout.earlier and setting.has_rollbacks:
+        pipelines.run_redo(rollout.earlier)
 
 
 def _play_twins(case: Case, writers: Writers, setting: Setting, result: Result) -> None:
@@ -102,7 +103,7 @@ def _play_twins(case: Case, writers: Writers, setting: Setting, result: Result) 
     pipelines: dict[str, Callable[[Deployment], Iterator[twins.Outcome]]] = {
         "check": twins.take_check,
         "plain": twins.take_plain,
-        "staged": partial(twins.take_staged, has_undo=setting.has_undos),
+        "staged": partial(twins.take_staged, has_rollback=setting.has_rollbacks),
     }
     for pipeline, take in pipelines.items():
         has_large_tables = _enter(pipeline, setting, twin_name)
@@ -172,7 +173,7 @@ class Pipelines:
             self.run_unchanged(pre_deploy)
         elif pre_deploy.has_succeeded:
             self.result.events.append("--pre-deploy changes a table.")
-            if self.setting.has_undos:
+            if self.setting.has_rollbacks:
                 self.run_abort()
                 self.run_withdraw()
 
@@ -202,23 +203,23 @@ class Pipelines:
         self._add("staged", self._baseline.judge(trials, pre_deploy.report.output))
         self._add("staged", judge_warnings(trials, pre_deploy.report.output))
         run = self.deployment.migrate()
-        if run.has_succeeded and self.setting.has_undos:
-            self.run_undo(pre_deploy.before if error else self._django.before)
+        if run.has_succeeded and self.setting.has_rollbacks:
+            self.run_rollback(pre_deploy.before if error else self._django.before)
         rows = FIRST_ROWS if error else ALL_ROWS
         self._add("staged", self.oracles.judge_insert(pre_deploy, Row.OLD, error))
         self._add("staged", self.oracles.judge_migrate(run, rows))
         return pre_deploy
 
-    def run_undo(self, first: Snapshot) -> None:
+    def run_rollback(self, first: Snapshot) -> None:
         """Continue the staged pipeline: the new release inserts, and is rolled back."""
-        logger.info("\n======== The pipeline undo")
-        undo = self._undo(UNDO_IN_STAGES, first, NEW_ROWS)
-        if undo.find_lost_new_values():
+        logger.info("\n======== The pipeline rollback")
+        rollback = self._roll_back(IN_STAGES, first, NEW_ROWS)
+        if rollback.find_lost_new_values():
             self._pre_deploy()
             self.deployment.insert(Row.OLD)
             self.deployment.migrate()
-            undo = self._undo(UNDO_IN_STAGES, first, NEW_ROWS, reads_plans=True)
-        self._add("undo", self.oracles.judge_undo(undo))
+            rollback = self._roll_back(IN_STAGES, first, NEW_ROWS, reads_plans=True)
+        self._add("rollback", self.oracles.judge_rollback(rollback))
 
     def run_unchanged(self, pre_deploy: Run) -> None:
         """Let the new release insert into the tables that ``--pre-deploy`` has left."""
@@ -227,17 +228,17 @@ class Pipelines:
         self._add("staged", self.oracles.judge_insert(pre_deploy, Row.NEW, error))
 
     def run_abort(self) -> None:
-        """Undo ``--pre-deploy`` before the new release has started."""
+        """Roll back ``--pre-deploy`` before the new release has started."""
         self._enter("abort")
         pre_deploy = self._pre_deploy()
         if not pre_deploy.has_succeeded:  # The tables have another size this time.
             self._add("abort", self.oracles.judge_failed_pre_deploy(pre_deploy))
             return
-        undo = self._undo(UNDO_AT_ONCE, pre_deploy.before, ())
-        self._add("abort", self.oracles.judge_undo(undo))
+        rollback = self._roll_back(AT_ONCE, pre_deploy.before, ())
+        self._add("abort", self.oracles.judge_rollback(rollback))
 
     def run_withdraw(self) -> None:
-        """Let the new release insert, and undo ``--pre-deploy`` without its files."""
+        """Let the new release insert, and roll it back without its files."""
         self._enter("withdraw")
         pre_deploy = self._pre_deploy()
         if not pre_deploy.has_succeeded:
@@ -247,8 +248,8 @@ class Pipelines:
         # Until the rollout is complete, the old column may reject this row.
         self.deployment.insert(Row.LARGEST)
         self.deployment.withdraw()
-        undo = self._undo(UNDO_AT_ONCE, pre_deploy.before, ())
-        self._add("withdraw", self.oracles.judge_withdrawal(undo))
+        rollback = self._roll_back(AT_ONCE, pre_deploy.before, ())
+        self._add("withdraw", self.oracles.judge_withdrawal(rollback))
         self._add("withdraw", self.oracles.judge_insert(pre_deploy, Row.NEW, error))
 
     def run_check(self) -> None:
@@ -259,12 +260,12 @@ class Pipelines:
             report = self.deployment.check_migrations()
             self._add("check", judge_warnings(self._trials, report.output))
 
-    def run_redo(self) -> None:
-        """Begin to undo both releases of a case, and then go forward again."""
+    def run_redo(self, earlier: Rollout) -> None:
+        """Begin to roll back both releases of a case, and then go forward again."""
         self._enter("redo")
         self._pre_deploy()
         self.deployment.migrate()
-        self.deployment.migrate("--pre-deploy", "--undo", "1")
+        self.deployment.migrate("--pre-deploy", earlier.rollback_option)
         self.deployment.migrate("--pre-deploy")
         run = self.deployment.migrate()
         self._add("redo", self.oracles.judge_redo(run))
@@ -283,36 +284,40 @@ class Pipelines:
         self._pre_deployed = run, self.deployment.save()
         return run
 
-    def _undo(
+    def _roll_back(
         self,
-        commands: list[list[str]],
+        stages: list[list[str]],
         first: Snapshot,
         new_rows: Sequence[Row],
         *,
         reads_plans: bool = False,
-    ) -> Undo:
-        """Insert the new release's rows, and run the commands of an undo.
+    ) -> Rollback:
+        """Insert the new release's rows, and run the commands of a rollback.
 
         A plan takes as long as its command, so it is only read if it may be needed.
         """
+        option = self.deployment.rollout.rollback_option
+        commands = [[*stage, option] for stage in stages]
         for row in new_rows:
             self.deployment.insert(row)
         drops_columns = bool(self.deployment.snapshot.columns - first.columns)
-        undo = Undo(first, new_rows, runs=[], is_announced=False)
+        rollback = Rollback(first, new_rows, runs=[], is_announced=False)
         for arguments in commands:
             is_last = arguments is commands[-1]
             if reads_plans or (new_rows and drops_columns and is_last):
-                undo.is_announced |= self.deployment.plans_to_destroy_data(*arguments)
-            undo.runs.append(self.deployment.migrate(*arguments))
-            if not undo.runs[-1].has_succeeded:
+                rollback.is_announced |= self.deployment.plans_to_destroy_data(
+                    *arguments
+                )
+            rollback.runs.append(self.deployment.migrate(*arguments))
+            if not rollback.runs[-1].has_succeeded:
                 break
-        if new_rows and undo.is_incomplete:
+        if new_rows and rollback.is_incomplete:
             self.deployment.delete_new_rows()
-            for arguments in commands[len(undo.runs) - 1 :]:
-                undo.repeated = self.deployment.migrate(*arguments)
-                if not undo.repeated.has_succeeded:
+            for arguments in commands[len(rollback.runs) - 1 :]:
+                rollback.repeated = self.deployment.migrate(*arguments)
+                if not rollback.repeated.has_succeeded:
                     break
-        return undo
+        return rollback
 
     def _add(self, pipeline: str, objections: Objections) -> None:
         self.result.findings += [

@@ -21,11 +21,11 @@ class Kind(StrEnum):
     BAD_FILES = "the files fail without rows, and Django's files don't"
     STOP_LOSES = "stops, and loses values that Django's failure keeps"
     CRASH = "crashes"
-    UNDO_LOSES = "an undo loses values of the old release"
-    UNDO_LOSES_NEW = "an undo loses values of the new release, unannounced"
-    UNDO_SCHEMA = "another schema after an undo"
-    UNDO_STOPS = "an undo stops, and Django doesn't"
-    REDO_STOPS = "migrate stops after an undo, and Django doesn't"
+    ROLLBACK_LOSES = "a rollback loses values of the old release"
+    ROLLBACK_LOSES_NEW = "a rollback loses values of the new release, unannounced"
+    ROLLBACK_SCHEMA = "another schema after a rollback"
+    ROLLBACK_STOPS = "a rollback stops, and Django doesn't"
+    REDO_STOPS = "migrate stops after a rollback, and Django doesn't"
     OLD_RELEASE = "the old release can't insert"
     NEW_RELEASE = "the new release can't insert"
     OLD_ACTION = "the old release can't do what it could before"
@@ -36,16 +36,18 @@ class Kind(StrEnum):
     RENAME_CHANGES_TABLES = "a harmless rename changes the schema or the rows"
     BROKEN = "the enumeration itself has failed"
     # These are no faults, because Django's reverse stops at the same rows.
-    UNDO_STOPS_AT_NEW_ROWS = "an undo stops until the new release's rows are deleted"
-    UNDO_STOPS_LIKE_DJANGO = "an undo stops, even without the new release's rows"
-    NOT_RESTORED = "an undo says that it hasn't restored the schema"
+    ROLLBACK_STOPS_AT_NEW_ROWS = (
+        "a rollback stops until the new release's rows are deleted"
+    )
+    ROLLBACK_STOPS_LIKE_DJANGO = "a rollback stops, even without the new release's rows"
+    NOT_RESTORED = "a rollback says that it hasn't restored the schema"
 
     @property
     def is_fault(self) -> bool:
         """Whether such a finding fails the run, unless it is expected."""
         return self not in {
-            Kind.UNDO_STOPS_AT_NEW_ROWS,
-            Kind.UNDO_STOPS_LIKE_DJANGO,
+            Kind.ROLLBACK_STOPS_AT_NEW_ROWS,
+            Kind.ROLLBACK_STOPS_LIKE_DJANGO,
             Kind.NOT_RESTORED,
         }
 

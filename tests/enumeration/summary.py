@@ -14,7 +14,7 @@ EXAMPLES = 4
 
 def summarize(cases: Sequence[Case], results: Sequence[Result]) -> Iterator[str]:
     """Yield the lines about the selected cases, of which some have results."""
-    undos = [
+    rollbacks = [
         (result.name, finding)
         for result in results
         for finding in result.findings
@@ -22,7 +22,7 @@ def summarize(cases: Sequence[Case], results: Sequence[Result]) -> Iterator[str]
     ]
     faults = [(result.name, each) for result in results for each in find_faults(result)]
     for title, findings in (
-        ("Undos that Django can't do either", undos),
+        ("Rollbacks that Django can't do either", rollbacks),
         ("Faults", faults),
     ):
         if findings:

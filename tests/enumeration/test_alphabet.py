@@ -90,7 +90,11 @@ def test_expected_difference_is_in_the_manual(reason: str) -> None:
     expected = next(each for each in EXPECTED if each.reason == reason)
     if not expected.sentence:
         assert expected in KNOWN_FAULTS
-        only_stops = expected.kinds <= {Kind.STOPS, Kind.UNDO_STOPS, Kind.REDO_STOPS}
+        only_stops = expected.kinds <= {
+            Kind.STOPS,
+            Kind.ROLLBACK_STOPS,
+            Kind.REDO_STOPS,
+        }
         assert only_stops or expected.details == INDEX_NAMED_AFTER_KEY
         return
     page = (ROOT / "docs" / expected.page).read_text()
@@ -102,7 +106,7 @@ def test_no_lost_value_is_expected() -> None:
         Kind.ROWS,
         Kind.CHANGES_VALUES,
         Kind.STOP_LOSES,
-        Kind.UNDO_LOSES,
-        Kind.UNDO_LOSES_NEW,
+        Kind.ROLLBACK_LOSES,
+        Kind.ROLLBACK_LOSES_NEW,
     }
     assert not any(expected.kinds & losses for expected in EXPECTED)

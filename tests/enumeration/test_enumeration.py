@@ -111,7 +111,7 @@ def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
 def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
     safe = "handwritten/django/int_null>forget_later_drop>add_before"
     unsafe = "handwritten/django/int_null>drop_with_state>add_before"
-    output = enumerate_cases(only([safe, unsafe]), "--refusals", "--no-undos")
+    output = enumerate_cases(only([safe, unsafe]), "--refusals", "--no-rollbacks")
     assert "In 2: --pre-deploy refuses." in output
     assert safe in output
     assert unsafe not in output
@@ -121,7 +121,7 @@ def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
 def test_examples_have_their_operations(all_examples: bool) -> None:
     examples = list(EXAMPLES_OF_OPERATIONS.items())
     chosen = dict(examples if all_examples else examples[:1])
-    output = enumerate_cases(only(chosen.values()), "--verbose", "--no-undos")
+    output = enumerate_cases(only(chosen.values()), "--verbose", "--no-rollbacks")
     for operation in chosen:
         assert f"migrations.{operation}(" in output
 

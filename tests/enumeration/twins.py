@@ -35,13 +35,16 @@ def take_plain(deployment: Deployment) -> Iterator[Outcome]:
     yield _describe(deployment, "migrate", deployment.migrate().report)
 
 
-def take_staged(deployment: Deployment, *, has_undo: bool) -> Iterator[Outcome]:
-    """Run both stages and their undo, until one fails. Both releases insert."""
+def take_staged(deployment: Deployment, *, has_rollback: bool) -> Iterator[Outcome]:
+    """Run both stages and their rollback, until one fails. Both releases insert."""
     deployment.begin(FIRST_ROWS)
-    undo = [["--pre-deploy", "--undo"], ["--undo"]] if has_undo else []
-    for arguments in [["--pre-deploy"], [], *undo]:
+    option = deployment.rollout.rollback_option
+    rollback = [["--pre-deploy", option], [option]] if has_rollback else []
+    for arguments in [["--pre-deploy"], [], *rollback]:
         run = deployment.migrate(*arguments)
-        yield _describe(deployment, " ".join(["migrate", *arguments]), run.report)
+        # The twins have different fingerprints.
+        command, _, _ = " ".join(["migrate", *arguments]).partition("=")
+        yield _describe(deployment, command, run.report)
         if not run.has_succeeded:
             return
         if arguments == ["--pre-deploy"]:

@@ -13,6 +13,7 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.questioner import NonInteractiveMigrationQuestioner
 from django.db.models import NOT_PROVIDED
 
+from syzygy.database.journal.releases import get_fingerprint
 from tests.enumeration.alphabet import NOTHING, ONE_OFF_DEFAULT, UNMANAGED
 from tests.enumeration.cases import Case, Family, Writer
 from tests.enumeration.design import Design, add_argument, render, render_state
@@ -41,6 +42,13 @@ class Rollout:
     def last_deployed(self) -> str:
         """The name of the old release's last migration."""
         return max(self.old_files).removesuffix(".py")
+
+    @property
+    def rollback_option(self) -> str:
+        """The option of ``migrate`` that names the old release by its fingerprint."""
+        paths = [name.removesuffix(".py").rpartition("/") for name in self.old_files]
+        migrations = [(app or "shop", name) for app, _, name in paths]
+        return f"--rollback-to={get_fingerprint(migrations)}"
 
 
 class NotWritten(Exception):

@@ -6,10 +6,10 @@ skipped, but in CI it fails.
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 from django.conf import settings
-from django.utils import timezone
 
 from tests.support import ROOT
 from tests.support.books import only_postgresql, query
@@ -200,7 +200,7 @@ APPS = [
 ]
 
 
-def test_third_party_fields_and_triggers_survive_a_rollout_and_its_undo(
+def test_third_party_fields_and_triggers_survive_a_rollout_and_its_rollback(
     tmp_path: Path, processes: ForkServer, database: None
 ) -> None:
     for app in APPS:
@@ -232,14 +232,14 @@ def test_third_party_fields_and_triggers_survive_a_rollout_and_its_undo(
     develop("old")
     succeed(shop, "migrate")
     use("old")
-    start = timezone.now().isoformat()
+    old = json.loads(succeed(shop, "migrate --status --format json"))["release"]["name"]
     develop("fresh")
     succeed(shop, "rehearse")
     succeed(shop, "migrate --pre-deploy")
     use("old", "fresh")
     succeed(shop, "migrate")
     use("fresh")
-    succeed(shop, f"migrate --pre-deploy --undo {start}")
+    succeed(shop, f"migrate --pre-deploy --rollback-to {old}")
     use("fresh", "old")
-    succeed(shop, f"migrate --undo {start}")
+    succeed(shop, f"migrate --rollback-to {old}")
     use("old")

@@ -1,6 +1,5 @@
 """One run: the rollouts of a scenario, while clients write."""
 
-from datetime import UTC, datetime
 from pathlib import Path
 
 from django.db import DatabaseError
@@ -52,6 +51,7 @@ class LoadedDeployment:
         self.project.install_old_release()
         for schema in self.schemas:
             self.insert_rows(schema)
+        self.project.write_settings(label="new")
         for operations in self.scenario.get_migrations():
             self.project.add_migration(operations)
 
@@ -61,7 +61,6 @@ class LoadedDeployment:
                 rollout()
 
     def deploy(self) -> None:
-        self.began = datetime.now(UTC).isoformat()
         self.run_command("migrate --pre-deploy")
         if self.scenario.is_sabotaged:
             with self.site.paused():
@@ -82,11 +81,9 @@ class LoadedDeployment:
         self.check_end(self.old, self.new, self.reference.deployed_schema)
 
     def roll_back(self) -> None:
-        # A command that is killed at its very end has succeeded, so its retry looks
-        # like another release. A bare --undo would then ask.
-        self.run_command(f"migrate --pre-deploy --undo {self.began}")
+        self.run_command("migrate --pre-deploy --rollback-to old")
         self.replace_release(self.new, self.old)
-        self.run_command("migrate --undo --wait 0")
+        self.run_command("migrate --rollback-to old --wait 0")
         self.check_end(self.new, self.old, self.reference.reverted_schema)
 
     def run_backfill(self, command: str) -> None:

@@ -5,6 +5,7 @@ import signal
 import time
 from collections import Counter, deque
 from dataclasses import dataclass
+from importlib.util import cache_from_source
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -33,6 +34,7 @@ from tests.settings import MIGRATION_MODULES, SECRET_KEY
 
 DATABASES = {{"default": {database!r}}}
 INSTALLED_APPS = ["syzygy", "tests.shop"]
+MIGRATION_RELEASE = {label!r}
 USE_I18N = False
 """
 # The shop is both shared and per tenant.
@@ -94,14 +96,21 @@ class LoadedProject:
 
     def install_old_release(self) -> None:
         """Write the settings and the first migration, and create the tables."""
-        settings = SETTINGS.format(database=self.database.settings)
-        if self.scenario.has_tenants:
-            settings += TENANT_SETTINGS
-        (self.folder / "load_settings.py").write_text(settings)
+        self.write_settings(label="old")
         self.add_migration(INITIAL_OPERATIONS)
         if self.scenario.has_tenants:
             self.create_tenants()
         self.run("migrate")
+
+    def write_settings(self, label: str) -> None:
+        """Write the settings of the release that has this label."""
+        settings = SETTINGS.format(database=self.database.settings, label=label)
+        if self.scenario.has_tenants:
+            settings += TENANT_SETTINGS
+        path = self.folder / "load_settings.py"
+        path.write_text(settings)
+        # The old bytecode would pass for a file of the same size and second.
+        Path(cache_from_source(str(path))).unlink(missing_ok=True)
 
     def create_tenants(self) -> None:
         (self.folder / "tenants").mkdir()

@@ -73,10 +73,10 @@ PIPELINE_WEIGHTS = {
     Pipeline.DOWNTIME: 1,
     Pipeline.FAKED: 1,
     Pipeline.KILLED: 3,
+    Pipeline.APP_ROLLBACK: 1,
     Pipeline.ROLLBACK: 1,
-    Pipeline.UNDO: 1,
-    Pipeline.KILLED_UNDO: 1,
-    Pipeline.ABANDONED_UNDO: 1,
+    Pipeline.KILLED_ROLLBACK: 1,
+    Pipeline.ABANDONED_ROLLBACK: 1,
 }
 
 
@@ -373,7 +373,7 @@ def _plan_rollout(
         return Rollout(
             pipeline, pull_requests, random.randint(1, 8), random.randint(1, 6)
         )
-    if pipeline is Pipeline.KILLED_UNDO:
+    if pipeline is Pipeline.KILLED_ROLLBACK:
         return Rollout(pipeline, pull_requests, random.randint(1, 20))
     return Rollout(pipeline, pull_requests)
 

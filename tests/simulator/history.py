@@ -32,14 +32,14 @@ class Pipeline(StrEnum):
     # serving.
     KILLED = "killed"
     # A whole deployment, and both stages of migrate APP NAME.
+    APP_ROLLBACK = "app-rollback"
+    # A whole deployment, and both stages of migrate --rollback-to.
     ROLLBACK = "rollback"
-    # A whole deployment, and both stages of migrate --undo.
-    UNDO = "undo"
-    # A whole deployment. migrate --pre-deploy --undo is killed, the new release stops,
-    # and migrate --undo finishes the rollback.
-    KILLED_UNDO = "killed-undo"
-    # The rollout fails, and migrate --undo reverts the pre-deploy stage.
-    ABANDONED_UNDO = "abandoned-undo"
+    # A whole deployment. migrate --pre-deploy --rollback-to is killed, the new release
+    # stops, and migrate --rollback-to finishes the rollback.
+    KILLED_ROLLBACK = "killed-rollback"
+    # The rollout fails, and migrate --rollback-to reverts the pre-deploy stage.
+    ABANDONED_ROLLBACK = "abandoned-rollback"
 
 
 class Extra(StrEnum):

@@ -1,9 +1,9 @@
 """Plays a history: builds each release, and deploys it with its rollout's pipeline."""
 
+import json
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -85,8 +85,6 @@ class Simulation:
         self.is_complete = True
         # Whether plain Django has applied this rollout to rows like the live ones.
         self.are_rows_proven = False
-        # When the first rollout after that of the deployed release began, for --undo.
-        self.undo_time: str | None = None
         self.runs_backfill = False
         # The last release that was deployed completely, and those that have followed.
         self.designs: list[Design] = []
@@ -153,7 +151,6 @@ class Simulation:
         self.accepted_gaps.update(_find_accepted_gaps(rollout, project.design))
         self.traffic.tables_with_gaps |= self.accepted_gaps
         self.are_rows_proven = self.is_complete and bool(self.reference.resting_keys)
-        self.undo_time = self.undo_time or datetime.now(UTC).isoformat(" ")
         self._correct_rows()
         self.runs_backfill = rollout.runs_backfill
         pipelines = {
@@ -164,10 +161,10 @@ class Simulation:
             Pipeline.DOWNTIME: self._deploy_with_downtime,
             Pipeline.FAKED: self._deploy_by_hand,
             Pipeline.KILLED: lambda: self._deploy_killing_commands(rollout),
+            Pipeline.APP_ROLLBACK: self._deploy_and_roll_back_app,
             Pipeline.ROLLBACK: self._deploy_and_roll_back,
-            Pipeline.UNDO: self._deploy_and_undo,
-            Pipeline.KILLED_UNDO: lambda: self._deploy_and_kill_undo(rollout),
-            Pipeline.ABANDONED_UNDO: self._abandon_and_undo,
+            Pipeline.KILLED_ROLLBACK: lambda: self._deploy_and_kill_rollback(rollout),
+            Pipeline.ABANDONED_ROLLBACK: self._abandon_and_roll_back,
         }
         try:
             if _has_breaking_rename(rollout):
@@ -268,7 +265,7 @@ class Simulation:
         self._post_deploy()
         self._promote_new_release()
 
-    def _deploy_and_roll_back(self) -> None:
+    def _deploy_and_roll_back_app(self) -> None:
         """Roll back to a named migration. The rollout must concern only one app."""
         old_project = self.deployed.project
         new_files = (
@@ -286,11 +283,11 @@ class Simulation:
             app_label, old_project.get_migration_names(app_label)[-1]
         )
 
-    def _deploy_and_undo(self) -> None:
-        self._deploy_and_revert(f"--undo={self.undo_time}")
+    def _deploy_and_roll_back(self) -> None:
+        self._deploy_and_revert(self._name_old_release())
 
-    def _deploy_and_kill_undo(self, rollout: Rollout) -> None:
-        target = f"--undo={self.undo_time}"
+    def _deploy_and_kill_rollback(self, rollout: Rollout) -> None:
+        target = self._name_old_release()
         self._deploy_before_rollback()
         self._kill(["migrate", "--pre-deploy", target], rollout.kill_pre_deploy_at)
         self.is_complete = False
@@ -329,16 +326,24 @@ class Simulation:
         self._migrate(*target)
         self._check_reverted()
 
-    def _abandon_and_undo(self) -> None:
+    def _abandon_and_roll_back(self) -> None:
         self._abandon()
         self.traffic.keys += self.reference.give_up_resting_rows()
         self._correct_rows()
-        if not self._migrate_unless_refused(f"--undo={self.undo_time}"):
+        if not self._migrate_unless_refused(self._name_old_release()):
             self.refusals += 1
             return
         self._check_reverted()
 
     # The steps of which the pipelines consist.
+
+    def _name_old_release(self) -> str:
+        """Ask the deployed release for its name, and return it as a rollback option."""
+        arguments = ["migrate", "--status", "--format=json"]
+        command = self._make_command(arguments, self.deployed)
+        report = run_command(replace(command, role=None, compares_plan=False))
+        self._check_success(report)
+        return f"--rollback-to={json.loads(report.output)['release']['name']}"
 
     def _begin_rollout(self) -> None:
         """Run the pre-deploy stage, and let both releases serve."""
@@ -387,7 +392,6 @@ class Simulation:
         # The old release may have postponed migrations of its own.
         self._migrate(build=self.deployed)
         compare_schemas(self.database.read_schema(), self.deployed.schema, step)
-        self.undo_time = None
 
     def _start(self, role: str, build: Build) -> None:
         self.traffic.start(role, SimulatedRelease(build.project.design, self.database))
@@ -403,7 +407,6 @@ class Simulation:
     def _promote_new_release(self) -> None:
         self.traffic.start("old", self.traffic.releases.pop("new"))
         self.deployed = self.latest
-        self.undo_time = None
 
     def _add_resting_rows(self) -> None:
         full_key = next(self.traffic.numbers)

@@ -16,6 +16,7 @@ from django.db import IntegrityError, router, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import Model
 
+from syzygy.database.journal.releases import get_fingerprint
 from tests.support import ROOT
 from tests.support.books import Books, migrate
 from tests.support.example_shop import find_blocks
@@ -189,6 +190,7 @@ class RecipeDeployment:
         self.write_files([INITIAL])
         migrate("--database", alias)
         self.old = self.new = RecipeClient(recipe.releases[0], alias)
+        self.old_name = ""  # The fingerprint of the old release, once there are two.
 
     def write_files(self, bodies: Sequence[str]) -> None:
         for body in bodies:
@@ -201,6 +203,7 @@ class RecipeDeployment:
 
     def develop(self, release: ReleaseCode) -> None:
         """Write the next release, about which the checks have nothing to say."""
+        self.old_name = get_fingerprint(("shop", name) for name in self.names)
         files = release.files
         if len(self.names) == 1:
             files = [EARLIER_REQUEST, *files, LATER_REQUEST]
@@ -225,10 +228,12 @@ class RecipeDeployment:
         self.finish(self.new)
 
     def begin_rollback(self) -> None:
-        self.take_turns(self.new, self.old, "--pre-deploy", "--undo")
+        self.take_turns(
+            self.new, self.old, "--pre-deploy", "--rollback-to", self.old_name
+        )
 
     def end_rollback(self) -> None:
-        self.finish(self.old, "--undo")
+        self.finish(self.old, "--rollback-to", self.old_name)
         if self.recipe.initial:  # The values were dropped with their field.
             self.ledger = {key: self.recipe.initial(key) for key in self.ledger}
 

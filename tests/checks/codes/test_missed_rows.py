@@ -499,11 +499,13 @@ def test_no_warning_about_a_table_that_the_old_release_lacks(shop: Books) -> Non
     assert CODE not in migrate()
 
 
-@pytest.mark.parametrize("arguments", [["--undo"], ["shop", "0001"], ["--fake"]])
+@pytest.mark.parametrize("arguments", [["--rollback-to"], ["shop", "0001"], ["--fake"]])
 def test_no_warning_unless_the_rollout_is_completed(
     shop: Books, arguments: list[str]
 ) -> None:
     pre_deploy(shop, ADD, FILL)
+    if arguments == ["--rollback-to"]:
+        arguments = [*arguments, old_release()]
     assert CODE not in migrate(*arguments, "--plan") + migrate(*arguments)
 
 

@@ -101,7 +101,7 @@ def test_advice_of_a_deployment_keeps_the_values(books: Books) -> None:
     execute("INSERT INTO shop_book (n, old) VALUES (1, 'a')")
     output = make(books.project, rename(models, TextField("Text", blank=True)))
     [warning] = find_warnings(migrate("--pre-deploy"), CODE)
-    assert 'first roll the release back with "--undo"' in warning
+    assert "--rollback-to" in warning
     assert "That drops all new fields and tables of the rollout" in warning
     execute("INSERT INTO shop_book (n, old) VALUES (2, 'b')")
     assert not find_warnings(

@@ -21,6 +21,7 @@ from tests.support.books import (
     migrate,
     only_servers,
     query,
+    read_status,
 )
 from tests.support.diagnostics import find_diagnostics
 from tests.support.rollbacks import old_release
@@ -135,14 +136,14 @@ def test_advised_reverse_needs_only_the_usual_import(
     migrate("--rollback-to", old_release())
 
 
-@pytest.mark.parametrize("target", [["--undo"], ["shop", "0002_step"]], ids=str)
+@pytest.mark.parametrize("by_release", [True, False])
 @pytest.mark.parametrize("operation", [DROP, ADD.replace("total", "size")])
 def test_release_with_a_migration_and_its_squash_is_rolled_back(
-    shop: Books, operation: str, target: list[str]
+    shop: Books, operation: str, by_release: bool
 ) -> None:
     write(shop, 2, ADD)
     migrate()
-    before = schema()
+    before, old = schema(), read_status()["release"]["name"]
     write(shop, 3, operation)
     squash = "shop 0002 0003 --noinput --squashed-name both"
     call_command("squashmigrations", *squash.split(), verbosity=0)
@@ -150,6 +151,7 @@ def test_release_with_a_migration_and_its_squash_is_rolled_back(
         migrate(PRE)
         migrate()
         assert schema() != before
+        target = ["--rollback-to", old] if by_release else ["shop", "0002_step"]
         migrate(*target, PRE)
         execute("INSERT INTO shop_book (title, pages, total) VALUES ('old', 1, 1)")
         migrate(*target)

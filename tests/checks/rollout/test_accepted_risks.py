@@ -201,7 +201,7 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     assert column("pages") == [9]
 
 
-@pytest.mark.parametrize("target", [["--undo"], ["shop", "0001"]])
+@pytest.mark.parametrize("by_release", [True, False])
 @pytest.mark.parametrize("has_stages", [False, True])
 @pytest.mark.parametrize(
     ("forwards", "reverse"),
@@ -214,13 +214,14 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     ],
 )
 def test_reverse_is_skipped_as_advised(
-    shop: Books, target: list[str], has_stages: bool, forwards: str, reverse: str
+    shop: Books, by_release: bool, has_stages: bool, forwards: str, reverse: str
 ) -> None:
     head = f"from django.db import migrations\n{FUNCTIONS}"
     write(shop, 2, f"{ADD}, {forwards}, {reverse})", head=head)
     write(shop, 3, DROP, ACCEPTED)
     migrate("--pre-deploy")
     assert "may overwrite" not in migrate("shop", "0001", "--fake", "--plan")
+    target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
     output = migrate(*target, "--pre-deploy" if has_stages else "--plan")
     execute("UPDATE shop_book SET pages = 9")
     keyword, _, _ = reverse.partition("=")
@@ -258,10 +259,10 @@ def test_help_keeps_the_values_that_a_reverse_copies_back(
     assert column("pages") == [7]
 
 
-def test_old_release_gets_a_late_copy_if_the_undo_is_finished(shop: Books) -> None:
+def test_old_release_gets_a_late_copy_if_the_rollback_is_finished(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {COPY_BY_SQL}")
     migrate("--pre-deploy")
-    assert "finish the undo before" in migrate(
+    assert "finish the rollback before" in migrate(
         "--pre-deploy", "--rollback-to", old_release()
     )
     execute("UPDATE shop_book SET total = 9")
@@ -311,7 +312,7 @@ def test_declared_stage_does_not_end_a_conversion_early(
 @pytest.mark.parametrize(
     ("operation", "stage", "failure"),
     [
-        (DROP, "PRE", "The old release may fail until the undo is finished."),
+        (DROP, "PRE", "The old release may fail until the rollback is finished."),
         (ADD, "POST", "The new release may fail until that release stops."),
         (DROP, "POST", ""),
     ],

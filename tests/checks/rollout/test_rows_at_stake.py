@@ -15,6 +15,7 @@ from django.db.models import IntegerField
 from tests.support.books import Books, column, execute, migrate, only_postgresql, query
 from tests.support.diagnostics import find_queries, read_warnings
 from tests.support.fields import money
+from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, write
 
 PRE = "--pre-deploy"
@@ -100,7 +101,7 @@ def test_rollback_warns_if_it_would_drop_the_only_copy(
     migrate(PRE)
     if is_dropped:
         migrate()
-    outputs = plan_and_run("--undo")
+    outputs = plan_and_run("--rollback-to", old_release())
     is_lost = column("pages") != [1, None]
     assert is_lost == (is_dropped and not reverse)
     assert ["only copy" in output for output in outputs] == [is_lost, is_lost]

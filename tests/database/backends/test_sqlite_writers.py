@@ -15,7 +15,13 @@ from django.db.models import IntegerField
 
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import Books, migrate, rename_by_conversion
+from tests.support.books import (
+    Books,
+    migrate,
+    read_status,
+    rename_by_conversion,
+    roll_out,
+)
 from tests.support.fields import char
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
@@ -52,6 +58,7 @@ def count_letters(book: Any) -> int:
 @pytest.mark.parametrize("atomic", [True, False])
 def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
     books.deploy("'Emma', 'x', 'y'", shelf=char(default="x"), code=char())
+    old = read_status()["release"]["name"]
     books.add(m.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic)
     books.add(m.AddField("Book", "letters", IntegerField(null=True)))
     books.add(
@@ -62,7 +69,9 @@ def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
     books.add(*rename_by_conversion("code", "isbn", char(default="")), atomic=atomic)
     books.add(m.RemoveField("Book", "shelf"), atomic=atomic)
     with beside_writer():
-        for command in ("--pre-deploy", "", "--undo --pre-deploy", "--undo", ""):
-            migrate(*command.split())
+        roll_out()
+        migrate("--pre-deploy", "--rollback-to", old)
+        migrate("--rollback-to", old)
+        migrate()
     books.assert_same_as_django()
     assert vars(connections["default"])["transaction_mode"] is None

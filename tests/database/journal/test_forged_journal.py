@@ -16,6 +16,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from syzygy.database.journal.records import EntryKind
+from syzygy.database.journal.releases import get_fingerprint
 from syzygy.database.journal.tables import Journal
 from syzygy.database.journal.validation import (
     find_invalid_in_entry,
@@ -25,6 +26,7 @@ from syzygy.migrate.transitional.translation import build_type
 from tests.settings import VENDOR
 from tests.support.books import (
     Books,
+    applied,
     column,
     execute,
     migrate,
@@ -32,6 +34,7 @@ from tests.support.books import (
     only_servers,
     query,
     read_status,
+    roll_out,
     run_advised_sql,
 )
 from tests.support.diagnostics import refused_with
@@ -41,6 +44,7 @@ from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
+FIRST, SECOND = ("shop", "0001_step"), ("shop", "0002_step")
 ADD_SIZE = m.AddField("Book", "size", models.IntegerField(null=True))
 ADD_PREQUEL = m.AddField(
     "Book", "prequel", models.ForeignKey("shop.Book", models.CASCADE, null=True)
@@ -163,7 +167,8 @@ def migrate_as_advised(*arguments: str) -> None:
 def assert_refused_until_deleted() -> None:
     """Check that every command names a malformed row, and that its advice works."""
     before = read_objects()
-    for arguments in ([PRE], ["--plan"], ["--undo"], ["--fake"], []):
+    rollback = ["--rollback-to", get_fingerprint([FIRST])]
+    for arguments in ([PRE], ["--plan"], rollback, ["--fake"], []):
         with refused_with("malformed-journal") as error:
             migrate(*arguments)
     with refused_with("malformed-journal"):
@@ -256,6 +261,11 @@ MALFORMED: dict[str, tuple[EntryKind, str, Mapping[str, Any]]] = {
         {"table_name": 'a`"; DROP TABLE "`b'},
     ),
     "quotes in a column": (EntryKind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
+    "line break in a target": (
+        EntryKind.REVERSAL,
+        "--rollback-to",
+        {"table_name": "", "definition": {"release": "a\nDROP TABLE shop_book;"}},
+    ),
     "line break": (
         EntryKind.DROPPED_NOT_NULL,
         "x",
@@ -353,9 +363,6 @@ def test_no_value_of_an_entry_can_carry_sql(
         {"highest_keys": {LINE: 1}},
         {"highest_keys": {"shop_book": LINE}},
         {"withdrawn": LINE},
-        {"awaited_runs": LINE},
-        {"repeated": LINE},
-        {"finished_with": LINE},
     ],
 )
 def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
@@ -458,6 +465,137 @@ def test_recommended_sql_quotes_the_migrations_of_a_rollout(books: Books) -> Non
     rollout.migrations[key] = rollout.migrations["shop", "0002_step"]
     execute(journal.get_update_sql(rollout))
     assert journal.get_open() == [rollout]
+
+
+# Releases.
+
+LIVE = get_fingerprint([FIRST, SECOND])
+
+
+@pytest.fixture
+def live(books: Books, settings: Any) -> Books:
+    """Release v1 has added a field, and v2 is about to add another one."""
+    books.deploy("'a'")
+    books.add(ADD_SIZE)
+    settings.MIGRATION_RELEASE = "v1"
+    roll_out()
+    execute("UPDATE shop_book SET size = 7")
+    books.add(m.AddField("Book", "pages", models.IntegerField(null=True)))
+    settings.MIGRATION_RELEASE = "v2"
+    return books
+
+
+def forge_release(**columns: Any) -> None:
+    """Add a row for the live release, by default one that Syzygy could have written."""
+    row = {
+        "fingerprint": LIVE,
+        "label": "forged",
+        "migrations": [FIRST, SECOND],
+        "first_seen": "2026-01-01 00:00:00",
+        "last_rollout": 0,
+        "open_rollouts": [],
+        "is_rollback_target": False,
+        "version": 1,
+        **columns,
+    }
+    for name in ("migrations", "open_rollouts"):
+        row[name] = json.dumps(row[name])
+    placeholders = ", ".join(["%s"] * len(row))
+    sql = f"INSERT INTO syzygy_release ({', '.join(row)}) VALUES ({placeholders})"
+    with connection.cursor() as cursor:
+        cursor.execute(sql, list(row.values()))
+
+
+def assert_rollback_keeps_the_live_release(name: str) -> None:
+    migrate(PRE, "--rollback-to", name)
+    migrate("--rollback-to", name)
+    assert (applied(), column("size")) == (["0001", "0002"], [7])
+
+
+MALFORMED_RELEASES: dict[str, dict[str, Any]] = {
+    "no list": {"migrations": {"shop": "0001_step"}},
+    "null": {"migrations": None},
+    "no pairs": {"migrations": [["shop"], 1]},
+    "nested lists": {"migrations": [[["shop"], ["0001_step"]]]},
+    "line in a migration": {
+        "fingerprint": get_fingerprint([("shop", LINE)]),
+        "migrations": [["shop", LINE]],
+    },
+    "line in the label": {"label": f"forged{LINE}"},
+    "line in the fingerprint": {"fingerprint": LINE},
+    "unknown fingerprint": {"fingerprint": "m000000000000"},
+    "time": {"first_seen": "9999-12-30 00:00:00"},
+    "negative id": {"last_rollout": -1},
+    "no ids": {"open_rollouts": [LINE]},
+    "no list of ids": {"open_rollouts": 1},
+    "newer format": {"version": 2},
+}
+if VENDOR == "sqlite":  # It stores any value in any column.
+    MALFORMED_RELEASES |= {
+        "no time": {"first_seen": "soon"},
+        "impossible time": {"first_seen": "2026-13-01 00:00:00"},
+        "bytes": {"label": b"forged"},
+        "text as an id": {"last_rollout": "x"},
+    }
+
+
+@pytest.mark.parametrize("case", MALFORMED_RELEASES)
+def test_malformed_release_is_ignored(live: Books, case: str) -> None:
+    forge_release(**MALFORMED_RELEASES[case])
+    roll_out()
+    labels = [release["labels"] for release in read_status()["releases"]]
+    assert labels == [[], ["v1"], ["v2"]]
+    with refused_with("unknown-release") as error:
+        migrate(PRE, "--rollback-to", "forged")
+    assert "DROP" not in str(error.value)
+    assert_rollback_keeps_the_live_release("v1")
+
+
+@pytest.mark.parametrize("assignment", ["migrations = '[1]'", "migrations = '[]'"])
+def test_release_with_a_damaged_row_is_recorded_again(
+    live: Books, assignment: str
+) -> None:
+    execute(f"UPDATE syzygy_release SET {assignment}")
+    assert read_status()["releases"] == []
+    roll_out()
+    assert_rollback_keeps_the_live_release(LIVE)
+
+
+@pytest.mark.parametrize("is_first_row", [False, True])
+@pytest.mark.parametrize(
+    "forged",
+    [
+        {"migrations": [FIRST]},
+        {"migrations": []},
+        {"migrations": [FIRST], "fingerprint": get_fingerprint([FIRST]), "label": LIVE},
+    ],
+    ids=["shorter-list", "empty-list", "label"],
+)
+def test_forged_release_cannot_pass_for_another_fingerprint(
+    live: Books, forged: dict[str, Any], is_first_row: bool
+) -> None:
+    if is_first_row:
+        execute("UPDATE syzygy_release SET id = id + 100")
+        forged = {**forged, "id": 1}
+    forge_release(**forged)
+    roll_out()
+    assert_rollback_keeps_the_live_release(LIVE)
+
+
+def test_forged_release_does_not_make_its_fingerprint_known(live: Books) -> None:
+    roll_out()
+    unknown = get_fingerprint([SECOND])
+    forge_release(fingerprint=unknown, migrations=[FIRST])
+    forge_release(fingerprint=get_fingerprint([FIRST]), label=unknown, migrations=[])
+    with refused_with("unknown-release"):
+        migrate("--rollback-to", unknown)
+    assert applied() == ["0001", "0002", "0003"]
+
+
+def test_forged_row_cannot_take_migrations_away_from_a_label(live: Books) -> None:
+    forge_release(fingerprint=get_fingerprint([]), label="v1", migrations=[])
+    roll_out()
+    assert_rollback_keeps_the_live_release("v1")
 
 
 # Prebuilt columns, which have their final names.

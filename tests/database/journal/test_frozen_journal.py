@@ -1,6 +1,6 @@
 """Every later version reads the journal that Syzygy 2.0 has written.
 
-Never change ``journal_2_0.json`` or the tables below. A new format gets a new file.
+Never change the JSON files or the tables below. A new format gets a new file.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.fields import char
-from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL
 
 FROZEN = json.loads(Path(__file__).with_name("journal_2_0.json").read_text())
+RELEASES = json.loads(Path(__file__).with_name("releases_2_0.json").read_text())
 KEY = "id", models.BigAutoField(primary_key=True)
 TABLES = [
     m.CreateModel(
@@ -60,6 +60,20 @@ TABLES = [
             ("version", models.IntegerField()),
         ],
     ),
+    m.CreateModel(
+        "Release",
+        [
+            KEY,
+            ("fingerprint", models.CharField(max_length=64)),
+            ("label", models.TextField()),
+            ("migrations", models.JSONField()),
+            ("first_seen", models.DateTimeField()),
+            ("last_rollout", models.BigIntegerField(null=True)),
+            ("open_rollouts", models.JSONField()),
+            ("is_rollback_target", models.BooleanField()),
+            ("version", models.IntegerField()),
+        ],
+    ),
 ]
 
 
@@ -69,7 +83,7 @@ def create_frozen_journal(rollouts: list[Any], changes: list[Any]) -> None:
     migration.operations = TABLES
     with connection.schema_editor() as editor:
         apps = migration.apply(ProjectState(), editor).apps
-    for table, rows in zip(TABLES, [rollouts, changes], strict=True):
+    for table, rows in zip(TABLES, [rollouts, changes, RELEASES], strict=True):
         for row in rows:
             apps.get_model("syzygy", table.name)._base_manager.create(**row)
 
@@ -137,12 +151,29 @@ def test_rollout_is_finished(upgraded: Books) -> None:
     assert read_status()["next"] == "Nothing."
 
 
-def test_rollout_is_undone(upgraded: Books) -> None:
-    migrate("--pre-deploy", "--rollback-to", old_release(2))
-    migrate("--rollback-to", old_release(2))
+@pytest.mark.parametrize("name", ["v2", RELEASES[1]["fingerprint"]])
+def test_rollout_is_rolled_back(upgraded: Books, name: str) -> None:
+    migrate("--pre-deploy", "--rollback-to", name)
+    migrate("--rollback-to", name)
     assert applied() == ["0001", "0002"]
     assert column("code") == ["12"]
     assert is_undeployed(read_status()["next"])
+
+
+def test_fingerprint_of_the_same_files_never_changes(upgraded: Books) -> None:
+    assert read_status()["release"]["fingerprint"] == RELEASES[-1]["fingerprint"]
+
+
+@pytest.mark.parametrize("is_rolled_back", [False, True])
+def test_journal_of_a_release_candidate_has_no_releases(
+    upgraded: Books, is_rolled_back: bool
+) -> None:
+    execute("DROP TABLE syzygy_release")
+    target = ["--rollback-to", RELEASES[1]["fingerprint"]] if is_rolled_back else []
+    migrate("--pre-deploy")  # This records the release before the open rollouts.
+    migrate("--pre-deploy", *target)
+    migrate(*target)
+    assert len(applied()) == (2 if is_rolled_back else 6)
 
 
 def test_status_shows_the_entries_that_only_some_servers_have(books: Books) -> None:

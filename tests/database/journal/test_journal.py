@@ -32,8 +32,9 @@ from django.db.models.functions import Cast
 from django.test.utils import CaptureQueriesContext
 
 from syzygy.database.journal.lock import migration_lock
-from syzygy.database.journal.tables import Journal
+from syzygy.database.journal.tables import RELEASES_TABLE, Journal
 from syzygy.operations import ConvertFields
+from tests.settings import VENDOR
 from tests.support.books import (
     Books,
     column,
@@ -58,6 +59,7 @@ from tests.support.diagnostics import (
 )
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
+from tests.support.logins import as_role, as_user, get_user
 from tests.support.moments import client
 from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL, schema, snapshot
@@ -145,8 +147,9 @@ def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> 
     shop.add(ADD_SIZE)
     shop.add(REMOVE_CODE)
     migrate(PRE)
+    rollback = ["--rollback-to", old_release()]
     execute(statement)
-    for arguments in ([], [PRE], ["--fake"], ["--undo"], ["shop", "--prune"]):
+    for arguments in ([], [PRE], ["--fake"], rollback, ["shop", "--prune"]):
         assert problem in refuse(*arguments)
     status = migrate("--status")
     assert problem in status
@@ -224,12 +227,13 @@ def test_journal_is_restored_from_the_middle_of_a_rollout(
 def test_journal_is_restored_from_before_a_rollout(shop: Books) -> None:
     shop.project.add("press", "0001_step", [CREATE_SHELF])
     roll_out()
+    old = read_status()["release"]["name"]
     restore_journal = back_up(JOURNAL)
     shop.add(ADD_SIZE)
     migrate(PRE)
     restore_journal()
     # The last rollout on record is that of the release before.
-    assert "The journal may be from an older backup" in refuse("--undo")
+    assert "older backup" in refuse("--rollback-to", old)
     assert "shop_book.size has a default" in read_warnings(migrate())
 
 
@@ -528,12 +532,14 @@ def test_old_release_gets_no_warning(shop: Books, release: str) -> None:
     assert not find_warnings(migrate())
 
 
-def test_undo_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
+def test_rollback_spares_a_migration_that_was_recorded_again(shop: Books) -> None:
     shop.project.add("press", "0001_step", [CREATE_SHELF])
     roll_out()
     execute("DELETE FROM django_migrations")
     migrate("--fake")
-    assert "press.0001_step was recorded again" in refuse("--undo", "1")
+    with refused_with("rollback-of-unrecorded"):
+        migrate("--rollback-to", old_release(1))
+    assert "press_shelf" in connection.introspection.table_names()
 
 
 def test_journal_with_rollouts_stays_if_the_history_is_empty(shop: Books) -> None:
@@ -543,7 +549,7 @@ def test_journal_with_rollouts_stays_if_the_history_is_empty(shop: Books) -> Non
     assert "Drop the journal" not in migrate("--fake", "--plan", "--format", "json")
 
 
-def test_undo_reverts_a_squashed_migration(shop: Books) -> None:
+def test_rollback_reverts_a_squashed_migration(shop: Books) -> None:
     replaces = [("press", "0001_step"), ("press", "0002_step")]
     shop.project.add("press", "0001_squashed", [CREATE_SHELF], replaces=replaces)
     roll_out()
@@ -611,7 +617,9 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
     execute("DELETE FROM shop_book")
     warning = rf"refers to a deleted row in {table}: 1. This query finds them:\s+(.*)"
     for arguments in (["--plan"], []):
-        [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
+        [sql] = re.findall(
+            warning, migrate(PRE, "--rollback-to", old_release(), *arguments)
+        )
         assert query(sql) == [(1,)]
 
 
@@ -752,6 +760,93 @@ def test_owner_gets_grants_if_it_cannot_own_the_journal(
     with connected(shop, assume_role=second):
         migrate()
     assert_nothing_is_next(shop)
+
+
+# Logins that can't record a release.
+
+ROW_PRIVILEGES = ["SELECT", "INSERT", "UPDATE", "DELETE"]
+
+
+@contextmanager
+def without_access_to_releases(books: Books, withheld: list[str]) -> Iterator[None]:
+    """Connect as a login that has all it needs, except on the table of releases."""
+    if VENDOR == "postgresql":
+        with as_role(books, f"{', '.join(withheld)} ON {RELEASES_TABLE}"):
+            yield
+        return
+    tables = connection.introspection.table_names()
+    with client() as administrator, as_user(books, "CREATE TEMPORARY TABLES"):
+        for table in tables:
+            granted = ["ALL"]
+            if table == RELEASES_TABLE:
+                granted = [each for each in ROW_PRIVILEGES if each not in withheld]
+            if granted:
+                privileges = ", ".join(granted)
+                administrator.execute(
+                    f"GRANT {privileges} ON {table} TO '{get_user()}'"
+                )
+        yield
+
+
+def assert_warns_of_the_release(output: str) -> None:
+    [warning] = find_warnings(output)
+    assert RELEASES_TABLE in warning
+
+
+@only_servers
+@pytest.mark.parametrize("has_migrations", [False, True])
+def test_login_that_cannot_create_the_table_of_releases_gets_a_warning(
+    shop: Books, settings: Any, has_migrations: bool
+) -> None:
+    if has_migrations:
+        shop.add(ADD_INDEX)
+        roll_out()
+        execute(f"DROP TABLE {RELEASES_TABLE}")
+        shop.add(ADD_SIZE)
+    settings.MIGRATION_RELEASE = "v2"
+    if VENDOR == "postgresql":
+        login = as_role(shop, "CREATE ON SCHEMA public")
+    else:
+        others = ["ALTER", "CREATE TEMPORARY TABLES"]
+        login = as_user(shop, ", ".join([*ROW_PRIVILEGES, *others]))
+    with login:
+        assert_warns_of_the_release(migrate(PRE))
+        assert_warns_of_the_release(migrate())
+        assert read_status()["releases"] == []
+    shop.assert_same_as_django()
+
+
+@only_servers
+@pytest.mark.parametrize("has_migrations", [False, True])
+@pytest.mark.parametrize(
+    "withheld", [["SELECT"], ["INSERT"], ["UPDATE"], ROW_PRIVILEGES], ids="-".join
+)
+def test_login_that_cannot_use_the_table_of_releases_gets_a_warning(
+    shop: Books, settings: Any, withheld: list[str], has_migrations: bool
+) -> None:
+    shop.add(ADD_INDEX)
+    roll_out()
+    settings.MIGRATION_RELEASE = "v2"
+    if has_migrations:
+        shop.add(ADD_SIZE)
+    with without_access_to_releases(shop, withheld):
+        assert_warns_of_the_release(migrate(PRE))
+        assert_warns_of_the_release(migrate())
+    assert_nothing_is_next(shop)
+
+
+@only_servers
+@pytest.mark.parametrize("options", [[], ["--format", "json"]], ids=["text", "json"])
+def test_status_works_for_a_login_that_cannot_read_the_releases(
+    shop: Books, options: list[str]
+) -> None:
+    shop.add(ADD_SIZE)
+    migrate(PRE)
+    with without_access_to_releases(shop, ["SELECT"]):
+        assert "shop.0002_step" in migrate("--status", *options)
+
+
+# Other commands.
 
 
 @pytest.mark.parametrize("moment", range(4))

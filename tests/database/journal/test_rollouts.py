@@ -1,6 +1,8 @@
-"""The journal records each rollout, and ``--undo`` reverts exactly the given ones."""
+"""The journal records each rollout, and a rollback unapplies only the newer ones."""
 
 from __future__ import annotations
+
+from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -10,7 +12,6 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
 from django.db.models.functions import Cast
-from django.utils import timezone
 
 from syzygy.operations import ConvertFields
 from tests.support.books import (
@@ -21,11 +22,14 @@ from tests.support.books import (
     migrate,
     only_postgresql,
     query,
+    read_status,
     rename_by_conversion,
     roll_out,
 )
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.rollbacks import old_release
+from tests.support.schema import JOURNAL
 
 PRE = "--pre-deploy"
 CONVERSION = (
@@ -41,13 +45,20 @@ def add_nullable(books: Books, name: str) -> None:
     books.add(m.AddField("Book", name, IntegerField(null=True)))
 
 
-def roll_back(*argument: str) -> str:
-    migrate(PRE, "--undo", *argument)
-    return migrate("--undo", *argument)
+def roll_back(name: str = "") -> None:
+    """Run both commands, by default for the release before the last rollout."""
+    name = name or old_release()
+    migrate(PRE, "--rollback-to", name)
+    migrate("--rollback-to", name)
+
+
+def read_statuses() -> list[str]:
+    rows = query("SELECT status FROM syzygy_rollout ORDER BY id")
+    return [status for (status,) in rows]
 
 
 def has_journal() -> bool:
-    return "syzygy_rollout" in connection.introspection.table_names()
+    return not set(JOURNAL).isdisjoint(connection.introspection.table_names())
 
 
 @pytest.fixture
@@ -64,8 +75,8 @@ def two_rollouts(books: Books) -> Books:
 def test_new_database_gets_no_journal(books: Books) -> None:
     books.deploy()
     roll_out()
+    roll_back()
     assert not has_journal()
-    assert "No rollout is on record" in roll_back()
     assert applied() == ["0001"]
 
 
@@ -86,25 +97,6 @@ def test_asking_records_nothing(books: Books, option: str) -> None:
     assert not has_journal()
 
 
-def test_each_step_prints_the_command_that_undoes_it(books: Books) -> None:
-    books.deploy(code=char())
-    books.add(m.RemoveField("Book", "code"))
-    advice = "To roll back this release:\n  migrate --pre-deploy --undo 1\n"
-    assert advice in migrate(PRE)
-    assert advice in migrate()
-    assert "--undo" not in migrate()
-
-
-def test_run_that_does_nothing_prints_no_command_that_undoes_it(books: Books) -> None:
-    books.deploy()
-    books.add(m.AddField("Book", "code", char(null=True)))
-    assert "--undo" in migrate(PRE)
-    assert "--undo" not in migrate()
-    books.add(m.RemoveField("Book", "code"))
-    assert "--undo" not in migrate(PRE)
-    assert "--undo" in migrate()
-
-
 def test_fake_initial_works_after_a_faked_revert(books: Books) -> None:
     books.deploy()
     shelf = m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))])
@@ -114,44 +106,46 @@ def test_fake_initial_works_after_a_faked_revert(books: Books) -> None:
     assert "press.0001_shelf... FAKED" in migrate("--fake-initial")
 
 
-def test_undo_reverts_the_last_rollout_and_never_goes_further(
+def test_repeated_rollback_never_goes_further(two_rollouts: Books) -> None:
+    old = old_release()
+    for _ in range(2):
+        roll_back(old)
+        assert applied() == ["0001", "0002"]
+        assert read_statuses() == ["complete", "undone"]
+
+
+def test_rollback_to_an_earlier_release_ends_all_later_rollouts(
     two_rollouts: Books,
 ) -> None:
-    roll_back()
-    assert applied() == ["0001", "0002"]
-    assert (
-        "To undo an earlier rollout, specify its id. Rollout 1 began at" in roll_back()
-    )
-    assert applied() == ["0001", "0002"]
-
-
-def test_undo_with_an_id_reverts_the_later_rollouts_too(two_rollouts: Books) -> None:
-    assert "Undo rollouts 1, 2" in roll_back("1")
+    roll_back(old_release(1))
     assert applied() == ["0001"]
+    assert read_statuses() == ["undone", "undone"]
 
 
-def test_unknown_id_is_refused(two_rollouts: Books) -> None:
-    for argument in ("0", "3", "9" * 20):
-        with pytest.raises(
-            CommandError, match=f"no rollout {argument}. The last one is 2."
-        ):
-            migrate("--undo", argument)
+def test_id_of_a_rollout_is_no_name_of_a_release(two_rollouts: Books) -> None:
+    for argument in ("0", "2", "9" * 20):
+        with refused_with("unknown-release"):
+            migrate("--rollback-to", argument)
 
 
 def test_rollback_of_a_release_without_migrations_reverts_nothing(
     two_rollouts: Books,
 ) -> None:
+    old = read_status()["release"]["name"]
     roll_out()
-    assert "No migration of rollout 3 is left to revert" in roll_back()
+    roll_back(old)
     assert applied() == ["0001", "0002", "0003"]
+    assert read_statuses() == ["complete", "complete"]
 
 
 def test_migrations_that_go_out_again_are_a_new_rollout(two_rollouts: Books) -> None:
     roll_back()
-    assert "--undo 3" in migrate(PRE)
+    migrate(PRE)
+    assert read_statuses() == ["complete", "undone", "expanded"]
     migrate()
     migrate("shop", "0002")
-    assert "--undo 4" in migrate(PRE)
+    migrate(PRE)
+    assert read_statuses()[3:] == ["expanded"]
 
 
 def test_failed_and_corrected_attempt_is_one_rollout(books: Books) -> None:
@@ -167,21 +161,22 @@ def test_failed_and_corrected_attempt_is_one_rollout(books: Books) -> None:
     assert applied() == ["0001"]
 
 
-@pytest.mark.parametrize("is_by_time", [False, True])
 def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
-    books: Books, is_by_time: bool
+    books: Books,
 ) -> None:
     books.deploy(code=char())
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)  # Its "migrate" is forgotten.
-    start = timezone.now().isoformat()
+    old = read_status()["release"]["name"]
     add_nullable(books, "size")
     roll_out()
-    roll_back(start if is_by_time else "2")
+    roll_back(old)
     assert applied() == ["0001", "0002"]
 
 
-def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) -> None:
+def test_rollback_keeps_the_temporary_changes_of_an_earlier_rollout(
+    books: Books,
+) -> None:
     books.deploy(code=char(), pages=IntegerField(null=True))
     books.add(m.AddField("Book", "size", IntegerField(default=3)))
     addition, *rest = rename_by_conversion("pages", "length", IntegerField(null=True))
@@ -197,7 +192,7 @@ def test_undo_keeps_the_temporary_changes_of_an_earlier_rollout(books: Books) ->
     assert column("length") == [1, 2]
 
 
-def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(
+def test_rollback_restores_a_column_of_a_rollout_that_has_applied_nothing(
     books: Books,
 ) -> None:
     books.deploy(code=char())
@@ -209,7 +204,7 @@ def test_undo_restores_a_column_of_a_rollout_that_has_applied_nothing(
 
 
 @pytest.mark.parametrize("option", ["--fake", "--fake-initial"])
-def test_undo_drops_nothing_that_was_faked(books: Books, option: str) -> None:
+def test_rollback_drops_nothing_that_was_faked(books: Books, option: str) -> None:
     books.deploy()
     execute("CREATE TABLE press_post (id integer PRIMARY KEY)")
     execute("INSERT INTO press_post VALUES (1)")
@@ -221,19 +216,24 @@ def test_undo_drops_nothing_that_was_faked(books: Books, option: str) -> None:
     assert applied() == ["0001"]
 
 
-def test_undo_leaves_a_migration_that_was_recorded_by_hand(books: Books) -> None:
+def test_rollback_leaves_a_migration_that_was_recorded_by_hand(
+    books: Books, settings: Any
+) -> None:
+    settings.MIGRATION_RELEASE = "v1"
     books.deploy()
-    start = timezone.now().isoformat()
+    settings.MIGRATION_RELEASE = "v2"
     execute("ALTER TABLE shop_book ADD COLUMN size integer")
     add_nullable(books, "size")
     MigrationRecorder(connection).record_applied("shop", "0002_step")
     add_nullable(books, "pages")
     roll_out()
-    roll_back(start)
+    with refused_with("rollback-of-unrecorded"):
+        roll_back("v1")
+    roll_back()
     assert applied() == ["0001", "0002"]
 
 
-def test_undo_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> None:
+def test_rollback_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> None:
     books.deploy("'a'")
     execute("ALTER TABLE shop_book ADD COLUMN size integer DEFAULT 7")
     add_nullable(books, "size")
@@ -249,26 +249,26 @@ def test_undo_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> No
     assert (applied(), column("size")) == (["0001"], [7])
 
 
-def test_undo_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) -> None:
+def test_rollback_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) -> None:
     books.deploy("'a'")
     add_nullable(books, "size")
     roll_out()
     books.add(m.RunSQL("UPDATE shop_book SET size = 7", ""))
     MigrationExecutor(connection).migrate([("shop", "0003_step")])
-    refusal = "0003_step depends on shop.0002_step, but isn't in rollout 1"
     for stage in ([PRE], []):
-        with pytest.raises(CommandError, match=refusal):
+        with refused_with("rollback-of-unrecorded"):
             migrate(*stage, "--rollback-to", old_release(1))
     assert (applied(), column("size")) == (["0001", "0002", "0003"], [7])
 
 
-def test_undone_rollout_is_not_reverted_again(books: Books) -> None:
+def test_finished_rollback_does_not_unapply_again(books: Books) -> None:
     books.deploy("'a'")
     add_nullable(books, "size")
     roll_out()
     roll_back()
     MigrationExecutor(connection).migrate([("shop", "0002_step")])
-    roll_back()
+    with refused_with("stale-rollback"):
+        migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
 
 
@@ -279,8 +279,8 @@ def test_older_release_does_not_complete_the_rollout_of_a_newer_one(
     add_nullable(books, "size")
     migrate(PRE)
     books.project.path("shop", "0002_step").unlink()
-    assert "--undo" not in migrate()
-    assert query("SELECT status FROM syzygy_rollout") == [("expanded",)]
+    migrate()
+    assert read_statuses() == ["expanded"]
 
 
 def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
@@ -342,7 +342,8 @@ def test_rollback_is_called_off(books: Books) -> None:
     roll_out()
     migrate(PRE, "--rollback-to", old_release())
     migrate(PRE)
-    assert "--undo" not in migrate("--status")
+    assert "--rollback-to" not in migrate("--status")
+    assert read_statuses() == ["expanded"]
     migrate()
     books.assert_same_as_django()
 
@@ -366,7 +367,7 @@ def test_journal_gets_the_grants_of_django_migrations(books: Books) -> None:
     execute("GRANT SELECT ON django_migrations, django_migrations_id_seq TO pg_monitor")
     add_nullable(books, "size")
     migrate(PRE)
-    for table in ("syzygy_rollout", "syzygy_temporary_change"):
+    for table in JOURNAL:
         assert query(
             f"SELECT has_table_privilege('pg_monitor', '{table}', 'SELECT'), "
             f"has_sequence_privilege('pg_monitor', '{table}_id_seq', 'SELECT'), "

@@ -9,11 +9,12 @@ from django.db import migrations as m
 from django.db.models import BooleanField
 from django.db.models.signals import post_delete, post_save, pre_delete, pre_save
 
-from tests.support.books import Books, migrate
+from tests.support.books import Books, migrate, read_status, roll_out
 
 
 def test_only_djangos_own_records_send_signals(books: Books) -> None:
     books.deploy("'Emma'")
+    old = read_status()["release"]["name"]
     books.add(m.AddField("Book", "is_new", BooleanField(default=True)))
     senders = set()
 
@@ -24,7 +25,9 @@ def test_only_djangos_own_records_send_signals(books: Books) -> None:
         for signal in (pre_save, post_save, pre_delete, post_delete):
             signal.connect(receive)
             stack.callback(signal.disconnect, receive)
-        for command in ("--pre-deploy", "", "--undo --pre-deploy", "--undo", ""):
-            migrate(*command.split())
+        roll_out()
+        migrate("--pre-deploy", "--rollback-to", old)
+        migrate("--rollback-to", old)
+        migrate()
     assert senders == {"migrations.Migration"}
     books.assert_same_as_django()

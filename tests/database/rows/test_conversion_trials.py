@@ -1,6 +1,5 @@
-"""A conversion that would lose values or fail is refused, and can then be undone."""
+"""A conversion that would lose values or fail is refused, and can be rolled back."""
 
-import re
 from collections.abc import Iterator
 from contextlib import nullcontext, suppress
 from datetime import date
@@ -36,6 +35,7 @@ from django.db.models.functions import (
     Substr,
 )
 
+from syzygy.database.journal.releases import get_fingerprint
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import (
@@ -91,7 +91,7 @@ TO_NUMBER = convert(NUMBER, Cast("a", NUMBER), Cast("b", TEXT))
 
 
 def deploy_field(books: Books, field: Field, *values: str) -> None:
-    """Add the field "a" in a rollout, which no later undo may revert."""
+    """Add the field "a" in a rollout, which rolling back a later one must keep."""
     books.deploy()
     books.add(m.AddField("Book", "a", field))
     migrate(PRE)
@@ -100,14 +100,15 @@ def deploy_field(books: Books, field: Field, *values: str) -> None:
         execute(f"INSERT INTO shop_book (title, a) VALUES ('', {value})")
 
 
-def assert_is_undone(before: object, first_step: list[str]) -> None:
-    """The old release can write, and the undo leaves its rows and its schema."""
+def assert_is_rolled_back(before: object, first_step: list[str]) -> None:
+    """The release of ``deploy_field`` can write, and keeps its rows and its schema."""
     execute("INSERT INTO shop_book (title, a) SELECT 'copy', a FROM shop_book")
     execute("INSERT INTO shop_book (title) VALUES ('null')")
     execute("UPDATE shop_book SET title = 'changed'")
     values = column("a")
-    migrate("--undo", *first_step)
-    migrate("--rollback-to", old_release())
+    old = get_fingerprint([("shop", "0001_step"), ("shop", "0002_step")])
+    migrate("--rollback-to", old, *first_step)
+    migrate("--rollback-to", old)
     assert column("a") == values
     assert schema() == before
     assert find_sync_triggers() == []
@@ -117,7 +118,7 @@ def assert_is_undone(before: object, first_step: list[str]) -> None:
 
 
 @pytest.mark.parametrize("follows_data_migration", [False, True])
-@pytest.mark.parametrize("answer", ["comment", "rows", "expressions", "undo"])
+@pytest.mark.parametrize("answer", ["comment", "rows", "expressions", "rollback"])
 def test_loss_is_refused(
     books: Books, answer: str, follows_data_migration: bool
 ) -> None:
@@ -132,8 +133,8 @@ def test_loss_is_refused(
         loss = "shop_book.a in 2 rows. In row 1, '007' comes back as '7'."
         assert loss in str(refusal.value)
     assert follows_data_migration or schema() == before
-    if answer == "undo":
-        assert_is_undone(before, [PRE])
+    if answer == "rollback":
+        assert_is_rolled_back(before, [PRE])
         return
     if answer == "comment":
         path = books.project.path("shop", f"{books.count:04}_step")
@@ -206,7 +207,9 @@ def test_field_that_is_widened_after_its_column_was_added_is_refused(
     assert column("b") == [1.125]
 
 
-def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_undo(books: Books) -> None:
+def test_loss_stops_neither_a_rollout_that_has_begun_nor_its_rollback(
+    books: Books,
+) -> None:
     books.deploy("'', '7'", a=TEXT)
     books.add(*TO_NUMBER)
     migrate(PRE)
@@ -260,7 +263,7 @@ def test_sync_trigger_that_cannot_run_is_not_created(
     books.add(*convert(NUMBER, *expressions))
     with pytest.raises(CommandError, match=r'(?s)can\'t run.*F\("a"\)'):
         migrate(PRE)
-    assert_is_undone(before, [PRE])
+    assert_is_rolled_back(before, [PRE])
     books.correct(*convert(NUMBER, Func("a", template="%(expressions)s"), F("b")))
     migrate(PRE)
     assert column("b") == column("a")
@@ -287,7 +290,7 @@ def test_random_expression_is_refused_although_a_loss_is_accepted(books: Books) 
 
 @only_servers
 @both_pipelines
-def test_conversion_that_cannot_be_verified_is_undone(
+def test_conversion_that_cannot_be_verified_is_rolled_back(
     books: Books, first_step: list[str]
 ) -> None:
     deploy_field(books, MOMENT, "NULL", "'2026-01-02'")
@@ -295,10 +298,10 @@ def test_conversion_that_cannot_be_verified_is_undone(
     books.add(*convert(MOMENT, Coalesce("a", Now()), F("b")))
     books.project.ignore(LOSSY)
     for _ in range(2):
-        with pytest.raises(CommandError, match='first run "migrate --undo"'):
+        with pytest.raises(CommandError, match="migrate --rollback-to"):
             migrate(PRE)
     assert column("a")[0] is None
-    assert_is_undone(before, first_step)
+    assert_is_rolled_back(before, first_step)
 
 
 @both_pipelines
@@ -313,7 +316,7 @@ def test_conversion_that_cannot_be_verified_is_undone(
         r"SELECT .* WHERE \(CASE WHEN",
     ],
 )
-def test_stopped_conversion_is_undone(
+def test_stopped_conversion_is_rolled_back(
     books: Books, statement: str, first_step: list[str]
 ) -> None:
     """The NULLs of the old field stay, although "backwards" would replace them."""
@@ -328,7 +331,7 @@ def test_stopped_conversion_is_undone(
     books.project.ignore(LOSSY)
     with before_statement(statement, press_ctrl_c), pytest.raises(KeyboardInterrupt):
         migrate(PRE)
-    assert_is_undone(before, first_step)
+    assert_is_rolled_back(before, first_step)
 
 
 @both_pipelines
@@ -340,7 +343,7 @@ def test_stopped_conversion_is_undone(
     ],
     ids=["insert", "update"],
 )
-def test_undo_keeps_what_was_written_before_the_sync_triggers(
+def test_rollback_keeps_what_was_written_before_the_sync_triggers(
     books: Books, write: str, first_step: list[str]
 ) -> None:
     """A pipeline starts the new release, although its first command has failed."""
@@ -368,12 +371,12 @@ def test_undo_keeps_what_was_written_before_the_sync_triggers(
 
 
 @pytest.mark.parametrize(("null", "first_step"), [(False, [PRE]), (True, [])])
-def test_conversion_is_undone_after_each_of_its_changes(
+def test_conversion_is_rolled_back_after_each_of_its_changes(
     books: Books, examples: Examples, null: bool, first_step: list[str]
 ) -> None:
     field = IntegerField(null=null, default=0, db_index=True)
     books.deploy("'', 3", a=field)
-    before = schema()
+    before, old = schema(), read_status()["release"]["name"]
     books.add(*convert(field, F("a") + 1, F("b") - 1))
     changes: list[str] = []
     with before_each_change(changes.append):
@@ -395,9 +398,8 @@ def test_conversion_is_undone_after_each_of_its_changes(
         if "apply " in str(read_status()["temporary"]):
             # On MySQL, any migration that has stopped halfway has to be finished first.
             migrate(PRE, "shop", "0002_step")
-        output = migrate("--undo", *first_step) + migrate(
-            "--rollback-to", old_release()
-        )
+        output = migrate("--rollback-to", old, *first_step)
+        output += migrate("--rollback-to", old)
         assert column("a") == [count]
         assert (schema(), find_sync_triggers()) == (before, []), output
 
@@ -426,15 +428,16 @@ def test_backfill_does_not_run_under_the_triggers_of_other_expressions(
 
 
 @both_pipelines
-def test_undo_after_a_refusal_spares_the_live_release(
+def test_rollback_after_a_refusal_spares_the_live_release(
     books: Books, first_step: list[str]
 ) -> None:
     deploy_field(books, NUMBER, "3")
+    live = read_status()["release"]["name"]
     books.add(m.RenameField("Book", "title", "name"))
     with pytest.raises(CommandError, match="Nothing was applied"):
         migrate(PRE)
-    with refused_with("unclear-undo"):
-        migrate("--undo", *first_step)
+    migrate("--rollback-to", live, *first_step)
+    migrate("--rollback-to", live)
     assert column("a") == [3]
     migrate("--rollback-to", old_release(1), *first_step)
     migrate("--rollback-to", old_release(1))
@@ -605,20 +608,18 @@ def test_generated_columns_follow_the_writes_of_both_releases(books: Books) -> N
     assert column("twice_a") == [2, 4, 6]
 
 
-@pytest.mark.parametrize(("choice", "expected"), [(0, ["0001", "0002"]), (1, ["0001"])])
-def test_undo_of_the_live_release_asks_which_rollout_is_meant(
-    books: Books, choice: int, expected: list[str]
+@pytest.mark.parametrize("expected", [["0001", "0002"], ["0001"]])
+def test_live_release_rolls_back_as_far_as_it_is_told_after_a_refusal(
+    books: Books, expected: list[str]
 ) -> None:
     deploy_field(books, TEXT, "'007'")
     books.add(*TO_NUMBER)
     with refused_with(LOSSY):
         migrate(PRE)
     books.project.path("shop", "0003_step").unlink()
-    with refused_with("unclear-undo") as error:
-        migrate(PRE, "--rollback-to", old_release())
-    arguments = re.findall(r"--undo \d+", str(error.value))[choice].split()
-    migrate(PRE, *arguments)
-    migrate(*arguments)
+    name = get_fingerprint(("shop", f"{number}_step") for number in expected)
+    migrate(PRE, "--rollback-to", name)
+    migrate("--rollback-to", name)
     assert applied() == expected
 
 
