@@ -14,7 +14,16 @@ from django.core.management import CommandError, call_command
 from django.db import IntegrityError, ProgrammingError, connection
 from django.db import migrations as m
 from django.db.migrations.exceptions import InconsistentMigrationHistory
-from django.db.models import BigAutoField, Func, IntegerField, UniqueConstraint, Value
+from django.db.models import (
+    PROTECT,
+    RESTRICT,
+    BigAutoField,
+    ForeignKey,
+    Func,
+    IntegerField,
+    UniqueConstraint,
+    Value,
+)
 
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
@@ -80,6 +89,41 @@ def test_failed_data_migration_gives_its_first_error(
     assert column("title") == ["a"]
     if connection.vendor == "sqlite":
         assert query("PRAGMA foreign_keys") == [(1,)]
+
+
+def delete_books(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.all().delete()
+
+
+@pytest.mark.parametrize("is_reverse", [False, True])
+@pytest.mark.parametrize("on_delete", [PROTECT, RESTRICT])
+def test_blocked_deletion_names_the_foreign_key(
+    books: Books, on_delete: Any, is_reverse: bool
+) -> None:
+    books.deploy("'a'")
+    key = ForeignKey("shop.Book", on_delete)
+    books.add(
+        m.CreateModel("Loan", [("id", BigAutoField(primary_key=True)), ("book", key)])
+    )
+    migrate()
+    execute("INSERT INTO shop_loan (book_id) VALUES (1)")
+    arguments = []
+    if is_reverse:
+        books.add(m.RunPython(m.RunPython.noop, delete_books))
+        migrate()
+        arguments = ["shop", "0002"]
+    else:
+        books.add(m.RunPython(delete_books))
+    with pytest.raises(CommandError, match=r"\nCannot delete .* 'Loan\.book'\.\n"):
+        migrate(*arguments)
+    assert column("title") == ["a"]
+
+
+def test_error_of_the_server_is_printed_without_its_number(books: Books) -> None:
+    books.deploy()
+    books.add(m.RunSQL("UPDATE shop_missing SET id = 1"))
+    with pytest.raises(CommandError, match=r"\n[a-zA-Z][^(\n]*shop_missing"):
+        migrate()
 
 
 def test_caller_gets_the_error_of_a_row_in_a_backfill(books: Books) -> None:
