@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import OperationalError, connection
+from django.db import DatabaseError, OperationalError, connection
 from django.db import migrations as m
 from django.db.models import (
     DateField,
@@ -20,6 +20,7 @@ from django.db.models import (
     Func,
     GeneratedField,
     IntegerField,
+    PositiveIntegerField,
     Q,
     TextField,
     Value,
@@ -32,6 +33,7 @@ from django.db.models.functions import (
     Left,
     Lower,
     Now,
+    NullIf,
     Random,
     Substr,
 )
@@ -113,6 +115,40 @@ def assert_is_undone(before: object, first_step: list[str]) -> None:
     # On MySQL, an interrupted RunSQL stays on record.
     kinds = {entry["kind"] for entry in read_status()["temporary"]}
     assert kinds <= {"unfinished statement"}
+
+
+@pytest.mark.parametrize("follows_data_migration", [False, True])
+@pytest.mark.parametrize("answer", ["row", "expression"])
+def test_advice_for_a_row_that_cannot_be_converted(
+    books: Books, answer: str, follows_data_migration: bool
+) -> None:
+    deploy_field(books, NUMBER, "1", "-1")
+    if follows_data_migration:
+        books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'x'", ""))
+    positive = PositiveIntegerField(null=True)
+    books.add(*convert(positive, F("a"), F("b")))
+    with pytest.raises(CommandError, match=r"(?s)Row 2 .*Fix a in this row .* rerun"):
+        migrate(PRE)
+    if answer == "row":
+        execute("UPDATE shop_book SET a = NULL WHERE id = 2")
+    else:
+        books.correct(*convert(positive, NullIf("a", -1), F("b")))
+        books.project.ignore(LOSSY)
+    migrate(PRE)
+    with pytest.raises(DatabaseError):
+        execute("UPDATE shop_book SET a = -2")
+    migrate()
+    assert column("b") == [1, None]
+
+
+def test_advice_for_a_row_that_a_plain_migrate_cannot_convert(books: Books) -> None:
+    deploy_field(books, NUMBER, "1", "-1")
+    books.add(*convert(PositiveIntegerField(null=True), F("a"), F("b")))
+    with pytest.raises(CommandError, match=r"(?s)Row 2 .*Fix a in this row .* rerun"):
+        migrate()
+    execute("UPDATE shop_book SET a = 2 WHERE id = 2")
+    migrate()
+    assert column("b") == [1, 2]
 
 
 @pytest.mark.parametrize("follows_data_migration", [False, True])
