@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from io import StringIO
 from typing import Any
 from unittest.mock import Mock
@@ -18,14 +19,23 @@ from django.db.models import (
     BigIntegerField,
     ForeignKey,
     IntegerField,
+    OneToOneField,
 )
 
 from tests.autodetector import test_makemigrations
 from tests.autodetector.test_makemigrations import written
-from tests.support.books import Books, column, execute, migrate, roll_out
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    migrate_with_django,
+    roll_out,
+)
 from tests.support.changes import changed
 from tests.support.fields import char, money
 from tests.support.project import Project
+from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
 NUMBER = IntegerField(null=True)
@@ -140,6 +150,45 @@ def test_integer_becomes_a_foreign_key_and_an_integer_again(
         if models is with_key:
             with pytest.raises(IntegrityError):
                 execute("UPDATE shop_book SET shelf_id = 7")
+
+
+@pytest.mark.parametrize("kind", [ForeignKey, OneToOneField])
+@pytest.mark.parametrize("starts_as_key", [True, False])
+def test_key_and_integer_of_the_same_name_can_share_the_column(
+    books: Books, deployed: ProjectState, kind: Any, starts_as_key: bool
+) -> None:
+    key = partial(kind, "shop.Shelf", CASCADE, null=True)
+    number = partial(BigIntegerField, null=True, unique=kind is OneToOneField)
+    old_field, new_field = (key, number) if starts_as_key else (number, key)
+    old = changed(deployed, {"Book.home": old_field()})
+    make(books.project, old)
+    migrate()
+    old_column = "home_id" if starts_as_key else "home"
+    execute(f"UPDATE shop_book SET {old_column} = 1")
+
+    message = refuse(books, changed(old, {"Book.home": new_field()}))
+    [db_column] = re.findall(r'help: .* adding db_column="(\w+)" to home', message)
+    new = changed(old, {"Book.home": new_field(db_column=db_column)})
+    assert "use syzygy.operations.AlterField" in refuse(books, new)
+    answer = "2" if starts_as_key else "3"
+    books.monkeypatch.setattr("builtins.input", Mock(return_value=answer))
+    make(books.project, new, interactive=True)
+    migrate("--pre-deploy")
+    assert column(old_column) == [1]
+    migrate()
+    assert column(old_column) == [1]
+    migrate_with_django()
+    assert schema() == schema("other")
+
+
+def test_key_that_becomes_text_is_not_told_to_keep_its_column(
+    books: Books, deployed: ProjectState
+) -> None:
+    old = changed(deployed, {"Book.home": ForeignKey("shop.Shelf", CASCADE, null=True)})
+    make(books.project, old)
+    message = refuse(books, changed(old, {"Book.home": char(null=True)}))
+    assert "move-in-three-releases" in message
+    assert 'db_column="home_id"' not in message
 
 
 def test_key_becomes_wider_before_it_loses_its_generator(books: Books) -> None:
