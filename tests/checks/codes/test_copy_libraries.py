@@ -1,0 +1,72 @@
+"""``copy-then-drop`` distrusts the project's own helpers, but not installed ones."""
+
+import os
+
+import pytest
+from django.db.models import IntegerField
+
+from tests.support.books import Books, column
+from tests.support.sources import write
+
+# Syzygy doesn't read cached functions, so it can't tell which fields this one uses.
+HELPER = "import functools\n@functools.cache\ndef shout(text): return text.upper()"
+HEAD = """
+from acme.text import shout
+
+def code(apps, editor):
+    books = apps.get_model("shop", "Book").objects
+    for book in books.all():
+        books.filter(pk=book.pk).update(title=shout(book.title))
+"""
+SETTINGS = "mysite/settings.py"
+TEXT = "acme/text.py"
+OTHER = "acme/other.py"
+
+
+@pytest.mark.parametrize(
+    ("checkout", "distributions", "is_library"),
+    [
+        ([SETTINGS], [[TEXT]], True),
+        ([SETTINGS], [[TEXT, "acme/__init__.py"]], True),
+        ([], [[SETTINGS], [TEXT], [OTHER]], True),
+        ([SETTINGS, TEXT], [], False),
+        ([SETTINGS, TEXT], [[OTHER]], False),
+        # The order in which distributions are found must not matter.
+        ([], [[SETTINGS, TEXT], [OTHER]], False),
+        ([], [[OTHER], [SETTINGS, TEXT]], False),
+    ],
+    ids=[
+        "namespace-library",
+        "regular-library",
+        "library-of-installed-project",
+        "own-namespace",
+        "shared-namespace",
+        "installed-first",
+        "installed-last",
+    ],
+)
+def test_helper_is_a_possible_copy_unless_it_is_in_a_library(
+    books: Books, checkout: list[str], distributions: list[list[str]], is_library: bool
+) -> None:
+    books.deploy("'a', 1", pages=IntegerField(null=True))
+    write(books, 2, "m.RunPython(code)", "stage = Stage.PRE_DEPLOY", HEAD)
+    write(books, 3, 'm.RemoveField("book", "pages")')
+    project = books.project
+    installed = project.folder / "site-packages"
+    sources = {SETTINGS: "from tests.settings import *", TEXT: HELPER}
+    files = {project.folder / name: sources[name] for name in checkout}
+    for number, names in enumerate(distributions):
+        files |= {installed / name: sources.get(name, "") for name in names}
+        files[installed / f"package{number}-1.0.dist-info/RECORD"] = "\n".join(names)
+    for path, text in files.items():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+
+    done = project.run(
+        "migrate",
+        "--pre-deploy",
+        DJANGO_SETTINGS_MODULE="mysite.settings",
+        PYTHONPATH=f"{project.environment()['PYTHONPATH']}{os.pathsep}{installed}",
+    )
+    assert ("error[copy-then-drop]" in done.stderr) != is_library, done.stderr
+    assert column("title") == (["A"] if is_library else ["a"])
