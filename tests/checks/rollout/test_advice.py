@@ -146,7 +146,7 @@ def test_missing_stage_gets_one_menu(shop: Books) -> None:
     [warning] = find_diagnostics(check_migrations(), code="undeclared-stage")
     assert warning.startswith("warning")
     write(shop, 3, require)
-    [stage] = re.findall(r"for a constraint\. Add to its class: (.*)", error)
+    [stage] = re.findall(r"repairs bad rows .* set (stage = [\w.]+\w)", error)
     write(shop, 2, FILL, stage)
     assert not find_diagnostics(check_migrations())
     roll_out()
