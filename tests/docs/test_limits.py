@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import secrets
+from contextlib import closing, suppress
 from typing import Any
 
 import pytest
-from django.db import migrations
+from django.db import OperationalError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
+from django.db.models import IntegerField, Q
 
+from syzygy.database.rows import batches
+from syzygy.operations import Backfill
 from tests.support.books import (
     Books,
     column,
     execute,
     migrate,
     only_postgresql,
+    only_servers,
 )
 from tests.support.fields import char
 
@@ -48,3 +53,41 @@ def test_old_release_truncates_the_items_of_a_widened_array(books: Books) -> Non
     assert column("tags") == [["abcdefgh"]]
     book.save()
     assert column("tags") == [["abc"]]
+
+
+def write_to_first_book(*arguments: Any) -> None:
+    """Rename a book as a client that gives up if the row is locked."""
+    client = connection.copy()
+    with closing(client), client.cursor() as cursor, suppress(OperationalError):
+        cursor.execute("SELECT id FROM shop_book WHERE id = 1 FOR UPDATE NOWAIT")
+        cursor.execute("UPDATE shop_book SET title = 'client' WHERE id = 1")
+
+
+def repair_and_wait(apps: Any, editor: Any) -> None:
+    apps.get_model("shop", "Book").objects.filter(pages__lt=0).update(pages=0)
+    write_to_first_book()
+
+
+def repair_row(book: Any) -> int:
+    if book.pk > batches.SMALLEST_BATCH:
+        write_to_first_book()
+    return 0
+
+
+@only_servers
+@pytest.mark.parametrize("is_backfill", [False, True])
+def test_atomic_data_migration_keeps_rows_locked_but_a_backfill_does_not(
+    books: Books, is_backfill: bool
+) -> None:
+    books.deploy(*["'a', -1"] * (batches.SMALLEST_BATCH + 1), pages=IntegerField())
+    if is_backfill:
+        where = Q(pages__lt=0)
+        books.add(
+            Backfill("Book", "pages", from_row=repair_row, where=where), atomic=False
+        )
+    else:
+        books.add(migrations.RunPython(repair_and_wait), stage="post_deploy")
+    migrate("--pre-deploy")
+    migrate()
+    assert set(column("pages")) == {0}
+    assert column("title")[0] == ("client" if is_backfill else "a")
