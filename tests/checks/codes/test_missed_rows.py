@@ -177,6 +177,63 @@ def test_rows_count_from_the_start_of_the_data_migration(shop: Books) -> None:
     assert find_missed(migrate()) == ["late", "meanwhile"]
 
 
+CORRECT = "m.RunSQL(\"UPDATE shop_book SET slug = 'b' WHERE slug = 'a'\", '')"
+INSERT_BETWEEN = "m.RunSQL(\"INSERT INTO shop_book (title) VALUES ('between')\", '')"
+any_default = pytest.mark.parametrize(
+    "addition",
+    [ADD, ADD_NULLABLE, ADD_DB_DEFAULT],
+    ids=["temporary", "null", "db_default"],
+)
+
+
+@any_default
+@pytest.mark.parametrize("is_interrupted", [False, True])
+def test_later_correction_does_not_hide_the_rows_that_the_first_fill_missed(
+    shop: Books, addition: str, is_interrupted: bool
+) -> None:
+    files = [addition, f"{FILL_ALL}, {INSERT_BETWEEN}"]
+    if is_interrupted:
+        write_files(shop, *files, FAILING)
+        with pytest.raises((CommandError, DatabaseError)):
+            migrate(PRE)
+    pre_deploy(shop, *files, CORRECT, CORRECT)
+    output = migrate()
+    assert find_missed(output) == ["between", "late"]
+    assert "since shop.0003_step began" in output
+
+
+@any_default
+def test_rows_that_a_second_fill_reaches_are_not_missed(
+    shop: Books, addition: str
+) -> None:
+    pre_deploy(shop, addition, f"{FILL_ALL}, {INSERT_BETWEEN}", FILL_ALL)
+    assert find_missed(migrate()) == ["late"]
+
+
+@any_default
+def test_earlier_mention_does_not_hide_the_rows_that_the_fill_missed(
+    shop: Books, addition: str
+) -> None:
+    pre_deploy(shop, addition, f"{CORRECT}, {INSERT_BETWEEN}", FILL_ALL)
+    assert find_missed(migrate()) == ["late"]
+
+
+def test_field_that_becomes_required_after_the_correction(shop: Books) -> None:
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL, CORRECT, REQUIRE)
+    assert find_missed(migrate()) == ["late"]
+
+
+@only_mysql
+def test_older_rows_are_not_reported_after_the_first_fill_is_resumed(
+    shop: Books,
+) -> None:
+    write_files(shop, f"{ADD}, {FILL}, {FAILING}", CORRECT)
+    with pytest.raises((CommandError, DatabaseError)):
+        migrate(PRE)
+    migrate(PRE, "--resume-at=shop.0002_step:4")
+    assert CODE not in migrate()
+
+
 @only_mysql
 def test_rows_before_a_migration_is_resumed_count(shop: Books) -> None:
     write_files(shop, ADD, f"{FILL}, {FAILING}")
