@@ -87,7 +87,7 @@ class SQLiteTriggers(Triggers):
         # Here a trigger needs an UPDATE of its own, which looks like that of a release.
         names = "|".join(map(re.escape, [*old_columns, *new_columns]))
         event = r"\bUPDATE\s+(OF|ON)\b"
-        update = rf'\bUPDATE\s+"?{re.escape(table)}"?\s+SET\b'
+        update = rf'\bUPDATE\s+"?{re.escape(self.backend.unquote(table))}"?\s+SET\b'
         assignment = rf'([^;]*,)?\s*"?({names})"?\s*='
         return self._find_matching(table, f"(?s){event}.*{update}{assignment}")
 
@@ -106,7 +106,8 @@ class SQLiteCatalog(Catalog):
     """Queries of ``sqlite_master`` and of the pragmas."""
 
     def read_column(self, table: str, name: str) -> Column | None:
-        rows = self.backend.query_rows(_FIND_COLUMN, table, name)
+        names = map(self.backend.unquote, (table, name))
+        rows = self.backend.query_rows(_FIND_COLUMN, *names)
         if not rows:
             return None
         is_nullable, default = rows[0]
@@ -143,6 +144,8 @@ class SQLiteCatalog(Catalog):
         return False  # SQLite has no online DDL, so the size decides nothing.
 
     def find_views(self, table: str, column: str | None) -> list[str]:
+        table = self.backend.unquote(table)
+        column = column and self.backend.unquote(column)
         views = []
         for view in self.backend.query_values(_FIND_VIEWS):
             read_columns = self._find_read_columns(view, table)

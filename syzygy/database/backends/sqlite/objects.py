@@ -19,5 +19,5 @@ class SchemaObject(NamedTuple):
 
 def read_objects(backend: Backend, table: str) -> list[SchemaObject]:
     """Return a table itself, its triggers, and its explicitly created indexes."""
-    rows = backend.query_rows(_FIND_OBJECTS, table)
+    rows = backend.query_rows(_FIND_OBJECTS, backend.unquote(table))
     return [SchemaObject(*row) for row in rows]

@@ -28,7 +28,6 @@ from syzygy.analysis.columns import (
 )
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.operation_info import analyze
-from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import Loader
 from syzygy.database.journal.tables import Journal
@@ -94,11 +93,7 @@ class _Catalog:
         return self.loader.project_state()
 
     def has(self, name: ColumnOrTable) -> bool:
-        backend = get_backend(self.connection)
-        # db_table and db_column may be in quotes.
-        table = unquote(backend.quote(name.table))
-        column = unquote(backend.quote(name.column))
-        return backend.catalog.read_column(table, column) is not None
+        return get_backend(self.connection).catalog.read_column(*name) is not None
 
     def select_migrated(self, names: Names) -> Names:
         """Return the columns that Django creates in this database.
