@@ -7,6 +7,7 @@ from typing import cast
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import AlterField, Migration
 from django.db.migrations.state import ProjectState
+from django.db.models import ForeignKey
 
 from syzygy.analysis.operation_info import (
     FieldOrModel,
@@ -14,14 +15,19 @@ from syzygy.analysis.operation_info import (
     analyze,
     analyze_migration,
 )
+from syzygy.database.journal.records import EntryKind
+from syzygy.database.rows.fields import filter_nulls, get_field
 from syzygy.database.rows.violations import (
     CountedRows,
     Outcome,
+    Violation,
+    count_violation,
     count_violations,
     find_restricted_fields,
 )
 from syzygy.diagnostics import Diagnostic, Level
 from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import Backfill, is_backfill_of
 
 
@@ -47,6 +53,33 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
                 if has_run or counted.outcome is not Outcome.NO_QUERY:
                     yield _diagnose(migration, info, counted, earlier)
             earlier.append(info)
+
+
+def diagnose_empty_keys(
+    planner: Planner, old_release: ProjectState
+) -> Iterator[Diagnostic]:
+    """Warn about NULLs in the old release's required foreign keys during a rollback.
+
+    A dropped key comes back as NULL. Call this after the rollback's first command has
+    run, because a conversion or a data migration may have filled the column again.
+    """
+    for entry in planner.journal.get_entries():
+        key = find_element(old_release, entry.key)
+        if key is None or entry.key.kind is not EntryKind.DROPPED_NOT_NULL:
+            continue
+        model = old_release.apps.get_model(*key.model)
+        field = get_field(model, key.field_name)
+        if field.null or not isinstance(field, ForeignKey):
+            continue
+        rows = filter_nulls(model._base_manager.values("pk"), [field.name])
+        nulls = Violation(f"Rows without a value for {field.column}", rows)
+        for counted in count_violation(nulls, planner.connection):
+            yield Diagnostic(
+                Level.WARNING,
+                "The old release will get DoesNotExist when it follows a foreign key.",
+                reason=counted.paragraph,
+                advice="If it reads this key, fill in the column before you start it.",
+            )
 
 
 def _count_rows(
