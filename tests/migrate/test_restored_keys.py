@@ -3,9 +3,12 @@
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db import migrations as m
-from django.db.models import CASCADE, IntegerField, OneToOneField
+from django.db.models import CASCADE, BigIntegerField, IntegerField, OneToOneField
 
+from syzygy import Stage
+from syzygy.operations import AlterField
 from tests.support.books import (
     Books,
     column,
@@ -146,3 +149,40 @@ def test_no_warning_about_a_table_in_another_database(
     books.add(REMOVE)
     roll_out()
     assert not find_warnings(migrate(PRE, "--undo"))
+
+
+NUMBER = BigIntegerField(null=True, db_column="shelf_id")
+TO_NUMBER = AlterField("Book", "shelf", NUMBER, stage=Stage.PRE_DEPLOY)
+UNCONSTRAINED = link_to("Shelf", null=True, db_column="shelf_id", db_constraint=False)
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [m.AlterField("Book", "shelf", UNCONSTRAINED)],
+        [TO_NUMBER],
+        [
+            TO_NUMBER,
+            m.RenameField("Book", "shelf", "shelf_id"),
+            m.AlterField("Book", "shelf_id", BigIntegerField(null=True)),
+        ],
+    ],
+    ids=["db_constraint", "integer", "renamed-integer"],
+)
+def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
+    books: Books, operations: list[Any]
+) -> None:
+    deploy_key(books, link_to("Shelf", null=True, db_column="shelf_id"))
+    before = schema()
+    books.add(*operations)
+    roll_out()
+    execute("DELETE FROM shop_shelf WHERE id = 1")
+    migrate(PRE, "--undo")
+    with pytest.raises(CommandError, match=r"(?i)foreign key") as error:
+        migrate("--undo")
+    assert "can't be counted" not in str(error.value)
+
+    execute("UPDATE shop_book SET shelf_id = NULL")
+    migrate("--undo")
+    assert schema() == before
+    assert column("title") == ["a"]
