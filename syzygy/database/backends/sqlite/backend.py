@@ -87,7 +87,7 @@ class SQLiteTriggers(Triggers):
         # trigger can't tell from a release's. So both the old and new columns count.
         names = "|".join(map(re.escape, [*old_columns, *new_columns]))
         event = r"\bUPDATE\s+(OF|ON)\b"
-        update = rf'\bUPDATE\s+"?{re.escape(table)}"?\s+SET\b'
+        update = rf'\bUPDATE\s+"?{re.escape(self.backend.unquote(table))}"?\s+SET\b'
         assignment = rf'([^;]*,)?\s*"?({names})"?\s*='
         return self._find_matching(table, f"(?s){event}.*{update}{assignment}")
 
@@ -106,7 +106,8 @@ class SQLiteCatalog(Catalog):
     """Introspection through ``sqlite_master`` and PRAGMA functions."""
 
     def read_column(self, table: str, name: str) -> Column | None:
-        rows = self.backend.query_rows(_FIND_COLUMN, table, name)
+        names = map(self.backend.unquote, (table, name))
+        rows = self.backend.query_rows(_FIND_COLUMN, *names)
         if not rows:
             return None
         is_nullable, default = rows[0]
@@ -144,6 +145,8 @@ class SQLiteCatalog(Catalog):
         return False  # SQLite has no online DDL, so size makes no difference.
 
     def find_views(self, table: str, column: str | None) -> list[str]:
+        table = self.backend.unquote(table)
+        column = column and self.backend.unquote(column)
         views = []
         for view in self.backend.query_values(_FIND_VIEWS):
             read_columns = self._find_read_columns(view, table)
