@@ -158,7 +158,8 @@ def test_key_and_integer_of_the_same_name_can_share_the_column(
     books: Books, deployed: ProjectState, kind: Any, starts_as_key: bool
 ) -> None:
     key = partial(kind, "shop.Shelf", CASCADE, null=True)
-    number = partial(BigIntegerField, null=True, unique=kind is OneToOneField)
+    integer: Any = BigIntegerField
+    number = partial(integer, null=True, unique=kind is OneToOneField)
     old_field, new_field = (key, number) if starts_as_key else (number, key)
     old = changed(deployed, {"Book.home": old_field()})
     make(books.project, old)

@@ -142,7 +142,7 @@ def test_warning_is_silenced_as_the_review_says(shop: Books) -> None:
 @pytest.mark.parametrize("choice", [0, 1])
 def test_advised_stage_answers_the_finding(shop: Books, choice: int) -> None:
     write(shop, 2, UPDATE)
-    lines = re.findall(r"stage = \S+", check_migrations())
+    lines = re.findall(r"stage = Stage\.\w+", check_migrations())
     write(shop, 2, UPDATE, lines[choice])
     assert not find_diagnostics(check_migrations() + migrate("--pre-deploy"))
 
