@@ -56,18 +56,17 @@ def find_empty_keys(output: str) -> list[tuple[Any, ...]]:
     ],
     ids=["plain", "default", "one-to-one"],
 )
-@pytest.mark.parametrize(
-    "target", [["--rollback-to", old_release()], ["shop", "0002"]], ids=["all", "app"]
-)
+@pytest.mark.parametrize("by_app", [False, True], ids=["all", "app"])
 def test_required_key_comes_back_as_null_with_a_warning(
-    books: Books, field: Any, target: list[str]
+    books: Books, field: Any, by_app: bool
 ) -> None:
     deploy_key(books, field)
     before = schema()
     books.add(REMOVE)
     assert not find_empty_keys(migrate(PRE) + migrate())
+    target = ["shop", "0002"] if by_app else ["--rollback-to", old_release()]
     assert find_empty_keys(migrate(PRE, *target, "-v0")) == [(1,)]
-    if target == ["--rollback-to", old_release()]:
+    if not by_app:
         assert find_empty_keys(migrate(PRE, *target)) == [(1,)]
     assert column("shelf_id") == [None]
 

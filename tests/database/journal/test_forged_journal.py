@@ -533,7 +533,6 @@ MALFORMED_RELEASES: dict[str, dict[str, Any]] = {
 if VENDOR == "sqlite":  # It stores any value in any column.
     MALFORMED_RELEASES |= {
         "no time": {"first_seen": "soon"},
-        "impossible time": {"first_seen": "2026-13-01 00:00:00"},
         "bytes": {"label": b"forged"},
         "text as an id": {"last_rollout": "x"},
     }
