@@ -1,4 +1,4 @@
-"""The errors E004 and E005, for a project that has a ``Backfill``."""
+"""The system check errors for ``Backfill`` operations, E004 and E005."""
 
 from collections.abc import Iterator
 
@@ -13,7 +13,11 @@ from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
 
 
 def check_backfills(loader: MigrationLoader) -> Iterator[Error]:
-    """Yield the errors E004, which a squashed migration can have too, and E005."""
+    """Yield an error for each ``Backfill`` that's atomic or can't match any rows.
+
+    E005 (no rows can match) skips squashed migrations and those up to the baseline.
+    E004 (the migration is atomic) applies to those as well.
+    """
     checked = loader.graph.nodes.keys() - find_exempt_migrations(loader)
     for error in find_empty_backfills(loader.graph, sorted(checked), each_alone=True):
         message = format_message("empty-backfill", error.reason)

@@ -1,4 +1,4 @@
-"""Finds and loads migrations with as few imports as possible."""
+"""Find and load migrations for the system checks, importing as little as possible."""
 
 from collections.abc import Collection
 from importlib.util import find_spec
@@ -8,23 +8,23 @@ from django.db.migrations.loader import MigrationLoader
 
 
 class PartialLoader(MigrationLoader):
-    """Loads the migrations of some apps, without their dependencies on other apps."""
+    """Loads only the given apps' migrations, ignoring dependencies on other apps."""
 
     def __init__(self, app_labels: Collection[str]) -> None:
         self._app_labels = app_labels
         super().__init__(None)
 
     def migrations_module(self, app_label: str) -> tuple[str | None, bool]:  # type: ignore[override]
-        """Return the package of an app's migrations, if the app is loaded."""
+        """Return an app's migrations package, or no package if the app is excluded."""
         if app_label not in self._app_labels:
-            # As if MIGRATION_MODULES disabled the migrations of the app.
+            # Act as if the app's migrations were disabled in MIGRATION_MODULES.
             return None, True
         return super().migrations_module(app_label)
 
     def check_key(
         self, key: tuple[str, str], current_app: str
     ) -> tuple[str, str] | None:
-        """Return a dependency, unless it is on an app that isn't loaded."""
+        """Resolve a dependency, or return ``None`` if it's on an excluded app."""
         app_label, _ = key
         if app_label not in self._app_labels:
             return None
