@@ -1,6 +1,7 @@
-"""``check_migrations``: select the migrations, and build the report on them.
+"""Select the migrations for ``check_migrations`` to check, and build its report.
 
-``formats.py`` prints the report, and ``explanations.py`` is ``--explain``.
+``formats.py`` formats the report, and ``explanations.py`` supplies the text for
+``--explain``.
 """
 
 from collections import defaultdict
@@ -60,20 +61,21 @@ _ONE_FOR_EACH_FIX = {"long-lock", "undeclared-stage"}
 
 
 def review_pending(connection: BaseDatabaseWrapper) -> Report:
-    """Check the migrations that the database hasn't applied, as one rollout.
+    """Check the unapplied migrations as a single deployment.
 
     Raises ``DatabaseError`` if the database can't be reached, and
-    ``InconsistentMigrationHistory`` if ``migrate`` would.
+    ``InconsistentMigrationHistory`` in the same cases as ``migrate``.
     """
     loader = MigrationLoader(connection)
     applied = set(loader.applied_migrations)
     checked = _select_migrations(loader) - applied
-    # No release is using a database without any applied migration.
+    # If no migrations have been applied, no release can be using the database yet.
     has_old_release = bool(applied)
     if has_old_release:
         checked |= _find_pending_squashes(loader, applied)
     else:
-        # The checks take a squash for deployed, and so also what it depends on.
+        # The checks assume that squashed migrations are already deployed, so the same
+        # has to go for everything they depend on.
         squashes = loader.replacements.keys() & loader.graph.nodes.keys()
         checked.difference_update(get_ancestry(loader.graph, squashes))
     review = _Review(connection, loader, has_old_release=has_old_release)
@@ -81,9 +83,9 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     if has_old_release and loader.graph.nodes.keys() - applied:
         planner = PreDeployPlanner(connection, Request(), refuse_losses)
         planner.loader.check_consistent_history(connection)
-        # The checks report why migrate refuses the migrations.
+        # If "migrate" would refuse to run these migrations, the checks will say why.
         with suppress(CommandError):
-            with suppress(StageError):  # A schedule with problems can be previewed.
+            with suppress(StageError):  # The schedule can still be previewed.
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = planned_locks.read_steps(planner)
         found = examine(planner.loader, planner.schedule, connection)
@@ -95,11 +97,13 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             if conf.is_third_party(judged.migration.app_label)
         )
     report = review.run(checked, each_alone=False)
-    # After "migrate --pre-deploy", the new fields of a conversion are applied already.
+    # Skip this check in the middle of a deployment. "migrate --pre-deploy" has already
+    # added a conversion's new fields by then, so they'd look like the old release's.
     if has_old_release and not report.errors and not Journal(connection).get_open():
         review.add_deployed_targets(checked)
     if not has_old_release:
-        report.referenced_tables.clear()  # Those of third-party apps are new as well.
+        # On an empty database, even the tables of third-party apps are new.
+        report.referenced_tables.clear()
     return report
 
 
@@ -114,10 +118,10 @@ def _review_third_party(found: RolloutFindings, history: History) -> Iterator[Fi
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
-    """Check the migrations that the git commit ``ref`` doesn't have, as one rollout.
+    """Check the migrations added since the git commit ``ref`` as a single deployment.
 
-    Also report the migrations that were edited since then. Sends no query. Raises
-    ``CommandError`` if the commit doesn't exist.
+    Also report any migrations that have been edited since then. This doesn't query the
+    database. Raises ``CommandError`` if the commit doesn't exist.
     """
     loader = MigrationLoader(None)
     own_migrations = _get_own_migrations(loader)
@@ -125,7 +129,8 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
     replaced = {key for each in loader.replacements.values() for key in each.replaces}
     deployed = {*loader.disk_migrations, *replaced} - new
     if replaced & new:
-        # As in a deployment, the applied migrations decide whether a squash is used.
+        # Django chooses between a squashed migration and the ones it replaces based on
+        # what's applied, so reload as if the migrations at ref had been applied.
         with internals.assuming_applied(deployed):
             loader = MigrationLoader(connection)
     checked = _select_migrations(loader) & new
@@ -139,9 +144,9 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
 
 
 def review_all(connection: BaseDatabaseWrapper) -> Report:
-    """Check every migration after the baseline, as if each had its own rollout.
+    """Check every migration after the baseline as if it were deployed on its own.
 
-    Sends no query.
+    This doesn't query the database.
     """
     loader = MigrationLoader(None)
     review = _Review(connection, loader, has_old_release=False)
@@ -175,9 +180,9 @@ def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
 def _find_pending_squashes(
     loader: MigrationLoader, deployed: set[MigrationKey]
 ) -> set[MigrationKey]:
-    """Return the project's squashes that run in place of the replaced migrations.
+    """Return the project's squashed migrations that will run instead of the originals.
 
-    The checks skip them, but they need a stage like any other migration.
+    The checks normally skip squashed migrations, but these need a stage like any other.
     """
     return {
         key
@@ -189,7 +194,7 @@ def _find_pending_squashes(
 
 
 class _Review:
-    """Collects the findings and the summaries of migrations."""
+    """Builds a report by collecting the findings and a summary for each migration."""
 
     def __init__(
         self,
@@ -201,11 +206,11 @@ class _Review:
         self.connection = connection
         self.loader = loader
         self.graph = loader.graph
-        # The order of the migrations matters only if an old release runs during the
-        # rollout.
+        # The order of the migrations only matters if an old release is running during
+        # the rollout.
         self.has_old_release = has_old_release
-        # These stay empty without a database. Locks are then estimated from the
-        # operations.
+        # Without a database, these two stay empty and locks are estimated from the
+        # operations instead.
         self.existing_tables: Collection[str] = ()
         self.planned_steps: Mapping[MigrationKey, list[PlannedStep]] = {}
         self.report = Report(findings=[], summaries=[])
@@ -224,11 +229,11 @@ class _Review:
         self.report.findings.extend(report_deployed_targets(rollout))
 
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
-        """Add the findings of the project's migrations. Each error fails the command.
+        """Add the findings for the project's own migrations in one deployment.
 
-        That includes the errors which a declared stage overrules. Left out are the
-        locks of small tables, and without an old release, what follows from the order
-        of the migrations. :func:`_review_third_party` adds the other apps.
+        Any error fails the command, even one that a declared stage overrules. Locks on
+        small tables are left out, and so are ordering problems if there's no old
+        release. :func:`_review_third_party` covers third-party apps.
         """
         schedule = make_schedule(self.graph, rollout)
         problems = [*schedule.problems, *find_destructive_sql(schedule)]
@@ -295,10 +300,11 @@ class _Review:
             findings = list(planned_locks.revise_findings(judged, findings, steps))
             lock_lines = planned_locks.describe_planned_locks(steps)
         if judged.needs_splitting or any(finding.is_error for finding in findings):
-            # The corrected files will show which locks remain.
+            # Don't report locks yet, since fixing the migration may change them.
             findings = [finding for finding in findings if not finding.locked_table]
         else:
-            # The plan may show that a table can't have one, such as for its triggers.
+            # Skip tables with a long lock. The plan may have found that they can't use
+            # a shadow column, for example because of their triggers.
             locked_tables = {finding.locked_table for finding in findings}
             for table, column in shadowed:
                 if table not in locked_tables:
@@ -326,7 +332,10 @@ class _Review:
 
 
 def _merge_by_fix(findings: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the findings of a migration. Those with one remedy become one finding."""
+    """Yield a migration's findings, merging those that have the same fix.
+
+    Only the codes in ``_ONE_FOR_EACH_FIX`` are merged.
+    """
     groups: dict[tuple[str, str, Prose], list[Finding]] = defaultdict(list)
     for finding in findings:
         if finding.code in _ONE_FOR_EACH_FIX:

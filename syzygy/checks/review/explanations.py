@@ -1,4 +1,4 @@
-"""The documentation of each code, for ``--explain`` and for the manual."""
+"""Collect the documentation for each code, for ``--explain`` and the manual."""
 
 import inspect
 import re
@@ -32,7 +32,7 @@ values with ``syzygy.rehearsal.values.register_values()``."""
 
 
 def get_explanations() -> dict[str, str]:
-    """Return the documentation of every check, in reStructuredText, by finding code."""
+    """Map each check's code to its documentation, in reStructuredText."""
     texts = {}
     for code in CHECK_CODES:
         module = import_module(f"syzygy.checks.codes.{code.replace('-', '_')}")
@@ -41,13 +41,13 @@ def get_explanations() -> dict[str, str]:
 
 
 def read_rules() -> dict[str, str]:
-    """Return the documentation of every rule, in reStructuredText, by finding code."""
+    """Map each rule's code to its documentation, in reStructuredText."""
     text = files(__package__).joinpath("rules.rst").read_text(encoding="utf-8")
     return _split_sections(text, r"^(.+)\n~+$")
 
 
 def read_system_checks() -> dict[str, str]:
-    """Return the documentation of every system check, by an ID such as "E001"."""
+    """Map each system check's ID, such as "E001", to its documentation."""
     sections: dict[str, str] = {}
     for function in registry.get_checks(include_deployment_checks=True):
         if function.__module__.startswith("syzygy."):

@@ -1,4 +1,4 @@
-"""The formats in which ``check_migrations`` prints its report."""
+"""The output formats for ``check_migrations``."""
 
 import html
 import json
@@ -17,7 +17,7 @@ from syzygy.utils.output import pluralize
 
 
 def as_text(report: Report, layout: Layout) -> str:
-    """Return the findings by cause, how to accept the errors, and the totals."""
+    """Return the text report: the findings, how to accept any errors, and totals."""
     diagnostics = _diagnose(report)
     count = len(report.summaries) + len(report.third_party_migrations)
     migrations = pluralize(count, "migration")
@@ -29,12 +29,12 @@ def as_text(report: Report, layout: Layout) -> str:
 
 
 def as_json(report: Report) -> str:
-    """Return an object with the diagnostics of the text."""
+    """Return the same diagnostics as the text report, in JSON."""
     return format_json([*_diagnose(report), *_explain_silencing(report.warnings)])
 
 
 def format_json(diagnostics: Sequence[Diagnostic]) -> str:
-    """Return the object that ``--format json`` prints, also for a failed review."""
+    """Return the ``--format json`` output. This is also used if the command fails."""
     return json.dumps({"diagnostics": diagnostics_as_json(diagnostics)}, indent=2)
 
 
@@ -54,7 +54,7 @@ def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
 
 
 def _get_notes(report: Report) -> list[Diagnostic]:
-    """Return what belongs to no operation, and so doesn't count as a finding."""
+    """Return the notes, which aren't tied to an operation or counted as findings."""
     notes = list(report.notes)
     if report.referenced_tables:
         notes.append(diagnose_failing_deletions(report.referenced_tables))
@@ -70,7 +70,7 @@ def as_markdown(report: Report) -> str:
         *rows,
         "",
         "```text",
-        as_text(report, Layout(MAX_WIDTH)),  # A code block would scroll.
+        as_text(report, Layout(MAX_WIDTH)),  # Code blocks don't wrap long lines.
         "```",
     ]
     return "\n".join(lines)
@@ -96,7 +96,10 @@ def as_github(report: Report) -> str:
 def annotate_for_github(
     findings: Sequence[Finding], others: Sequence[Diagnostic]
 ) -> str:
-    """Return a workflow command for each finding, and for ``others`` without a file."""
+    """Return a GitHub workflow command for each finding and each of ``others``.
+
+    ``others`` holds diagnostics that aren't attached to a file.
+    """
     commands = []
     for finding in findings:
         title = f"{finding.code}: {get_headline(finding.code)}"
@@ -108,7 +111,7 @@ def annotate_for_github(
         commands.append(f"::{finding.level} {properties}::{message}")
     for diagnostic in others:
         level = "notice" if diagnostic.level is Level.NOTE else diagnostic.level
-        # GitHub shows the level, so only a label with a code adds anything.
+        # GitHub already shows the level, so only keep the label if it includes a code.
         [message] = render([diagnostic], has_labels=bool(diagnostic.code))
         commands.append(f"::{level}::{_escape_message(message)}")
     return "\n".join(commands)
@@ -121,7 +124,7 @@ def as_gitlab(report: Report) -> str:
 
 
 def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
-    # Leave out the line, so that GitLab recognizes the finding in an edited file.
+    # Omit the line number so that GitLab still recognizes the finding after an edit.
     fingerprint = (
         f"{finding.migration} {finding.code} {finding.position} {finding.operation}"
     )
@@ -137,7 +140,7 @@ def _make_gitlab_issue(finding: Finding) -> dict[str, object]:
     }
 
 
-# The formats beside the text, which ignore the terminal.
+# Every format except "text", which also needs the terminal's layout.
 FORMATS: dict[str, Callable[[Report], str]] = {
     "json": as_json,
     "markdown": as_markdown,
@@ -147,7 +150,7 @@ FORMATS: dict[str, Callable[[Report], str]] = {
 
 
 def _get_repository_path(finding: Finding) -> str:
-    """Return the path of a finding, relative to the checkout of the CI job."""
+    """Return a finding's path relative to the CI job's checkout."""
     root = os.environ.get("GITHUB_WORKSPACE") or os.environ.get("CI_PROJECT_DIR")
     path = os.path.relpath(finding.path, root or os.curdir)
     return path.replace(os.sep, "/")

@@ -1,4 +1,8 @@
-"""The locks of migrations: from the plan of ``migrate``, or else estimated."""
+"""Work out which locks a migration takes, for the ``check_migrations`` report.
+
+They come from ``migrate``'s plan if there is one. Otherwise, they're estimated from the
+operations.
+"""
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -25,9 +29,9 @@ UNKNOWN_LOCKS = "depends on its Python code or SQL"
 
 
 def read_steps(planner: PreDeployPlanner) -> dict[MigrationKey, list[PlannedStep]]:
-    """Return the steps that the two stages would run for each selected migration.
+    """Map each selected migration to the steps it would run in both stages.
 
-    Raises ``CommandError`` if ``migrate`` refuses the migrations.
+    Raises ``CommandError`` if ``migrate`` would refuse to run the migrations.
     """
     plan = make_plan(planner, validates=False)
     steps: dict[MigrationKey, list[PlannedStep]] = defaultdict(list)
@@ -40,17 +44,18 @@ def read_steps(planner: PreDeployPlanner) -> dict[MigrationKey, list[PlannedStep
 def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
-    """Yield a migration's findings, with planned instead of estimated long locks."""
+    """Yield a migration's findings, replacing estimated long locks with the plan's."""
     long_locks = [lock for planned in steps for lock in planned.long_locks]
     locked_tables = {table for lock in long_locks for table in lock.tables}
-    # The tables about which the plan knows better than the estimate.
+    # The tables for which the plan is more reliable than the estimate.
     planned_tables = set(locked_tables)
     has_caveats = any(planned.caveats for planned in steps)
     if not has_caveats:
         planned_tables.update(_find_affected_tables(steps))
 
     for finding in findings:
-        # The plan omits the locks of small tables, which slow code makes long too.
+        # The plan doesn't report long locks on small tables, but slow Python code can
+        # keep those locked too. Keep such an estimate unless the plan reports the lock.
         known_tables = locked_tables if finding.runs_python else planned_tables
         if finding.locked_table not in known_tables:
             yield finding
@@ -77,11 +82,12 @@ def _make_finding(lock: LongLock) -> Finding:
 def _find_position(
     lock: LongLock, judged: JudgedMigration, estimates: Sequence[Finding]
 ) -> int | None:
-    """Return the index of the operation that needs a lock.
+    """Return the index of the operation that takes a lock.
 
-    The plan doesn't know that operation if it is SQL or Python code. Then fall back to
-    an estimate for the table, to the first operation on the table, and to the first
-    operation. Return ``None`` if the migration is empty.
+    The plan can't identify the operation if it's SQL or Python code. In that case, fall
+    back to one with an estimated lock on the table, then to the first operation on the
+    table, and finally to the migration's first operation. Return ``None`` if the
+    migration is empty.
     """
     if not judged.operations:
         return None
@@ -100,7 +106,7 @@ def _find_position(
 
 
 def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
-    """Return a line for each effect of a migration's steps on an existing table."""
+    """Return lines that describe how a migration's steps affect existing tables."""
     lines = []
     for planned in steps:
         lines += [describe_effect(effect) for effect in planned.effects if effect.size]
@@ -112,7 +118,7 @@ def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
 def describe_estimated_locks(
     judged: JudgedMigration, findings: Sequence[Finding]
 ) -> list[str]:
-    """Return a line for each lock that the operations and the findings suggest."""
+    """Return lines that describe a migration's likely locks when there's no plan."""
     long_locks = [finding for finding in findings if finding.locked_table]
     locked_tables = {finding.locked_table for finding in long_locks}
     lines = [finding.reason for finding in long_locks]

@@ -1,4 +1,4 @@
-"""The result of ``check_migrations``."""
+"""The data structures that hold the results of ``check_migrations``."""
 
 from dataclasses import dataclass, field
 
@@ -9,7 +9,7 @@ from syzygy.diagnostics import Diagnostic
 
 @dataclass(frozen=True)
 class MigrationSummary:
-    """What a migration does, for a row of the Markdown table."""
+    """A summary of what a migration does, shown as one row of the Markdown table."""
 
     migration: str
     stage: str
@@ -23,15 +23,15 @@ class Report:
 
     findings: list[Finding]
     summaries: list[MigrationSummary]
-    # What has to be written to accept the errors.
+    # The edits that the user would have to make to accept the errors.
     acceptances: list[Acceptance] = field(default_factory=list)
-    # A note for each declared stage that would resolve several errors.
+    # Notes suggesting a stage to declare, where that would resolve several errors.
     stage_offers: list[Diagnostic] = field(default_factory=list)
-    # The old release's tables to which new foreign keys refer.
+    # The old release's tables that a new foreign key points to.
     referenced_tables: set[str] = field(default_factory=set)
-    # What is said of the data migrations of the whole rollout.
+    # Notes on the deployment as a whole, about its data migrations and shadow columns.
     notes: list[Diagnostic] = field(default_factory=list)
-    # The names of the checked migrations of third-party apps, which have no summaries.
+    # The names of the third-party migrations that were checked. They have no summaries.
     third_party_migrations: list[str] = field(default_factory=list)
 
     @property
