@@ -88,9 +88,9 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             with suppress(StageError):  # The schedule can still be previewed.
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = planned_locks.read_steps(planner)
-        found = examine(planner.loader, planner.schedule, connection)
-        review.report.findings.extend(_review_third_party(found, planner.history))
-        review.report.notes.extend(found.third_party_data_migrations)
+        results = examine(planner.loader, planner.schedule, connection)
+        review.report.findings.extend(_review_third_party(results, planner.history))
+        review.report.notes.extend(results.third_party_data_migrations)
         review.report.third_party_migrations.extend(
             str(judged.migration)
             for judged in planner.schedule.judged
@@ -107,14 +107,16 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     return report
 
 
-def _review_third_party(found: RolloutFindings, history: History) -> Iterator[Finding]:
-    yield from found.third_party_copies
-    yield from found.early_drops
-    for finding in found.forgotten_keys:
+def _review_third_party(
+    results: RolloutFindings, history: History
+) -> Iterator[Finding]:
+    yield from results.third_party_copies
+    yield from results.early_drops
+    for finding in results.forgotten_keys:
         app_label, _, _ = finding.migration.partition(".")
         if conf.is_third_party(app_label):
             yield finding
-    yield from report_third_party(found.schedule, found.find_risks(history))
+    yield from report_third_party(results.schedule, results.find_risks(history))
 
 
 def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
@@ -126,7 +128,9 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
     loader = MigrationLoader(None)
     own_migrations = _get_own_migrations(loader)
     new = find_new(own_migrations, ref)
-    replaced = {key for each in loader.replacements.values() for key in each.replaces}
+    replaced = {
+        key for squash in loader.replacements.values() for key in squash.replaces
+    }
     deployed = {*loader.disk_migrations, *replaced} - new
     if replaced & new:
         # Django chooses between a squashed migration and the ones it replaces based on
@@ -243,20 +247,20 @@ class _Review:
         )
         schedule = schedule._replace(problems=problems)
         checked = [judged for judged in rollout if not judged.migration.replaces]
-        found = examine(self.loader, schedule, self.connection, checked)
+        results = examine(self.loader, schedule, self.connection, checked)
         findings = [
             finding
-            for finding in found.of_operations
+            for finding in results.of_operations
             if finding.runs_python or not self._is_small(finding.locked_table)
         ]
-        findings += [*found.gaps, *found.gap_warnings, *found.of_guards]
-        findings += [*found.forgotten_keys, *found.probable_renames]
+        findings += [*results.gaps, *results.gap_warnings, *results.of_guards]
+        findings += [*results.forgotten_keys, *results.probable_renames]
         failing = {finding.migration for finding in findings if finding.is_error}
-        for finding in found.find_problems(findings):
+        for finding in results.find_problems(findings):
             fails_alone = finding.code == AMBIGUOUS and finding.migration not in failing
             if self.has_old_release or fails_alone:
                 findings.append(finding)
-        self.report.referenced_tables.update(found.referenced_tables)
+        self.report.referenced_tables.update(results.referenced_tables)
         findings_by_migration = group_by_migration(findings)
         shadowed: dict[MigrationKey, list[tuple[str, str]]] = defaultdict(list)
         backend = get_backend(self.connection)
@@ -276,7 +280,7 @@ class _Review:
                 offers = find_stage_offers(self.loader, schedule, self.connection)
                 self.report.stage_offers.extend(offers)
         elif self.has_old_release:
-            self.report.notes.extend(found.possible_copies)
+            self.report.notes.extend(results.possible_copies)
 
     def _get_state_before(self, rollout: Sequence[JudgedMigration]) -> ProjectState:
         pending = {judged.key for judged in rollout}

@@ -89,7 +89,7 @@ def _format_table_row(summary: MigrationSummary) -> str:
 
 def as_github(report: Report) -> str:
     """Return GitHub workflow commands that annotate the lines of a pull request."""
-    notes = [replace(each, level=Level.NOTE) for each in report.notes]
+    notes = [replace(note, level=Level.NOTE) for note in report.notes]
     return annotate_for_github(report.findings, notes)
 
 
