@@ -173,31 +173,33 @@ MOVES = ["move in three releases", "move to another model", "move to many-to-man
 MARK_ALL = (
     'atomic = False; operations = [Backfill("product", "is_old", True, where=Q())]'
 )
-# By the words that follow "Wrong:" on the page.
+# By the words that follow a bold "Don't" on the page.
 WRONG_FORMS = {
-    "creating the rows before the rollout": add_rows(ADD_STOCK.edited("POST_", "PRE_")),
-    "a backfill": mark(replace(MARK, files=[*MARK.files, MARK_ALL])),
-    "backfilling a default": initialize(
+    "create the rows before the rollout": add_rows(ADD_STOCK.edited("POST_", "PRE_")),
+    "use a backfill": mark(replace(MARK, files=[*MARK.files, MARK_ALL])),
+    "backfill over a default": initialize(
         INITIALIZE.edited("null=True", "default=0").edited(
             'F("id")', 'F("id"), where=Q(position=0)'
         )
     ),
-    "omitting ``where``": derive(DERIVE.edited(", where=Q()", "")),
-    "ignoring ``update_fields``": derive(
+    "leave out ``where``": derive(DERIVE.edited(", where=Q()", "")),
+    "ignore ``update_fields``": derive(
         replace(DERIVE, methods=DERIVE.methods.replace(', "cents"}', "}"))
     ),
-    "rewriting before the rollout": rewrite(
+    "rewrite before the rollout": rewrite(
         REWRITE.edited("where=", "stage=Stage.PRE_DEPLOY, where=")
     ),
-    "omitting ``save()``": rewrite(replace(REWRITE, methods=IS_OPEN)),
-    "data that changes": Recipe([OLD, COPY]),
-    "copying after the rollout": Recipe([OLD, LATE_COPY]),
-    "a second copy of the NULLs": Recipe(
+    "skip overriding ``save()``": rewrite(replace(REWRITE, methods=IS_OPEN)),
+    "use this for data that changes": Recipe([OLD, COPY]),
+    "copy after the rollout": Recipe([OLD, LATE_COPY]),
+    "try to catch up with a second copy": Recipe(
         [OLD, replace(COPY, files=[*COPY.files[:2], *COPY_OF_NULLS.files[1:]])]
     ),
-    "writing no release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
-    "``get_or_create()``": move_to_model(DERIVE_OFFER.edited("update_or", "get_or")),
-    "``add()``": move_to_links("add(*"),
+    "skip release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
+    "copy with ``get_or_create()``": move_to_model(
+        DERIVE_OFFER.edited("update_or", "get_or")
+    ),
+    "use ``add()``": move_to_links("add(*"),
 }
 
 
@@ -501,12 +503,13 @@ def test_many_rows_at_a_time_return_to_a_locked_row(books: Books) -> None:
 def test_each_wrong_form_of_the_page_is_tested() -> None:
     tested = {
         *WRONG_FORMS,
-        "``create()``",
-        "omitting the stops",
-        "keeping ``CASCADE``",
-        "cleaning up before the rollout",
+        "use plain ``create()``",
+        "leave out the stops",
+        "keep ``CASCADE``",
+        "clean up before the rollout",
     }
-    assert set(re.findall(r"Wrong: (.+?)[,.] ", PAGE)) == tested
+    warnings = re.findall(r"^\*\*Don't (.+?)\.\** ", PAGE, flags=re.MULTILINE)
+    assert {warning.replace("**", "") for warning in warnings} == tested
 
 
 def explain_recipes() -> str:

@@ -118,8 +118,8 @@ INTENDED = [
         reason="The new release writes a text that the old column can't take.",
         page="converting.rst",
         sentence=(
-            "During the rollout, the database rejects a write whose value can't be "
-            "converted, with the same error."
+            "During the rollout, a write that can't be converted fails with the same "
+            "database error."
         ),
         kinds={Kind.NEW_RELEASE, Kind.NEW_ACTION},
         cases=r"pair/syzygy/(bool|date|datetime|uuid\w*)>(char|text)\w*",
@@ -129,8 +129,8 @@ INTENDED = [
         reason="A release writes a number that the other column can't take.",
         page="converting.rst",
         sentence=(
-            "During the rollout, the database rejects a write whose value can't be "
-            "converted, with the same error."
+            "During the rollout, a write that can't be converted fails with the same "
+            "database error."
         ),
         kinds={Kind.OLD_ACTION, Kind.NEW_ACTION},
         cases=r"(pair|remove)/syzygy/(int_column>positive|positive>int_column)",
@@ -240,7 +240,7 @@ INTENDED = [
     Expected(
         reason="Only the key of a deleted model has kept NULL out of the row.",
         page="stages.rst",
-        sentence="A removed foreign key has no constraint",
+        sentence="A removed foreign key loses its constraint",
         kinds={Kind.INVALID_ROW},
         cases="reference/django/forbid_null>remove_to_field",
         details=r"(The (new|old) release can write NULL to f\.\n?)+",
