@@ -116,7 +116,7 @@ def test_quorum_backend_is_built_from_a_path_or_a_dictionary(
     [
         ("missing.Backend", "No module named 'missing'"),
         ("Backend", "doesn't look like a module path"),
-        ({"BACKEND": "collections.OrderedDict"}, 'needs the key "backend"'),
+        ({"BACKEND": "collections.OrderedDict"}, 'must have a "backend" key'),
         ({"backend": "fractions.Fraction", "alias": "default"}, "'alias'"),
         (5, "5 doesn't look like a module path"),
     ],

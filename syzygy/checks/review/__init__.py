@@ -173,8 +173,8 @@ def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
     """
     if conflicts := loader.detect_conflicts():
         raise CommandError(
-            f"Conflicting migrations in {', '.join(conflicts)}: there are several leaf "
-            'nodes, so "migrate" refuses to run. Run "makemigrations --merge".'
+            f"Conflicting migrations in {', '.join(conflicts)}: there are multiple "
+            'leaf nodes, so "migrate" won\'t run. Run "makemigrations --merge".'
         )
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}

@@ -599,7 +599,7 @@ def test_slow_count_is_given_up(shop: Books) -> None:
         output = migrate()
     [note] = find_diagnostics(output, "note", CODE)
     assert "because the table is large" in note
-    [(_, title, _)] = query(note.partition("finds them: ")[2])
+    [(_, title, _)] = query(note.partition("To find them: ")[2])
     assert title == "late"
 
 

@@ -309,7 +309,7 @@ def test_unsafe_file_is_not_to_be_edited(shop: Books, settings: Any) -> None:
     ("entries", "message"),
     [
         ({"shop.0009_step": ["copy-then-drop"]}, 'has no migration "0009_step"'),
-        ({"shop": ["copy-then-drop"]}, "has to name a migration"),
+        ({"shop": ["copy-then-drop"]}, "must be a migration"),
         ({"shop.0001_step": ["copy-than-drop"]}, "Did you mean copy-then-drop?"),
     ],
 )

@@ -43,10 +43,10 @@ def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
     write(shop, 2, FILL)
     write(shop, 3, CREATE)
     write(shop, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
-    assert "starts on uncorrected rows" in check_migrations()
+    assert "will see uncorrected rows" in check_migrations()
     for output in plan_and_run():
         assert output.count(CODE) == 1
-        assert re.search(r"shop.0002_step: .*\n.* writes later", read_warnings(output))
+        assert re.search(r"shop.0002_step: .*\n.* writes after", read_warnings(output))
         assert re.search(r"shop.0004_step: .*\n.* uncorrected", read_warnings(output))
     assert CODE not in migrate()
 
