@@ -49,7 +49,7 @@ def test_public_modules_export_the_public_names() -> None:
 
 
 def test_reference_has_the_public_names() -> None:
-    current, _ = REFERENCE.split("\nNames of 1.x\n")
+    current, _ = REFERENCE.split("\nNames from 1.x\n")
     described = re.findall(r"(?<!module):: (syzygy[\w.]+)", current)
     assert set(described) == set(PUBLIC_NAMES) - APPS
 

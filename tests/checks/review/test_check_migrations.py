@@ -31,6 +31,7 @@ from tests.support.diagnostics import (
     find_warnings,
     read_warnings,
 )
+from tests.support.example_shop import find_blocks
 from tests.support.plugin import require_program
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
@@ -278,13 +279,19 @@ def test_explanation_has_problem_action_examples_and_then_details(code: str) -> 
     assert re.fullmatch(f"{introduction}{pair}( text)*", outline), outline
 
 
-def test_manual_has_the_details_without_the_examples() -> None:
+@pytest.mark.parametrize("code", EXPLANATIONS)
+def test_manual_has_the_explanation_with_its_examples(code: str) -> None:
     page = (ROOT / "docs/checks.rst").read_text()
-    for text in EXPLANATIONS.values():
-        for paragraph in text.split("\n\n"):
-            if name_paragraph(paragraph.replace("\n", " ")) == "text":
-                assert paragraph in page
-    assert "Bad::" not in page
+    _, rest = page.split(f"\n{code}\n{'~' * len(code)}\n")
+    section = re.split(r"\n.+\n~+\n|\n\.\. End of the generated text", rest)[0]
+    for paragraph in EXPLANATIONS[code].split("\n\n"):
+        if name_paragraph(paragraph) != "code":
+            assert paragraph.removesuffix(":") in section
+    blocks = read_examples(code)
+    assert list(find_blocks(section)) == [
+        ("python", "", textwrap.dedent(block).strip() + "\n")
+        for block in blocks["bad"] + blocks["good"]
+    ]
 
 
 def test_each_unsafe_code_of_the_rules_is_explained() -> None:

@@ -1,0 +1,168 @@
+"""Check the table of operations at the top of ``stages.rst`` against the rules."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from django.db import migrations as m
+from django.db.migrations.operations.base import Operation
+from django.db.migrations.state import ModelState, ProjectState
+from django.db.models import (
+    CASCADE,
+    BigAutoField,
+    BigIntegerField,
+    CheckConstraint,
+    DateField,
+    Field,
+    ForeignKey,
+    Index,
+    IntegerField,
+    Manager,
+    Q,
+    SmallIntegerField,
+    UniqueConstraint,
+)
+from docutils import nodes
+
+from syzygy.stages.rules import judge
+from tests.docs.test_links import render
+from tests.support import ROOT
+from tests.support.fields import char
+
+UNIQUE = UniqueConstraint(fields=["name", "brand"], name="one")
+REWORDED = UniqueConstraint(
+    fields=["name", "brand"], name="one", violation_error_message="Already taken."
+)
+
+# Each key is a row's first cell, as it's rendered. Give an example of every case that
+# the row mentions.
+EXAMPLES: dict[str, list[Operation]] = {
+    "CreateModel, AddField, AddIndex": [
+        m.CreateModel("Review", []),
+        m.AddField("Product", "new", char()),
+        m.AddIndex("Product", Index(fields=["size"], name="by_size")),
+    ],
+    "RemoveConstraint, or AlterUniqueTogether that removes a constraint": [
+        m.RemoveConstraint("Product", "one"),
+        m.AlterUniqueTogether("Product", set()),
+    ],
+    "AlterField that allows NULL, removes unique, widens the column, or adds a "
+    "db_default": [
+        m.AlterField("Product", "name", char(null=True)),
+        m.AlterField("Product", "sku", char()),
+        m.AlterField("Product", "name", char(30)),
+        m.AlterField("Product", "size", BigIntegerField()),
+        m.AlterField("Product", "name", char(db_default="x")),
+    ],
+    "RunPython, most RunSQL": [
+        m.RunPython(print),
+        m.RunSQL("UPDATE shop_product SET size = 0"),
+    ],
+    "DeleteModel, RemoveField": [
+        m.DeleteModel("Product"),
+        m.RemoveField("Product", "note"),
+    ],
+    "AddConstraint, or AlterUniqueTogether that adds a constraint": [
+        m.AddConstraint("Product", CheckConstraint(condition=Q(size__gt=0), name="c")),
+        m.AddConstraint("Product", UniqueConstraint(fields=["size"], name="u")),
+        m.AlterUniqueTogether("Product", {("name", "size"), ("name", "color")}),
+    ],
+    "AlterField that disallows NULL, adds unique, narrows the column, or removes a "
+    "db_default": [
+        m.AlterField("Product", "note", char()),
+        m.AlterField("Product", "name", char(unique=True)),
+        m.AlterField("Product", "name", char(10)),
+        m.AlterField("Product", "size", SmallIntegerField()),
+        m.AlterField("Product", "color", char()),
+    ],
+    "RenameIndex, AlterModelTableComment": [
+        m.RenameIndex("Product", "new", "by_name"),
+        m.AlterModelTableComment("Product", "For sale."),
+    ],
+    "RemoveIndex, AlterIndexTogether": [
+        m.RemoveIndex("Product", "by_name"),
+        m.AlterIndexTogether("Product", set()),
+    ],
+    "AlterModelOptions, AlterModelManagers, AlterConstraint": [
+        m.AlterModelOptions("Product", {"ordering": ["name"]}),
+        m.AlterModelManagers("Product", [("items", Manager())]),
+        m.AlterConstraint("Product", "one", REWORDED),
+    ],
+    "RenameField, RenameModel, or AlterModelTable that renames a column or table": [
+        m.RenameField("Product", "name", "title"),
+        m.RenameModel("Product", "Item"),
+        m.AlterModelTable("Product", "items"),
+    ],
+    "AlterField that switches to an incompatible type, or to another column, primary "
+    "key, or foreign key target": [
+        m.AlterField("Product", "size", DateField()),
+        m.AlterField("Product", "name", char(db_column="title")),
+        m.AlterField("Product", "sku", char(primary_key=True)),
+        m.AlterField("Product", "brand", ForeignKey("shop.Photo", CASCADE)),
+    ],
+    "AlterOrderWithRespectTo that turns ordering on or off": [
+        m.AlterOrderWithRespectTo("Product", "brand"),
+        m.AlterOrderWithRespectTo("Photo", None),
+    ],
+}
+
+
+def make_state() -> ProjectState:
+    """Return the deployed models that the examples change."""
+    key: dict[str, Field] = {"id": BigAutoField(primary_key=True)}
+    product = {
+        **key,
+        "name": char(),
+        "note": char(null=True),
+        "sku": char(unique=True),
+        "color": char(db_default="red"),
+        "size": IntegerField(),
+        "brand": ForeignKey("shop.Brand", CASCADE),
+    }
+    options = {
+        "constraints": [UNIQUE],
+        "indexes": [Index(fields=["name"], name="by_name")],
+        "unique_together": {("name", "size")},
+    }
+    photo = {**key, "brand": ForeignKey("shop.Brand", CASCADE)}
+    state = ProjectState()
+    for model in (
+        ModelState("shop", "Brand", key),
+        ModelState("shop", "Product", product, options),
+        ModelState("shop", "Photo", photo, {"order_with_respect_to": "brand"}),
+    ):
+        state.add_model(model)
+    return state
+
+
+def read_rows() -> list[list[str]]:
+    """Return the text of the cells in the page's first table, without its header."""
+    body = next(render(ROOT / "docs" / "stages.rst").findall(nodes.tbody))
+    return [[" ".join(cell.astext().split()) for cell in row] for row in body]
+
+
+def describe_stage(operation: Operation) -> str:
+    """Return the verdict on an operation, in the words that the table uses."""
+    verdict = judge(operation, "shop", make_state())
+    if not verdict.safe:
+        return "Unsafe"
+    if verdict.stage is None:
+        return "Either"
+    if verdict.required:
+        return str(verdict.stage).capitalize()
+    return f"Either ({verdict.stage} by default)"
+
+
+def test_rows_and_examples_match() -> None:
+    assert sorted(operations for operations, _ in read_rows()) == sorted(EXAMPLES)
+
+
+@pytest.mark.parametrize(("operations", "stage"), read_rows())
+def test_row_gives_the_stage_that_the_rules_do(operations: str, stage: str) -> None:
+    examples = EXAMPLES.get(operations)
+    assert examples, "Add examples for this row to EXAMPLES."
+    class_names = set(re.findall(r"\b(?:[A-Z][a-z]+)+[A-Z]\w+", operations))
+    assert {type(example).__name__ for example in examples} == class_names
+    for example in examples:
+        assert describe_stage(example) == stage, example
