@@ -94,7 +94,7 @@ def _get_default(field: str) -> str:
 
 
 RESTORED_NAME = (
-    "A constraint or an index that a rollback restores can get another generated name"
+    "A rollback can restore a constraint or index under a different generated name"
 )
 
 INTENDED = [
@@ -103,9 +103,8 @@ INTENDED = [
             reason="The old release's row gets the default of a new field's last form.",
             page="rare-cases.rst",
             sentence=(
-                "If one rollout adds a field and then alters it, a row that the old "
-                "release inserts in the meantime can get the default of the altered "
-                "field."
+                "If a rollout adds a field and then alters it, rows that the old "
+                "release inserts can get the field's second default."
             ),
             kinds={Kind.OLD_ROW},
             cases=rf"add/\w+/\w+>{name}",
@@ -140,8 +139,8 @@ INTENDED = [
         reason="After the rollout, the new release writes a text that is no time.",
         page="rare-cases.rst",
         sentence=(
-            "The rollback of a conversion stops at a text that the old field can't "
-            "take, and names its row."
+            "When Syzygy rolls back a conversion, it fails on text that the old field "
+            "can't store and tells you which row it's in."
         ),
         kinds={Kind.ROLLBACK_STOPS},
         cases="pair/syzygy/datetime>text",
@@ -153,8 +152,8 @@ INTENDED = [
         reason="A required column that no model has stays optional.",
         page="rare-cases.rst",
         sentence=(
-            "a required column that no model has any more keeps a default, or allows "
-            "NULL, so that the new release can insert rows."
+            "A required column that's no longer in any model keeps a default or allows "
+            "NULL, so the new release can insert rows."
         ),
         kinds={Kind.SCHEMA},
         cases=rf"state/django/{LOSES_COLUMN}|handwritten/django/{FORGETS_COLUMN}",
@@ -165,9 +164,9 @@ INTENDED = [
         reason="A rollback obeys a unique constraint that only the state has.",
         page="rare-cases.rst",
         sentence=(
-            "If a rollback restores a required column of a large table, and a unique "
-            "constraint on it in the state only, the column allows NULL until you give "
-            "each row a value."
+            "If a rollback restores a required column in a large table but restores "
+            "its unique constraint only in the state, the column allows NULL until you "
+            "give every row a value."
         ),
         kinds={Kind.ROLLBACK_SCHEMA},
         cases=r"handwritten/django/\w+>forget_\w+_remove_field>\w+",
@@ -177,8 +176,8 @@ INTENDED = [
         reason="MySQL shortens a unique index that has left only the state.",
         page="rare-cases.rst",
         sentence=(
-            "If you drop one column of such a constraint, MySQL keeps the constraint "
-            "for the other columns, as it does with Django."
+            "If you then drop one of a unique constraint's columns, MySQL keeps "
+            "enforcing it on the others, with or without Syzygy."
         ),
         kinds={Kind.INVALID_ROW},
         cases=r"handwritten/django/(together|unique)>forget_\w+_remove_field>\w+",
@@ -188,7 +187,7 @@ INTENDED = [
     Expected(
         reason="A new column that no model has keeps its temporary default.",
         page="rare-cases.rst",
-        sentence="keeps its temporary default until a model has its field",
+        sentence="keeps its temporary default until a model has a field for it",
         kinds={Kind.SCHEMA},
         cases=rf"database/django/{GAINS_COLUMN}",
         details=rf"(lacks shop_book: .*\n){{1,2}}has {COLUMN}",
@@ -206,7 +205,7 @@ INTENDED = [
     Expected(
         reason="A new key numbers the rows in the order that a backfill has left.",
         page="rare-cases.rst",
-        sentence="PostgreSQL numbers the rows in the order in which it has stored them",
+        sentence="PostgreSQL numbers them in storage order",
         kinds={Kind.KEY_ORDER},
         cases=r"remove/django/\w+>(int|auto)_key",
         databases="PostgreSQL",
@@ -215,7 +214,9 @@ INTENDED = [
     Expected(
         reason="Syzygy stops where Django would truncate a value.",
         page="rare-cases.rst",
-        sentence="Syzygy stops instead, also when it reverts the opposite change.",
+        sentence=(
+            "Syzygy fails instead, including when it unapplies the opposite change."
+        ),
         kinds={Kind.STOPS, Kind.STOPS_WHERE_DJANGO_LOSES, Kind.ROLLBACK_STOPS},
         cases=r"\w+/\w+/((uuid\w*|datetime)>char\w+|char\w+>(?!char)\w+)",
         databases="PostgreSQL",
@@ -224,7 +225,7 @@ INTENDED = [
     Expected(
         reason="Django leaves the default of a text column behind.",
         page="rare-cases.rst",
-        sentence="Django leaves some defaults of text columns behind",
+        sentence="it leaves some text columns' defaults behind",
         kinds={Kind.SCHEMA},
         databases="MySQL|MariaDB",
         details=r"lacks (\w+: `\w+` (?:longtext|json).*?) DEFAULT \S+(.*)\nhas \1\2",
@@ -232,7 +233,7 @@ INTENDED = [
     Expected(
         reason="A change is postponed behind a postponed rename.",
         page="rare-cases.rst",
-        sentence="Later changes of the field are then postponed too.",
+        sentence="Later changes to the field have to wait too.",
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases=r"renamed/django/\w+>(check|unique)>rename_model>int_null\w*",
         details=r"migrate --pre-deploy, the applied files: none instead of int_null\w*",
@@ -253,8 +254,8 @@ KNOWN_FAULTS = [
         reason="The first type can't store the default that the old release's row has.",
         page="rare-cases.rst",
         sentence=(
-            "If the first type can't store that value, a rollback stops until you "
-            "correct the row."
+            "If the original type can't store that value, a rollback fails until you "
+            "fix those rows."
         ),
         kinds={Kind.ROLLBACK_STOPS},
         cases="add/django/.*",
@@ -265,8 +266,7 @@ KNOWN_FAULTS = [
         reason="The old field rejects the placeholder of a field that was removed.",
         page="rare-cases.rst",
         sentence=(
-            "If the old field rejects that value, the rollback stops until you correct "
-            "the rows."
+            "If the old field rejects it, the rollback fails until you fix the rows."
         ),
         kinds={Kind.ROLLBACK_STOPS},
         cases="remove/syzygy/.*",
@@ -276,7 +276,9 @@ KNOWN_FAULTS = [
     Expected(
         reason="Django writes a file that it can neither apply nor revert.",
         page="rare-cases.rst",
-        sentence="Syzygy can apply such a file in two stages, but can't revert it.",
+        sentence=(
+            "Syzygy can apply such a migration in two stages, but can't unapply it."
+        ),
         kinds={Kind.CRASH},
         cases=r"reference/\w+/remove>remove_to_field",
         pipelines="rollback",
@@ -293,7 +295,7 @@ KNOWN_FAULTS = [
     Expected(
         reason="A negated check is added while its converted column allows NULL.",
         page="rare-cases.rst",
-        sentence="A condition can keep a needless ``IS NOT NULL``.",
+        sentence="A condition can keep a redundant ``IS NOT NULL``.",
         kinds={Kind.SCHEMA, Kind.ROLLBACK_SCHEMA},
         cases=r"reference/\w+/\w+>(add|remove)_check",
         # MariaDB rewrites NOT (f = 19 AND f IS NOT NULL) as f <> 19 OR f IS NULL.
@@ -302,7 +304,7 @@ KNOWN_FAULTS = [
     Expected(
         reason="Django only renames a column whose index changes too.",
         page="rare-cases.rst",
-        sentence="On SQLite, such an index can stop a rollback until you drop it.",
+        sentence="on SQLite, that index can block a rollback until you drop it.",
         kinds={Kind.SCHEMA, Kind.ROLLBACK_STOPS},
         cases=r"add/django/(int_column>int_index|int_index>int_column)",
         databases="SQLite",
@@ -340,7 +342,7 @@ KNOWN_FAULTS = [
     Expected(
         reason="A restored foreign key has an index that MySQL wouldn't need.",
         page="rare-cases.rst",
-        sentence="a restored foreign key can get an index that it doesn't need.",
+        sentence="give a restored foreign key an index it doesn't need.",
         kinds={Kind.ROLLBACK_SCHEMA},
         cases="model/.*",
         databases="MySQL|MariaDB",
@@ -350,8 +352,8 @@ KNOWN_FAULTS = [
         reason="A rename is between a new unique constraint and its removal.",
         page="rare-cases.rst",
         sentence=(
-            "If one of them lifts a restriction that the postponed migration adds, the "
-            "rollout is refused."
+            "If one of them lifts a restriction that the postponed migration adds, "
+            "Syzygy rejects the rollout."
         ),
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases=r"renamed/django/int_default>int_unique>rename_\w+>int_\w+",
@@ -365,8 +367,8 @@ KNOWN_FAULTS = [
         reason="The rows of a model aren't counted under its future name.",
         page="rare-cases.rst",
         sentence=(
-            "If the rename of a model is postponed, ``migrate --pre-deploy`` doesn't "
-            "warn of the rows that violate its later constraints."
+            "When a model's rename is postponed, ``migrate --pre-deploy`` doesn't warn "
+            "about rows that violate constraints added after the rename."
         ),
         kinds={Kind.RENAME_CHANGES_VERDICT},
         cases="renamed/django/int_null>(check|unique)>rename_model>int_unique",
@@ -388,8 +390,9 @@ KNOWN_FAULTS = [
         reason="A renamed column that allows NULL gets no temporary default.",
         page="rare-cases.rst",
         sentence=(
-            "If a rollout renames a field or its model, makes the field nullable and "
-            "removes it, the new release's rows get NULL instead of the former default."
+            "If a single rollout renames a field or its model, makes the field "
+            "nullable, and removes it, the new release's rows get NULL instead of the "
+            "field's old default."
         ),
         kinds={Kind.RENAME_CHANGES_TABLES},
         cases=r"renamed/django/int_default>(.*>)?int_null\w*>(.*>)?absent",
@@ -419,7 +422,7 @@ KNOWN_FAULTS = [
     Expected(
         reason="A new unique field loses the function that was to fill the old rows.",
         page="rare-cases.rst",
-        sentence="``migrate`` names these rows, and leaves the column nullable.",
+        sentence="``migrate`` lists them and leaves the column nullable.",
         kinds={Kind.SCHEMA},
         cases="add/django/uuid_unique>text",
         pipelines="staged",
