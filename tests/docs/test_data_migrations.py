@@ -189,13 +189,13 @@ WRONG_FORMS = {
     "rewrite before the rollout": rewrite(
         REWRITE.edited("where=", "stage=Stage.PRE_DEPLOY, where=")
     ),
-    "skip overriding ``save()``": rewrite(replace(REWRITE, methods=IS_OPEN)),
+    "leave out ``save()``": rewrite(replace(REWRITE, methods=IS_OPEN)),
     "use this for data that changes": Recipe([OLD, COPY]),
     "copy after the rollout": Recipe([OLD, LATE_COPY]),
     "try to catch up with a second copy": Recipe(
         [OLD, replace(COPY, files=[*COPY.files[:2], *COPY_OF_NULLS.files[1:]])]
     ),
-    "skip release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
+    "try to do without release 2": Recipe([OLD, DERIVE, REMOVE_PRICE]),
     "copy with ``get_or_create()``": move_to_model(
         DERIVE_OFFER.edited("update_or", "get_or")
     ),
