@@ -663,7 +663,7 @@ REFUSED = {
 def follow_ups(first: ReleaseChange) -> Iterator[tuple[str, Step]]:
     """Yield an ID suffix and a step for each pull request that could follow ``first``.
 
-    The first step changes the models back. The others come from the cases that start
+    One of these steps reverses the change. The others come from the cases that start
     from the same models and change the same field or model.
     """
     old, step = BASE | first.old, first.steps[0]

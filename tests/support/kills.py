@@ -84,7 +84,7 @@ def run_killed(project: Project, *arguments: str) -> None:
 
 
 def main(*arguments: str) -> None:
-    """Run the kill-and-restart loop, printing the last statement before each kill."""
+    """Run the kill-and-restart loop, printing the statement that each kill cut off."""
     # Leaving out this app halves the running time.
     settings.INSTALLED_APPS.remove("django.contrib.auth")
     django.setup()
