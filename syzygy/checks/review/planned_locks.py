@@ -75,7 +75,7 @@ def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
 def _make_finding(lock: LongLock) -> Finding:
     reason = lock.sentence
     if lock.is_refused:
-        reason += ' At its current size, "migrate" will need --allow-long-locks.'
+        reason += ' The table is so large that "migrate" will need --allow-long-locks.'
     return Finding(reason, lock.remedy, locked_table=lock.tables[0], code="long-lock")
 
 
