@@ -9,7 +9,7 @@ from typing import Self
 
 
 class Kind(StrEnum):
-    """A kind of finding. README.rst says which oracle each one belongs to."""
+    """A kind of finding. README.rst lists the oracles that produce them."""
 
     ROWS = "other rows than Django's"
     OLD_ROW = "the old release's row differs from Django's"
