@@ -7,7 +7,9 @@ repository. So does what follows a comment ``.. A fresh shop.`` in a page. There
   then its classes replace those of the same name;
 - the lines of a ``console`` block that begin with ``$`` are run. What they print has to
   be what the block shows, in which ``...`` stands for anything;
-- of other blocks, such as YAML, the commands of ``manage.py`` are run.
+- of other blocks, such as YAML, the commands of ``manage.py`` are run, with
+  ``--rollback-to RELEASE`` naming the shop that the page started from. Blocks that name
+  a ``.sh`` file are left to ``test_pipelines.py``.
 """
 
 from __future__ import annotations

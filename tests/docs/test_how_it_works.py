@@ -59,4 +59,5 @@ def test_files_of_the_features_exist() -> None:
 
 def test_diagram_has_each_status() -> None:
     diagram = (ROOT / "docs" / "statuses.svg").read_text()
-    assert [each for each in Status if f">{each.value}<" not in diagram] == []
+    names = [status.name.lower().replace("_", " ") for status in Status]
+    assert [name for name in names if f">{name}<" not in diagram] == []

@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from textwrap import dedent
 
-from django.utils import timezone
-
 from tests.support import ROOT
 from tests.support.processes import ForkServer
 
@@ -24,6 +22,8 @@ BLOCK = re.compile(
 )
 # Match a comment that gives only a file name, on the first line of a code block.
 FILE_NAME = re.compile(r"# (?P<name>Procfile|[\w./-]*\.\w+)\n")
+# The fingerprint of the shop before a page changes it.
+DEPLOYED = "m88c27b52f7da"
 
 
 def find_blocks(story: str) -> Iterator[tuple[str, str, str]]:
@@ -42,11 +42,10 @@ class Shop:
     def __init__(self, source: Path, folder: Path, processes: ForkServer) -> None:
         self.folder = shutil.copytree(source, folder / "shop")
         self.processes = processes
-        self.start = timezone.now().isoformat()
 
     def run(self, command: str) -> tuple[str, int]:
         """Run a ``python manage.py`` command and return its output and exit code."""
-        command = command.replace("2026-12-23 18:00", self.start)
+        command = command.replace("--rollback-to RELEASE", f"--rollback-to {DEPLOYED}")
         python, script, *arguments = shlex.split(command, comments=True)
         assert (python, script) == ("python", "manage.py"), command
         output = self.folder.parent / "output"
@@ -61,7 +60,7 @@ class Shop:
             outputs=(output, output),
         )
         code = process.end()
-        text = output.read_text().replace(self.start, "2026-12-23 18:00")
+        text = output.read_text()
         lines = [line.rstrip() for line in text.expandtabs().strip().splitlines()]
         return "\n".join(lines), code
 
@@ -115,7 +114,7 @@ def follow_story(shop: Shop, story: str, flags: int = doctest.ELLIPSIS) -> None:
                     f"{expected.strip()}\n", f"{output}\n", flags
                 )
                 assert is_same, f"$ {command}\n{output}"
-        else:
+        elif not path.endswith(".sh"):
             for command in re.findall(r"python manage\.py [^>\n]*", text):
                 output, code = shop.run(command)
                 assert code == 0, f"$ {command}\n{output}"

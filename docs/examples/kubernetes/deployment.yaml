@@ -14,7 +14,7 @@ spec:
     spec:
       terminationGracePeriodSeconds: 30
       initContainers:
-        # Fails, and is tried again, while a pre-deploy migration is missing.
+        # Fails and retries until the pre-deploy migrations are applied.
         - name: check-schema
           image: registry.example.com/shop:2.0
           command: [python, manage.py, migrate, --check, --pre-deploy]

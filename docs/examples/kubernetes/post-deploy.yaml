@@ -13,7 +13,7 @@ spec:
     spec:
       restartPolicy: Never
       initContainers:
-        # Longer than terminationGracePeriodSeconds: old pods may still finish their requests.
+        # Outlast terminationGracePeriodSeconds so old pods can finish their requests.
         - name: wait-for-old-pods
           image: registry.example.com/shop:2.0
           command: [sleep, "40"]

@@ -1,0 +1,103 @@
+"""Run the rollback scripts in ``docs/pipelines.rst`` against the example shop."""
+
+import os
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.settings import VENDOR
+from tests.support import ROOT
+from tests.support.example_shop import Shop, find_blocks, succeed
+from tests.support.plugin import require_program
+from tests.support.processes import ForkServer
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(VENDOR != "sqlite", reason="The shop uses SQLite."),
+]
+
+EXAMPLES = ROOT / "docs" / "examples"
+PAGE = (ROOT / "docs" / "pipelines.rst").read_text()
+SCRIPTS = {name: text for _, name, text in find_blocks(PAGE)}
+# Replace the phone column with an email column.
+NEW_MODEL = """
+class Customer(models.Model):
+    name = models.CharField(max_length=100)
+    email = models.CharField(max_length=20, default="")
+"""
+
+
+def run_script(shop: Shop, name: str, **variables: str) -> int:
+    """Run one of the page's scripts in the new release's checkout."""
+    require_program("jq")
+    python = shlex.quote(sys.executable)
+    stand_in = shlex.quote(str(ROOT / "tests" / "support" / "platforms.py"))
+    functions = "".join(
+        f'{program}() {{ {python} -P {stand_in} {program} "$@"; }}\n'
+        for program in ("kubectl", "heroku", "sleep")
+    )
+    environment = {
+        key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+    }
+    environment["PATH"] = os.pathsep.join(
+        [str(Path(sys.executable).parent), os.environ["PATH"]]
+    )
+    return subprocess.call(
+        [require_program("sh"), "-c", functions + SCRIPTS[name]],
+        cwd=shop.folder,
+        env=environment | variables,
+    )
+
+
+def deploy(folder: Path, processes: ForkServer, platform: str, *, labels: bool) -> Shop:
+    """Save the live release's name, deploy a new release, and return its checkout."""
+    shop = Shop(EXAMPLES / "shop", folder, processes)
+    shop.folder = shop.folder.rename(folder / "new")
+    shutil.copytree(EXAMPLES / "kubernetes", shop.folder, dirs_exist_ok=True)
+    database = str(folder / "db.sqlite3")
+    shop.write("config/settings.py", f'DATABASES["default"]["NAME"] = {database!r}')
+    if labels:
+        shop.write("config/settings.py", 'MIGRATION_RELEASE = "example.com/shop:1.0"')
+    succeed(shop, "migrate")
+    shutil.copytree(shop.folder, folder / "old")
+    (folder / "live").write_text("old")
+    shop.write("shop/models.py", NEW_MODEL)
+    if labels:
+        shop.write("config/settings.py", 'MIGRATION_RELEASE = "example.com/shop:2.0"')
+    succeed(shop, "makemigrations --noinput")
+    assert run_script(shop, f"save-{platform}.sh") == 0
+    succeed(shop, "migrate --pre-deploy")
+    (folder / "live").write_text("new")
+    succeed(shop, "migrate")
+    assert get_columns(folder) == {"id", "name", "email"}
+    return shop
+
+
+def get_columns(folder: Path) -> set[str]:
+    with closing(sqlite3.connect(folder / "db.sqlite3")) as database:
+        return {row[1] for row in database.execute("PRAGMA table_info(shop_customer)")}
+
+
+@pytest.mark.parametrize("labels", [True, False], ids=["label", "fingerprint"])
+@pytest.mark.parametrize("platform", ["kubernetes", "heroku"])
+def test_script_rolls_back_to_the_saved_release(
+    tmp_path: Path, processes: ForkServer, platform: str, labels: bool
+) -> None:
+    shop = deploy(tmp_path, processes, platform, labels=labels)
+    assert run_script(shop, f"roll-back-{platform}.sh") == 0
+    assert (tmp_path / "live").read_text() == "old"
+    assert get_columns(tmp_path) == {"id", "name", "phone"}
+
+
+def test_heroku_script_drops_nothing_while_the_new_release_is_live(
+    tmp_path: Path, processes: ForkServer
+) -> None:
+    shop = deploy(tmp_path, processes, "heroku", labels=True)
+    assert run_script(shop, "roll-back-heroku.sh", RELEASE_PHASE_FAILS="1") == 1
+    assert get_columns(tmp_path) == {"id", "name", "phone", "email"}
