@@ -66,7 +66,7 @@ class _BatchSize:
     rows: int
     minimum: int
 
-    def adapt(self, last_rows: int, seconds: float) -> None:
+    def adapt(self, seconds: float) -> None:
         """Adjust the size so that the next batch takes closer to ``BATCH_SECONDS``."""
         factor = min(GROWTH, BATCH_SECONDS / seconds)
         rows = round(self.rows * factor)
@@ -232,7 +232,7 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         on_commit(len(keys))
         position = batch_end
         progress.done += len(keys)
-        size.adapt(len(keys), time.perf_counter() - batch_started)
+        size.adapt(time.perf_counter() - batch_started)
 
 
 def _raise_for_single_row(
