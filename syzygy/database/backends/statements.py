@@ -72,6 +72,11 @@ class Statement:
         return unquote(quoted_name or find_table(self.sql, self.vendor))
 
     @property
+    def drops_by_name(self) -> bool:
+        """Whether the statement drops an index or a constraint."""
+        return "DROP " in self.template and "name" in self.placeholders
+
+    @property
     def locking(self) -> Locking:
         """What the statement locks and reads, judging by its SQL alone."""
         return get_locking(self.sql, self.vendor)

@@ -67,11 +67,6 @@ def redefines_table(
     return table in {statement.table, new_table}
 
 
-def drops_constraint(statement: Statement) -> bool:
-    """Return whether a statement drops a constraint or an index."""
-    return "DROP " in statement.template and "name" in statement.placeholders
-
-
 def invalidates_object(
     editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
@@ -121,7 +116,7 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
         return original in statement.sql and "DROP" in statement.sql.upper()
     if entry.key.kind is EntryKind.PREBUILT_INDEX:
         name = unquote(statement.get_placeholder("name"))
-        return drops_constraint(statement) and name == original
+        return statement.drops_by_name and name == original
     # A foreign key's copy isn't named after the original, so match any constraint.
     is_same_table = statement.table == entry.key.table
     return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")
