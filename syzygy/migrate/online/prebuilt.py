@@ -137,9 +137,7 @@ class PrebuiltObjects:
         return self.database.backend.catalog.is_prebuilt_valid(table, name)
 
     def drop_conflicting_leftovers(
-        self,
-        statements: Sequence[Statement],
-        is_obsolete: Callable[[Entry], bool],
+        self, statements: Sequence[Statement], is_obsolete: Callable[[Entry], bool]
     ) -> Steps:
         """Drop objects left over from earlier runs if they can no longer be used.
 
@@ -224,9 +222,7 @@ def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
 
 
 def clean_up(
-    database: Database,
-    models: ProjectState,
-    is_abandoned: Callable[[Entry], bool],
+    database: Database, models: ProjectState, is_abandoned: Callable[[Entry], bool]
 ) -> Steps:
     """Drop objects left by abandoned migrations, and report any from interrupted ones.
 

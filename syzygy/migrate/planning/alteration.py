@@ -34,12 +34,7 @@ from syzygy.migrate.steps.database import Database
 from syzygy.migrate.steps.drafting import draft_journal
 from syzygy.migrate.steps.gaps import QUEUEING, find_nonatomic, guarding
 from syzygy.migrate.steps.running import Runner
-from syzygy.migrate.steps.step import (
-    Step,
-    StepKind,
-    Steps,
-    StepsToState,
-)
+from syzygy.migrate.steps.step import Step, StepKind, Steps, StepsToState
 from syzygy.migrate.transitional.elements import get_state_field
 from syzygy.migrate.transitional.translation import find_element
 from syzygy.operations import find_conversions

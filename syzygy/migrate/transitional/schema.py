@@ -229,10 +229,7 @@ class TransitionalSchema:
                 self.journal.delete_entry(entry)
 
     def _has_ended(
-        self,
-        entry: Entry,
-        changes: TemporaryChanges,
-        is_own: Callable[[Entry], bool],
+        self, entry: Entry, changes: TemporaryChanges, is_own: Callable[[Entry], bool]
     ) -> bool:
         key = entry.key
         if key.kind is EntryKind.SYNC_TRIGGER:
