@@ -41,7 +41,7 @@ _INTERRUPTIONS = (
 # On MySQL and MariaDB: KILL QUERY, KILL CONNECTION, the statement timeouts, and a lost
 # connection.
 _CANCELLATIONS_OF_MYSQL = {1317, 1927, 1969, 3024, 2006, 2013}
-# All of the above, plus a lock timeout and a deadlock.
+# The MySQL and MariaDB cancellations, plus a lock timeout (1205) and a deadlock (1213).
 _INTERRUPTIONS_OF_MYSQL = {*_CANCELLATIONS_OF_MYSQL, 1205, 1213}
 _DUPLICATE_FOREIGN_KEY = 1826
 _CANNOT_CREATE_TABLE = 1005

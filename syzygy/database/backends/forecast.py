@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.statements import Statement
 
-# The caveat for a statement whose placeholders couldn't be filled in, so it can't be
-# run.
+# A warning shown in the plan for a statement whose parameters couldn't be filled in.
+# Such a statement can't be run as shown.
 UNKNOWN_VALUE = "the database driver doesn't know the type of a value yet"
 # Matches statements that may add, drop or rename a table's constraints and indexes, or
 # rename the columns that they cover.
@@ -62,7 +62,10 @@ class Forecast:
             self.triggers[trigger["name"]] = is_created
 
     def copy(self) -> "Forecast":
-        """Return an independent copy for another step, leaving out ``caveats``."""
+        """Return an independent copy to plan another step with.
+
+        ``caveats`` starts out empty, since those only apply to the current step.
+        """
         statements = defaultdict(list)
         for table, planned in self.statements.items():
             statements[table] = list(planned)

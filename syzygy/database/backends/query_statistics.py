@@ -51,9 +51,9 @@ _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\(
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
 _SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
-# The query that Django's introspection runs on PostgreSQL. pg_stat_statements groups
-# all queries that read the same columns under a single text, so this text may also
-# stand for an ORM query that lists every column.
+# The query that Django's introspection runs on PostgreSQL. It counts as reading every
+# column: pg_stat_statements shows all queries that read the same columns under a single
+# text, so an ORM query that lists every column may be hiding behind this one.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 

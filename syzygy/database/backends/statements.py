@@ -67,7 +67,7 @@ class Statement:
 
     @property
     def table(self) -> str:
-        """The table's name as it would appear in ``db_table``, or "" if unknown."""
+        """The table that the statement acts on, as a ``db_table``, or "" if unknown."""
         quoted_name = self.get_placeholder("table") or self.get_placeholder("old_table")
         return unquote(quoted_name or find_table(self.sql, self.vendor))
 

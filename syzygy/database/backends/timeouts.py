@@ -52,9 +52,10 @@ IDLE_SECONDS = 25
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# Only reorder the locks if an attempt fails within this many seconds. If it took
-# longer, locking the table up front would keep it locked during the slow work, and
-# PostgreSQL would abort a client as a deadlock victim once it had waited for a second.
+# If an attempt fails within this many seconds, the next one starts by taking the lock
+# that it couldn't get. After a slower attempt, that would keep the table locked during
+# the slow work, and PostgreSQL would abort a client as a deadlock victim once it had
+# waited for a second.
 _REORDER_WITHIN = 0.7
 
 
@@ -87,12 +88,12 @@ class RunningMigration:
     may_be_slow: bool
     # The tables that it has created so far.
     new_tables: Collection[str]
-    # A description of the first piece of project code that has started running, or "".
+    # Describes the first project code to have started, such as a RunPython, or "".
     started_code: str = ""
     # Whether its SQL may have committed part of the migration.
     has_committed: bool = False
-    # Once the migration is no longer repeatable, the time.monotonic() value after which
-    # its statements stop being retried.
+    # The time.monotonic() value after which blocked statements stop being retried. It
+    # only applies once the migration can't be restarted; see is_repeatable.
     deadline: float | None = None
     # LOCK statements to run before its operations. See LockTimeouts._reorder().
     first_locks: list[str] = field(default_factory=list)
@@ -101,7 +102,10 @@ class RunningMigration:
 
     @property
     def is_repeatable(self) -> bool:
-        """Whether rolling back the transaction would erase all its effects so far."""
+        """Whether the migration can safely be rolled back and started again.
+
+        That's the case if a rollback would erase all of its effects so far.
+        """
         return not self.started_code and not self.has_committed
 
     def take_first_locks(self, backend: Backend) -> None:
@@ -125,8 +129,8 @@ class OwnTransactions:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        # The transaction and table locks that the SQL has open. This is only tracked on
-        # MySQL, whose drivers don't report them.
+        # Records whether the user's SQL has a transaction or table locks open. This is
+        # only tracked on MySQL, whose drivers don't report them.
         self._open_scopes: set[Scope] = set()
         # The statement that resets the timeout currently set for the SQL, or "".
         self._reset_sql = ""
@@ -175,9 +179,10 @@ class OwnTransactions:
     def limiting_lock_waits(
         self, seconds: float, control: TransactionControl
     ) -> Iterator[None]:
-        """Set a lock timeout that lasts until the SQL has closed everything it opened.
+        """Set a lock timeout for user SQL that manages its own transactions or locks.
 
-        If ``seconds`` is 0, don't set one.
+        The timeout outlasts the block if the SQL leaves a transaction or table locks
+        open, and is reset once they're closed. If ``seconds`` is 0, don't set one.
         """
         if seconds and not self._reset_sql:
             self._reset_sql = self.backend.locks.set_lock_timeout(
@@ -198,9 +203,9 @@ class OwnTransactions:
             yield
         except BaseException:
             if self.is_open:
-                # Under Django, the process would exit here and take the transaction
-                # with it. Syzygy runs more statements after an error, and they mustn't
-                # commit half of it.
+                # Under plain Django, the process would exit here, which would roll the
+                # transaction back. Syzygy runs more statements after an error, so roll
+                # back now, or they could commit the half-finished transaction.
                 self._open_scopes.clear()
                 self.backend.locks.roll_back_own_transaction()
             self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
@@ -208,7 +213,8 @@ class OwnTransactions:
             raise
         finally:
             self._uncommitted_reset_sql = ""
-        # Python code may have ended its transaction through the driver.
+        # The block's Python code may have called the driver's commit() or rollback(),
+        # which can't be tracked, so don't assume that anything is still open.
         self._open_scopes.clear()
         self._reset_timeout()
 
@@ -232,8 +238,8 @@ class OwnTransactions:
 class LockTimeouts:
     """An execute wrapper that sets a lock timeout for statements that lock a table.
 
-    ``statement`` is the most recent of these statements, and is used to find the
-    blocking session. Statements on ``exempt_tables`` don't get a timeout.
+    The ``statement`` attribute holds the latest such statement, so that the session
+    blocking it can be found. Statements on ``exempt_tables`` don't get a timeout.
     """
 
     def __init__(self, backend: Backend) -> None:
@@ -361,7 +367,11 @@ class LockTimeouts:
         sql: str,
         *args: Any,
     ) -> T:
-        """Run SQL that manages, or is inside, a user's transaction or table locks."""
+        """Run SQL without wrapping it in a transaction, as the user manages their own.
+
+        This is for SQL that opens or closes the user's transaction or table locks, and
+        for SQL that runs while they're open.
+        """
         connection = self.connection
         may_time_out = not connection.in_atomic_block or self._handles_timeout(sql)
         has_timeout = may_time_out and locks_shared_table(str(sql), connection.vendor)
@@ -391,7 +401,11 @@ class LockTimeouts:
             internals.forget_savepoints(self.connection)
 
     def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
-        """Wrap ``execute`` to limit idle time and report a slow statement."""
+        """Wrap ``execute`` so that it warns if the statement is slow.
+
+        In a transaction, it may also tell the server to end the session if it idles,
+        so that a frozen process can't hold its locks forever.
+        """
         # Skip the idle limit if the project's code may run, since the server can't tell
         # slow code from a frozen process.
         may_be_idle = self.locks.is_in_transaction() and self._may_be_slow()
@@ -416,8 +430,8 @@ class LockTimeouts:
 
     def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
         """Call ``run`` with a lock timeout in a transaction opened by project code."""
-        # The transaction holds its locks between retries, so treat it like an atomic
-        # migration.
+        # The transaction holds its locks between retries. Mark the migration as atomic
+        # for now, so that the stricter limits on waiting apply.
         self._migrations.append(replace(self._migrations[-1], is_atomic=True))
         try:
             return self.retry(partial(self._limit_in_savepoint, run))
@@ -573,10 +587,11 @@ class LockTimeouts:
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
 
-        Raise :class:`LockNotGranted` after ``give_up_after`` seconds. If the
-        transaction has already run the project's code, ``run`` must use a savepoint,
-        and its ``OperationalError`` is re-raised as soon as further waiting would harm
-        clients.
+        Raise :class:`LockNotGranted` after ``give_up_after`` seconds. A transaction
+        that has already run the project's code can't be restarted, so in that case
+        ``run`` must use a savepoint. The transaction then keeps its locks between
+        attempts, and the ``OperationalError`` is re-raised as soon as further waiting
+        would harm clients.
         """
         was_retrying = self._is_retrying
         self._is_retrying = True

@@ -65,7 +65,10 @@ class _Activity:
 
 @dataclass(frozen=True, kw_only=True)
 class _Holders(Blocker):
-    """Blocking locks reported by the server, all of which have to be released."""
+    """The locks that the server reports on ``tables``, which block the statement.
+
+    All of them have to be released before a retry is worthwhile.
+    """
 
     tables: list[str]
     locks: set[_Activity]
@@ -81,7 +84,11 @@ class _Holders(Blocker):
 
 @dataclass(frozen=True, kw_only=True)
 class _Candidates(Blocker):
-    """Open transactions, any of which might release the lock when it ends."""
+    """The open transactions that might be blocking the statement.
+
+    This is used when the server doesn't report who holds the lock, so the end of any
+    one of them might release it.
+    """
 
     tables: list[str]
     transactions: list[_Activity]

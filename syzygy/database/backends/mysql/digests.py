@@ -99,7 +99,8 @@ class MySQLStatistics(Statistics):
             account = privileges.read_account(self.backend)
             yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
             return
-        # If the server is counting queries at all, the one above has raised the total.
+        # Run the same query again. If the server is counting queries at all, the first
+        # run has raised the total.
         if is_enabled and self.backend.query_value(_COUNT_ALL_QUERIES) == count:
             instruction = "Don't disable these consumers in the server's configuration."
             yield Remedy(_ENABLE_CONSUMERS, instruction)
@@ -182,7 +183,7 @@ def _is_cut_off(digest_text: str, max_length: int) -> bool:
     """
     room = max_length - _measure(digest_text)
     if _LAST_TOKEN.search(digest_text):
-        # The query looks complete. The longest name that could come next is one of the
-        # ORM's table aliases.
+        # The text ends like a complete ORM query. The longest name that could still
+        # follow is one of the ORM's table aliases, so check whether that would fit.
         return room < _measure("`T10`")
     return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES

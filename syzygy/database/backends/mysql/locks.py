@@ -8,7 +8,7 @@ from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, Obstacle, Statement
 
 # Every ALTER TABLE briefly takes the metadata lock. For the rest of the statement, the
-# server holds one of the other two, which are named after the LOCK clause. See "Online
+# server holds either ONLINE or SHARED, which correspond to its LOCK clause. See "Online
 # DDL Operations" in the MySQL manual.
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
@@ -75,7 +75,10 @@ def _analyze_alter_table(
 
 
 def _analyze_without_probe(statement: Statement) -> Access | None:
-    """Return a statement's effect if it's the same for any table, or else ``None``."""
+    """Return a statement's lock and work if its SQL alone determines them.
+
+    Return ``None`` if they may depend on the table.
+    """
     sql = statement.sql
     has_several_statements = online.matches(sql, ";")
     if has_several_statements:
@@ -91,7 +94,7 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
 
 
 def _interpret(statement: Statement, result: probe.Result) -> Access:
-    """Return what a statement does, given the result of testing it on the copy."""
+    """Return a statement's lock and work, from a test on an empty copy of its table."""
     answer = result.answer
     if isinstance(answer, NotOnline):
         if answer.reason:
@@ -104,7 +107,7 @@ def _interpret(statement: Statement, result: probe.Result) -> Access:
 
 
 def _get_online_work(sql: str, result: probe.Result) -> Work:
-    """Return the work of a statement that the server has agreed to run online."""
+    """Return whether an online statement scans its table, rewrites it, or neither."""
     if result.answer is Algorithm.INSTANT:
         return Work.NONE
     if result.is_rebuilt is None:
@@ -115,7 +118,7 @@ def _get_online_work(sql: str, result: probe.Result) -> Work:
 
 
 def _estimate_work_in_place(sql: str) -> Work:
-    """Return the most work that a statement may do with LOCK=NONE."""
+    """Guess how much of the table a LOCK=NONE statement touches, assuming the worst."""
     if online.matches(sql, _CHANGES_ONLY_INDEXES_OR_NAMES):
         return _get_work_without_rebuild(sql)
     return Work.REWRITE
@@ -128,7 +131,10 @@ def _get_work_without_rebuild(sql: str) -> Work:
 
 
 def _estimate(statement: Statement) -> Access:
-    """Guess a statement's effect from its SQL. Errors are harmless on a small table."""
+    """Guess a statement's lock and work from its SQL, without testing it.
+
+    A wrong guess is harmless on a small table, so only large ones are tested.
+    """
     sql = statement.sql
     if online.matches(sql, _MAY_COPY_TABLE):
         return _assume_copy(statement, "statements are only tested for large tables")

@@ -116,7 +116,10 @@ def checks_foreign_key(sql: str) -> bool:
 
 
 def find_marker(sql: str) -> str:
-    """Return the comment that tells :func:`session_for` what to set, or ""."""
+    """Return the marker comment in ``sql`` that asks for a session setting, or "".
+
+    :func:`session_for` applies the setting while the statement runs.
+    """
     if _strip(sql).endswith(UNCHECKED_KEY):
         return UNCHECKED_KEY
     if NOT_STRICT in sql:
@@ -148,8 +151,8 @@ def execute_online(
 
 def _list_algorithms(connection: BaseDatabaseWrapper, sql: str) -> Iterator[Algorithm]:
     # Skip INSTANT for column renames. MySQL rejects it if a foreign key refers to the
-    # column, and testing on a copy of the table wouldn't reveal that. An INPLACE rename
-    # only changes metadata anyway.
+    # column, which Syzygy's trial run on an empty copy of the table wouldn't reveal. An
+    # INPLACE rename only changes metadata anyway.
     if not matches(sql, r"^CREATE\b|\bRENAME COLUMN\b"):
         yield Algorithm.INSTANT
     yield Algorithm.INPLACE

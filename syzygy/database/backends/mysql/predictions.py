@@ -72,7 +72,10 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 
 
 def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
-    """Yield the reasons for a copy. The first one's remedy also covers others."""
+    """Yield each reason why a change may make the server copy its table.
+
+    Only the first is reported, so its remedy has to deal with the later ones too.
+    """
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)
     elif isinstance(change, AlteredColumn):
@@ -122,9 +125,9 @@ def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
     if has_default_expression:
         purpose = f"to add {name} with an SQL expression as its default"
         yield _copy(purpose, _advise_on_default(field), _PRODUCT)
-    # The statement also adds an index, so it can't use ALGORITHM=INSTANT. If the table
-    # has an expression index, that index's hidden column rules out INPLACE on MySQL
-    # too.
+    # Adding a unique column or a foreign key also adds an index, which rules out
+    # ALGORITHM=INSTANT. If the table has an expression index, the hidden column behind
+    # that index rules out INPLACE on MySQL too.
     if change.has_index_on_expression and (field.unique or has_constraint(field)):
         purpose = f"to add {name} and its index alongside an existing expression index"
         yield _copy(purpose, ACCEPT_COPY, _PRODUCT)
@@ -234,7 +237,11 @@ def can_grow_in_place(old_bytes: int, new_bytes: int) -> bool:
 
 
 def _advise_on_type(change: AlteredColumn) -> Prose:
-    """Return advice on converting the values to a new column, if that's possible."""
+    """Return advice on changing a column's type without copying the table.
+
+    Where possible, that means converting the values to a new column. Otherwise, the
+    advice is to accept the copy.
+    """
     old = change.old
     new = change.new
     # When planning, either field may have a temporary default. Ignore it, since it

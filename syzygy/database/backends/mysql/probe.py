@@ -21,7 +21,8 @@ from syzygy.database.backends.mysql import online, privileges, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Statement
 
-# Don't reuse PROBE_TABLE, since a temporary table hides a real one with the same name.
+# The name of the empty copy that statements are tested on. It differs from PROBE_TABLE,
+# a temporary table, because that would hide a real table with the same name.
 COPY = f"{PROBE_TABLE}_copy"
 PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
 # This lock ensures that only one process uses the copy at a time. If the copy already
@@ -35,8 +36,8 @@ _FIND_READ_ONLY = """
     AND value <> 'OFF'
 """
 _CREATED_TABLE = re.compile(r"^CREATE TABLE (?:`[^`]+`|\S+) \(")
-# Matches a foreign key or check constraint in SHOW CREATE TABLE. The copy leaves these
-# out, because their names must be unique across the database.
+# Matches a foreign key or check constraint in SHOW CREATE TABLE. These are left out
+# when copying a table, because their names must be unique across the database.
 _FOREIGN_KEY_OR_CHECK = re.compile(r",\n  CONSTRAINT .*?(?=,?\n)")
 _NEW_COLUMN_WITH_FOREIGN_KEY = re.compile(
     r"(?P<column>ALTER TABLE \S+ ADD COLUMN .+), "
@@ -47,7 +48,7 @@ _NAME_OF_CHECK = re.compile(rf"\bCONSTRAINT {NAME} (?=CHECK\b)", re.IGNORECASE)
 
 @dataclass(frozen=True)
 class Result:
-    """The result of testing a statement on the copy.
+    """The result of testing a statement on an empty copy of its table.
 
     ``is_rebuilt`` says whether the server rewrote the table, or is ``None`` if this
     user doesn't have the PROCESS privilege needed to find out. ``definition`` is the
@@ -60,7 +61,10 @@ class Result:
 
 
 def _can_try(sql: str) -> bool:
-    """Return whether a statement can run on the copy without touching other tables."""
+    """Return whether a statement can be tested on an empty copy of its table.
+
+    That's only safe if it doesn't touch any other tables.
+    """
     if online.matches(sql, r"^DROP INDEX [\w?$]+ ON [\w?$]+$"):
         return True
     tried_sql = _replace_foreign_key(sql)
@@ -80,8 +84,9 @@ class Prober:
     def probe(self, statement: Statement, forecast: Forecast) -> Result:
         """Test a statement that alters a table, and return how the server runs it.
 
-        The earlier statements in ``forecast`` are applied to the copy first. Raise
-        ``CannotProbe`` if the statement can't be tested.
+        The test runs on an empty copy of the table, after applying the statements that
+        ``forecast`` says will run before this one. Raise ``CannotProbe`` if the
+        statement can't be tested.
         """
         if not _can_try(statement.sql):
             raise errors.CannotProbe("it may affect more than the copy")
@@ -101,7 +106,7 @@ class Prober:
             raise errors.CannotProbe(reason) from error
 
     def _try_once(self, definition: str, sql: str) -> Result:
-        """Test a statement on a copy with this definition, or use the cached result."""
+        """Test ``sql`` on an empty table created by ``definition``, with caching."""
         key = (definition, sql)
         if key not in self._results:
             with self._empty_copy(definition) as session:
@@ -111,7 +116,10 @@ class Prober:
 
     @contextmanager
     def _empty_copy(self, definition: str) -> Iterator[Backend]:
-        """Create the copy on a new connection, yield its backend, and then drop it."""
+        """Create an empty copy of a table from ``definition``, and drop it afterward.
+
+        The copy is created on a new connection. Yield that connection's backend.
+        """
         # An administrator's account can write even to a read-only replica, so check
         # first to avoid doing that by accident.
         if self.backend.query_rows(_FIND_READ_ONLY):
@@ -138,7 +146,10 @@ class Prober:
 
 
 def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
-    """Return the SQL of a table's planned statements that can run on the copy."""
+    """Return the SQL planned for a table so far, to replay on an empty copy of it.
+
+    Statements that can't be run on a copy are left out.
+    """
     current_name = forecast.get_current_name(table)
     planned = forecast.get_statements(current_name)
     if table != current_name:
@@ -147,14 +158,14 @@ def _get_earlier_statements(table: str, forecast: Forecast) -> list[str]:
 
 
 def _lock_copy(session: Backend) -> None:
-    """Keep other processes from using the copy until the session ends."""
+    """Keep other processes from using the scratch table until the session ends."""
     sql = f"SELECT GET_LOCK({_LOCK}, {_LOCK_TIMEOUT_SECONDS})"
     if not session.query_value(sql):
         raise errors.CannotProbe(f"another process has been using {COPY} for too long")
 
 
 def _leave_binary_log(session: Backend) -> None:
-    """Keep the copy from being replicated, if this user has the privilege to do so."""
+    """Keep a session's statements from being replicated, if this user is allowed to."""
     try:
         session.execute("SET SESSION sql_log_bin = 0")
     except DatabaseError as error:
@@ -163,7 +174,7 @@ def _leave_binary_log(session: Backend) -> None:
 
 
 def _read_definition(backend: Backend, quoted_table: str) -> str:
-    """Return the statement that creates the copy of a table."""
+    """Return a CREATE TABLE statement for an empty copy of a table, named ``COPY``."""
     [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
     definition = row[1]
     # The default of a binary column may be any bytes.
@@ -177,9 +188,10 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
 
 
 def _replace_foreign_key(sql: str) -> str:
-    """Replace a new column's foreign key with a plain index.
+    """Replace the foreign key in an ADD COLUMN with a plain index, for testing.
 
-    The server doesn't check this foreign key, so it costs no more than the index does.
+    The server won't check this foreign key against the existing rows, so adding it
+    costs no more than adding the index.
     """
     relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
     if relation is None:
@@ -188,7 +200,7 @@ def _replace_foreign_key(sql: str) -> str:
 
 
 def _redirect(sql: str) -> str:
-    """Rewrite a statement to alter the copy instead of the real table."""
+    """Rewrite a statement to alter the scratch table ``COPY``, not the real table."""
     [statement] = parse(_replace_foreign_key(sql), "mysql")
     if not statement.table:
         raise errors.CannotProbe("the statement's table couldn't be identified")
@@ -199,14 +211,14 @@ def _redirect(sql: str) -> str:
 
 
 def _run(session: Backend, sql: str) -> Result:
-    """Run a statement on the copy and return how the server ran it."""
+    """Run a statement on the scratch table and return how the server ran it."""
     old_table_id = _read_table_id(session)
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # Django finds indexes by introspection, which doesn't reflect earlier steps of
-        # the plan, so the statement may be redundant. If so, it will either never be
-        # sent or fail immediately, so treat it as instant.
+        # The statement may repeat the work of an earlier step in the plan, because
+        # Django finds indexes by introspection, which can't see planned steps. If so,
+        # it will either never be sent or fail immediately, so treat it as instant.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT
@@ -218,7 +230,10 @@ def _run(session: Backend, sql: str) -> Result:
 
 
 def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
-    """Alter the copy, online if possible, and return which algorithm worked, if any."""
+    """Alter the scratch table, online if possible, and return the algorithm used.
+
+    If no online algorithm works, return a ``NotOnline`` instead.
+    """
     # MariaDB's DROP INDEX has no ALGORITHM clause.
     if not online.takes_algorithm(sql):
         session.execute(sql)
@@ -231,7 +246,7 @@ def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
 
 
 def _read_table_id(session: Backend) -> int | None:
-    """Return InnoDB's ID for the copy, or ``None`` if this user can't read it.
+    """Return InnoDB's ID for the scratch table, or ``None`` if this user can't read it.
 
     The ID changes when the server rebuilds the table.
     """

@@ -73,7 +73,10 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
 
 
 def _keeps_type(backend: Backend, table: str, action: ParsedStatement) -> bool:
-    """Return whether an action is a MODIFY that keeps values stored the same way."""
+    """Return whether an ALTER TABLE clause is a MODIFY that doesn't affect storage.
+
+    Either the column keeps its type, or it's a varchar that can grow in place.
+    """
     change = action.search(_MODIFY)
     if change is None:
         return False

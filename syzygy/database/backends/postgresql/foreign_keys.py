@@ -34,10 +34,11 @@ _FIND_KEYS = """
 def find_targets_of_dropped_keys(
     backend: Backend, sql: SQL, forecast: Forecast | None = None
 ) -> list[str]:
-    """Return the ``db_table`` of each table targeted by a foreign key ``sql`` drops.
+    """Return the tables referenced by the foreign keys that ``sql`` drops.
 
-    Foreign keys are looked up in the catalog. Those that an earlier statement in
-    ``forecast`` already drops are ignored.
+    Each is named as in ``db_table``. The foreign keys are looked up in the catalog.
+    ``forecast`` holds the statements planned to run first, and any foreign key that
+    those already drop is ignored.
     """
     forecast = forecast or Forecast()
     targets = set()

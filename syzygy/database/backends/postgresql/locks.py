@@ -66,14 +66,15 @@ _FIND_CHECKS_OF_COLUMN = """
     ORDER BY conname
 """
 
-# The first matching pattern wins.
+# Maps patterns of SQL to the reason it needs a long lock. The first match wins.
 _OBSTACLES = {
     r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
     r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
     r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
-# These only apply to handwritten SQL, which Syzygy never rewrites to run online.
+# More reasons for a long lock, which only apply to handwritten SQL. Syzygy never
+# rewrites that to run online.
 _OBSTACLES_IN_OWN_SQL = {
     r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
         "its SQL builds an index without CONCURRENTLY",
@@ -92,9 +93,10 @@ _OBSTACLES_IN_OWN_SQL = {
 
 
 def explain_long_lock(statement: Statement) -> Obstacle | None:
-    """Return why a statement needs a long lock, whichever migration it's in.
+    """Return why a statement has to hold its lock for a long time, if known.
 
-    Return ``None`` if there's no known reason.
+    This only covers causes in the statement itself, not in the rest of its migration.
+    Return ``None`` if there's no known cause.
     """
     obstacles = _OBSTACLES
     if not (statement.placeholders or statement.needs_no_scan):
@@ -106,8 +108,9 @@ def explain_long_lock(statement: Statement) -> Obstacle | None:
 
 
 def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[Access]:
-    """Return a statement's locks and work on its table and any it references.
+    """Return which locks a statement takes, and whether it scans or rewrites a table.
 
+    This covers the statement's own table and any tables that it references.
     ``forecast`` holds the statements that are planned to run before this one.
     """
     if statement.needs_no_scan and not statement.table:
@@ -184,9 +187,10 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
-    """Return the ``Access`` for a statement's scan or rewrite, or ``None`` for neither.
+    """Return a statement's lock and work if it scans or rewrites its table.
 
-    Where possible, find out by testing the statement on an empty copy of the table.
+    Return ``None`` if it does neither. Where possible, find out by testing the
+    statement on an empty copy of the table.
     """
     table = statement.table
     if forecast.creates(table):
@@ -213,7 +217,10 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
 def _find_validated_checks(
     backend: Backend, statement: Statement, forecast: Forecast
 ) -> Obstacle | None:
-    """Return an obstacle if a statement retypes a column that has check constraints."""
+    """Explain the long lock of a type change on a column that has check constraints.
+
+    Return ``None`` if the statement doesn't change the type of such a column.
+    """
     table = backend.quote(forecast.get_current_name(statement.table))
     names = []
     for column in find_captures(statement.sql, _RETYPED_COLUMN, "postgresql"):

@@ -61,7 +61,7 @@ _FIND_DERIVED_CONSTRAINTS = """
 
 
 class _AttachedIndex(NamedTuple):
-    """An index that was prebuilt on a partition and is now attached to its parent."""
+    """A partition's index, built in advance and now attached to the parent's index."""
 
     name: str
     partition: str  # Unquoted.
@@ -101,9 +101,11 @@ def is_inherited(editor: BaseDatabaseSchemaEditor, statement: Statement) -> bool
 def get_build_plan(
     editor: BaseDatabaseSchemaEditor, statement: Statement, partition: str
 ) -> BuildPlan:
-    """Return a plan to build an object on a partition for Django's statement to attach.
+    """Return a plan to build a statement's index or foreign key on one partition.
 
-    Raise ``ValueError`` if the statement doesn't create anything that can be prebuilt.
+    When Django's statement later runs on the parent table, it attaches this object
+    instead of building its own. Raise ``ValueError`` if the statement doesn't create
+    anything that can be built in advance.
     """
     placeholders = {**statement.placeholders, "table": partition}
     on_partition = Statement.from_template(statement.template, placeholders)
@@ -112,7 +114,8 @@ def get_build_plan(
         raise ValueError(f"Nothing can be built for {statement.sql}")
     build = build_plan.build
     if not build.is_index:
-        # Give the partition's foreign key the same name as the parent table's.
+        # Keep the plan's final rename, which gives the partition's foreign key the same
+        # name as the parent table's.
         return build_plan
     if statement.template != editor.sql_create_unique:
         return BuildPlan(build, finish=[])
@@ -128,9 +131,11 @@ def get_build_plan(
 
 
 def get_rename_indexes_sql(backend: Backend, table: str) -> Iterator[str]:
-    """Yield the statements that give the attached indexes PostgreSQL's default names.
+    """Yield statements that give the partitions' indexes PostgreSQL's default names.
 
-    Run each statement before fetching the next, or two indexes may get the same name.
+    This covers indexes that were built under a temporary name and have since been
+    attached to an index on ``table``. Run each statement before fetching the next, or
+    two indexes may get the same name.
     """
     for row in backend.query_rows(_FIND_ATTACHED_INDEXES, table, PREBUILT_PREFIX):
         index = _AttachedIndex(*row)
@@ -153,9 +158,11 @@ def _find_free_name(backend: Backend, index: _AttachedIndex) -> str:
 
 
 def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[str]:
-    """Yield SQL to rename a foreign key's derived constraints to match its final name.
+    """Yield SQL to rename the per-partition constraints of a foreign key.
 
-    Only foreign keys to partitioned tables have these, one for each partition.
+    If a foreign key points to a partitioned table, PostgreSQL derives a constraint from
+    it for each partition. These may still carry the foreign key's temporary name, and
+    should match its final one.
     """
     table = build.table
     foreign_key = unquote(build.name)

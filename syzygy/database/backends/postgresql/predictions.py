@@ -57,9 +57,10 @@ _MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
 
 
 def predict_obstacle(change: TableChange) -> Obstacle | None:
-    """Return why a change may need a long lock, whichever migration it's in.
+    """Return why a change may lock its table for a long time, or ``None``.
 
-    Return ``None`` if there's no such obstacle. This doesn't query the database.
+    This only covers causes in the change itself, not in the rest of its migration. It
+    doesn't query the database.
     """
     # Import here, since projects on other databases may not have psycopg installed.
     from django.contrib.postgres.constraints import ExclusionConstraint
@@ -78,8 +79,8 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 def _collates_index_again(change: AlteredColumn) -> bool:
     old = change.old
     new = change.new
-    # A change that rewrites the column uses a shadow column, whose indexes are built
-    # online with the new collation.
+    # If the change would rewrite the column, Syzygy builds a replacement column
+    # instead, whose indexes are built online with the new collation.
     if get_collation(old) == get_collation(new) or rewrites_column(old, new):
         return False
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
@@ -96,7 +97,7 @@ def _judge_new_column(field: Field) -> Obstacle | None:
 
 
 def _judge_default(default: BaseExpression) -> Obstacle | None:
-    """Return an obstacle if a new column's default may differ from row to row."""
+    """Explain the long lock if a new column's default may differ from row to row."""
     nodes = list(default.flatten())
     if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):
         return VOLATILE_DEFAULT
@@ -124,10 +125,12 @@ def needs_online_ddl(change: TableChange) -> bool:
 
 
 def rules_out_shadow_column(change: TableChange, name: str) -> bool:
-    """Return whether an earlier change stops a field from using a shadow column.
+    """Return whether an earlier change prevents changing a field's type online.
 
-    ``name`` is the field whose type is changing, and ``change`` affects the same table
-    in the same migration. Dropping an index or a constraint is harmless.
+    An online type change builds a replacement ("shadow") column before the migration
+    runs, so it would miss the migration's earlier changes to the field. ``name`` is the
+    field, and ``change`` is an earlier change to the same table in the same migration.
+    Dropping an index or a constraint is harmless.
     """
     if isinstance(change, NewIndexOrConstraint):
         included = getattr(change.definition, "include", ())
@@ -148,8 +151,9 @@ def _alters_column(change: AlteredColumn) -> bool:
     if needs_online_ddl(change):
         return True
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # For example, a longer varchar. Integers are excluded because the only change
-        # that gets this far is dropping a positive integer's check constraint.
+        # The type changed without a rewrite, as with a longer varchar. Integers are
+        # excluded because their only such change, PositiveIntegerField to IntegerField
+        # and the like, just drops a check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, name, None) != getattr(new, name, None) for name in options)
@@ -169,7 +173,10 @@ def _builds_index(old: Field, new: Field) -> bool:
 
 
 def rewrites_column(old: Field, new: Field) -> bool:
-    """Return whether a type change rewrites the column. Raising a limit doesn't."""
+    """Return whether a type change makes PostgreSQL rewrite the column's values.
+
+    Merely raising a limit, such as ``max_length``, doesn't.
+    """
     if has_same_type(old, new):
         return False
     if isinstance(old, DecimalField) and isinstance(new, DecimalField):

@@ -50,7 +50,10 @@ class IndexOrCheck(NamedTuple):
 
 
 def find_indexes_and_checks(backend: Backend, table: str) -> list[IndexOrCheck]:
-    """Return a quoted table's indexes and checks, excluding prebuilt ones."""
+    """Return a quoted table's indexes and checks.
+
+    Those that Syzygy has built ahead of their migration are left out.
+    """
     rows = backend.query_rows(_FIND_INDEXES_AND_CHECKS, table, table)
     return [IndexOrCheck(*row) for row in rows]
 
@@ -89,7 +92,8 @@ def _create_copy(backend: Backend, original: str) -> None:
         f"CREATE TEMP TABLE {COPY} (LIKE {original} "
         "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
     )
-    # LIKE copied the checks. Create the indexes by hand because it would rename them.
+    # LIKE has copied the checks. Create the indexes by hand, because INCLUDING INDEXES
+    # would give them different names.
     indexes_and_checks = find_indexes_and_checks(backend, original)
     for create_index, name, definition in indexes_and_checks:
         if create_index:
@@ -97,13 +101,16 @@ def _create_copy(backend: Backend, original: str) -> None:
 
 
 def replay(backend: Backend, statement: Statement) -> None:
-    """Run a statement on the copy, provided it changes columns and can run there."""
+    """Apply a planned statement to the copy of its table made by :func:`empty_copy`.
+
+    Skip the statement unless it changes columns and can run on the copy.
+    """
     if _is_replayed(statement):
         backend.execute(_redirect(statement))
 
 
 def _is_replayed(statement: Statement) -> bool:
-    """Return whether a planned statement changes columns and can run on the copy."""
+    """Return whether a statement changes columns and can run on a copy of its table."""
     return (
         statement.matches(_CHANGES_COLUMNS)
         and not statement.matches(r"\bIDENTITY\b")
@@ -112,7 +119,10 @@ def _is_replayed(statement: Statement) -> bool:
 
 
 def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
-    """Run an ALTER TABLE on the copy and return whether it caused a rewrite."""
+    """Return whether an ALTER TABLE rewrites its table, by running it on an empty copy.
+
+    Call this inside :func:`empty_copy`.
+    """
     find_file = f"SELECT pg_relation_filenode('{COPY}')"
     file_before = backend.query_value(find_file)
     backend.execute(_redirect(statement))
@@ -121,10 +131,11 @@ def is_rewritten_by(backend: Backend, statement: Statement) -> bool:
 
 
 def measure_work(backend: Backend, statement: Statement) -> Work:
-    """Run an ALTER TABLE on the copy and return whether it scans, rewrites, or neither.
+    """Return whether an ALTER TABLE scans its table, rewrites it, or does neither.
 
-    Even without a rewrite, a type change can make PostgreSQL scan the table to
-    revalidate check constraints and rebuild indexes.
+    This runs the statement on the copy made by :func:`empty_copy`. Even without a
+    rewrite, a type change can make PostgreSQL scan the table to revalidate check
+    constraints and rebuild indexes.
     """
     count_scans = f"SELECT pg_stat_get_xact_numscans('{COPY}'::regclass)"
     scans_before = backend.query_value(count_scans)
@@ -137,7 +148,7 @@ def measure_work(backend: Backend, statement: Statement) -> Work:
 
 
 def _redirect(statement: Statement) -> str:
-    """Return an ALTER TABLE's SQL, changed to run against the copy."""
+    """Return an ALTER TABLE's SQL, changed to run on the scratch table ``COPY``."""
     # Only one statement can be redirected. Any others would run on the real table.
     if _may_have_several_statements(statement):
         raise errors.CannotProbe("the SQL may contain several statements")

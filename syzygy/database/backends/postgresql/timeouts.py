@@ -60,8 +60,8 @@ class PostgreSQLLocks(Locks):
     session-level setting could leak to another client.
     """
 
-    # PostgreSQL checks for deadlocks after one second. With a shorter timeout, the
-    # migration has already released its locks by then.
+    # PostgreSQL checks for deadlocks after one second. A shorter timeout makes the
+    # migration release its locks before a client can be aborted as a deadlock victim.
     default_lock_timeout = 0.2
     timeout_needs_transaction = True
     reports_own_transactions = True

@@ -33,9 +33,10 @@ _REFRESH = (
     f"WHERE proname ~ '^syzygy_' AND pronamespace = {_SCHEMA} "
     "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
 )
-# The body of a sync trigger, where ``old`` and ``new`` are SyncedSide instances.
-# Neither release writes both sets of columns. If both changed, one of the project's own
-# triggers must have changed the old columns, so the new ones win.
+# The body of a sync trigger. ``old`` and ``new`` are SyncedSide objects, which hold the
+# SQL fragments for the old and the new release's columns. Neither release writes both
+# sets of columns. If both changed, one of the project's own triggers must have changed
+# the old columns, so the new ones win.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
@@ -72,7 +73,10 @@ _FIND_TRIGGER_PRIVILEGES = """
 
 
 class PostgreSQLTriggers(Triggers):
-    """Manage sync triggers. Each conversion gets one, with a PL/pgSQL function."""
+    """Sync triggers on PostgreSQL, where each field conversion needs only one.
+
+    The trigger calls a PL/pgSQL function.
+    """
 
     sql_assign = "NEW.{} := {}"
     sql_assignment_separator = "; "

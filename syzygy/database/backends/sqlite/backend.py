@@ -41,8 +41,9 @@ _FIND_BYTES = """
     SELECT sum(pgsize) FROM dbstat JOIN sqlite_master USING (name) WHERE tbl_name = %s
 """
 # SQLite triggers can't modify the row being written, so they update it again afterward.
-# ``old`` and ``new`` are SyncedSide objects. If an UPDATE changes both sides, the old
-# columns win, unlike on PostgreSQL and MySQL.
+# ``old`` and ``new`` are SyncedSide objects, which hold the SQL fragments for the old
+# and the new release's columns. If an UPDATE changes both sets of columns, the old ones
+# win, unlike on PostgreSQL and MySQL.
 _CREATE_INSERT_TRIGGER = (
     "CREATE TRIGGER {name} AFTER INSERT ON {table} BEGIN "
     "UPDATE {table} SET {new.assignments} "
@@ -66,7 +67,10 @@ _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 
 
 class SQLiteTriggers(Triggers):
-    """Sync triggers on SQLite: two per conversion, which update the row afterward."""
+    """Sync triggers on SQLite, where each field conversion needs two of them.
+
+    They run after a row is written, and update it again to fill in the other columns.
+    """
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
     sql_assign = "{} = {}"
@@ -84,7 +88,8 @@ class SQLiteTriggers(Triggers):
         self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
     ) -> list[str]:
         # On SQLite, a trigger changes a row by running its own UPDATE, which the sync
-        # trigger can't tell from a release's. So both the old and new columns count.
+        # trigger can't tell from one sent by the application. So a trigger conflicts if
+        # it assigns to either the old or the new columns.
         names = "|".join(map(re.escape, [*old_columns, *new_columns]))
         event = r"\bUPDATE\s+(OF|ON)\b"
         update = rf'\bUPDATE\s+"?{re.escape(self.backend.unquote(table))}"?\s+SET\b'

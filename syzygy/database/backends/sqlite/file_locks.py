@@ -109,7 +109,10 @@ def try_to_lock(path: Path) -> Iterator[bool]:
 
 
 def _remove_locked_file(file: TextIO, path: Path) -> None:
-    """Remove a lock file, unless that could give the lock to two processes."""
+    """Remove a lock file, unless another process has it open on Windows.
+
+    Removing it then could give the lock to two processes.
+    """
     if sys.platform == "win32":
         # Windows can't delete an open file, so close it first. If another process has
         # opened it in the meantime, the deletion fails and the file stays.
