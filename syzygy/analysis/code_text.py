@@ -49,7 +49,8 @@ class CodeText:
     words: set[str] = field(default_factory=set)
     # The Python functions that were read, including helpers.
     functions: list[FunctionType] = field(default_factory=list)
-    # Whether the code uses an imported model class. Model methods aren't read.
+    # Whether the code uses an imported model class. The names and strings in that
+    # class's methods aren't collected.
     uses_model_class: bool = False
 
     def add_string(self, text: str) -> None:
@@ -98,7 +99,8 @@ def read_arguments(operation: Operation) -> CodeText:
 class CodeReader:
     """Fill a :class:`CodeText` from functions and the helpers and constants they use.
 
-    If ``reads_objects`` is false, the classes and instances they use are skipped.
+    If ``reads_objects`` is false, don't look inside the classes and instances that the
+    functions use.
     """
 
     def __init__(self, text: CodeText, *, reads_objects: bool = True) -> None:
@@ -163,7 +165,8 @@ class CodeReader:
 def read_nodes(function: FunctionType) -> list[ast.AST]:
     """Return a function's AST nodes, or an empty list if its source is unavailable.
 
-    Two lambdas on the same line can't be told apart, so both get the nodes of both.
+    Two lambdas on the same line can't be told apart, so asking for either one returns
+    the nodes of both.
     """
     code = function.__code__
     linecache.checkcache(code.co_filename)
@@ -226,9 +229,10 @@ def _get_closure(function: FunctionType) -> Iterator[object]:
 
 
 def _get_attributes(value: object) -> list[object]:
-    """Return the attribute values of a helper class or instance.
+    """Return the attribute values of a class or instance that the code uses.
 
-    Models, operations, and library classes don't count as helpers.
+    Return an empty list for models, migration operations, and classes from Django,
+    Syzygy, or the standard library.
     """
     cls = value if isinstance(value, type) else type(value)
     if is_library(cls.__module__) or issubclass(cls, Model | Operation):

@@ -42,7 +42,7 @@ class _WithOptions(Field):
     def deconstruct(self) -> tuple[str, str, Sequence[Any], dict[str, Any]]:
         """Include the options that the field's own ``deconstruct()`` leaves out.
 
-        Otherwise, Django wouldn't notice that they changed.
+        Otherwise, Django wouldn't notice when one of those options changes.
         """
         name, path, args, options = super().deconstruct()
         if self.one_to_one and not self.unique:
@@ -57,7 +57,8 @@ class _WithOptions(Field):
     ) -> None:
         """Add the field to a model, replacing any existing field with the same name.
 
-        There can be one if another field added it to the model.
+        The model may already have such a field if a custom field's own
+        ``contribute_to_class()`` added it as a companion.
         """
         if self.unbound is None:
             self.unbound = deepcopy(self)

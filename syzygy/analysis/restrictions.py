@@ -65,7 +65,7 @@ _UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
 
 @dataclass(frozen=True)
 class Reversal:
-    """An operation that lifts a restriction added by an earlier one.
+    """An operation that undoes a restriction, such as NOT NULL, from an earlier one.
 
     ``is_complete`` is true if it lifts every restriction the earlier operation added.
     """
@@ -75,12 +75,13 @@ class Reversal:
 
 
 class RestrictionLog:
-    """Track the restrictions that a deployment's operations add and lift.
+    """Track the restrictions, such as NOT NULL, that a deployment adds and lifts.
 
     Operations are recorded in the order Django applies them. If an operation adds a
     restriction that the new release doesn't have, ``reversals`` maps it to the
     :class:`Reversal` that lifts the restriction. If an ``AlterField`` brings back a
-    lifted restriction, ``reinstated`` maps it to the operation that lifted it.
+    lifted restriction, ``reinstated`` maps the ``AlterField`` to the operation that had
+    lifted the restriction.
     """
 
     def __init__(self) -> None:
@@ -101,8 +102,8 @@ class RestrictionLog:
     ) -> None:
         """Record an operation on a model.
 
-        ``state`` is the state before the operation, which must be the last one that
-        ``lineage`` recorded.
+        ``state`` is the state before the operation. Call this right after passing the
+        same operation to ``lineage.record()``, which tracks renames.
         """
         operation = info.operation
         model_life = lineage.find(FieldOrModel(model))
@@ -128,7 +129,10 @@ class RestrictionLog:
     def _record_reversal(
         self, earlier: OperationInfo, lifting: OperationInfo, *, is_complete: bool
     ) -> None:
-        """Record that ``lifting`` reverses ``earlier``. The first reversal wins."""
+        """Record that ``lifting`` undoes a restriction that ``earlier`` added.
+
+        If several operations do so, only the first is recorded.
+        """
         if earlier not in self.reversals:
             self.reversals[earlier] = Reversal(lifting, is_complete)
 
@@ -145,8 +149,8 @@ class RestrictionLog:
                 is_complete = lifted == added
                 self._record_reversal(earlier, altering, is_complete=is_complete)
             else:
-                # The restriction is in force in the new release, even if an operation
-                # in between lifted it.
+                # The field's latest definition has all the restrictions that the
+                # earlier operation added, even if an operation in between lifted one.
                 self.reversals.pop(earlier, None)
 
         if old_field is None:
@@ -155,8 +159,9 @@ class RestrictionLog:
         for earlier, lifted in self._lifted[life].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
-        # replaced_constraints.py handles unique fields, and removing a default doesn't
-        # make the column reject any value.
+        # Don't track these two as lifted. Unique fields are handled separately, in
+        # replaced_constraints.py, and removing a default again doesn't make the column
+        # reject any value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][altering] = lifted - ignored
@@ -164,15 +169,16 @@ class RestrictionLog:
     def _remove_field(self, removal: OperationInfo, life: Life) -> None:
         history = self._fields.pop(life, {})
         for earlier, added in history.items():
-            # The new release omits the column from its INSERTs, which may violate any
-            # restriction except a smaller type, since the default fits any type.
+            # The new release doesn't have this field, so it omits the column from its
+            # INSERTs. That may violate any restriction (NOT NULL, UNIQUE, etc.) except
+            # a smaller type, since the column's default always fits its type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
                 self._record_reversal(earlier, removal, is_complete=False)
 
     def _delete_model(self, deletion: OperationInfo) -> None:
-        # The new release doesn't write to this table, so only foreign keys matter: it
-        # still deletes rows that the table refers to.
+        # The new release doesn't write to a deleted model's table, so only the table's
+        # foreign keys can get in its way: it still deletes the rows they point to.
         for life, history in self._fields.items():
             if life.removal is not deletion:
                 continue

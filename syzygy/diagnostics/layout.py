@@ -76,7 +76,7 @@ def _wrap_line(line: str, width: int, hanging: int) -> Iterator[str]:
 
 
 def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
-    """Group diagnostics that share the same first line and the same "help:" text."""
+    """Group diagnostics that have the same label, headline, and "help:" text."""
     causes: dict[object, list[Diagnostic]] = {}
     for item in diagnostics:
         causes.setdefault((item.label, item.title, item.help), []).append(item)
@@ -84,7 +84,10 @@ def group_by_cause(diagnostics: Iterable[Diagnostic]) -> list[list[Diagnostic]]:
 
 
 def count_diagnostics(diagnostics: Iterable[Diagnostic], level: Level) -> int:
-    """Count the diagnostics at ``level``, treating those printed together as one."""
+    """Count the diagnostics at ``level``.
+
+    Those with the same cause are printed as a single message, so they count as one.
+    """
     return len(group_by_cause(item for item in diagnostics if item.level is level))
 
 

@@ -76,7 +76,8 @@ class Diagnostic:
     # Defaults to the standard headline for the code.
     headline: str = ""
     _: KW_ONLY
-    # The identifier for "--explain" and for ignore comments, if there is one.
+    # A code such as "long-lock", if there is one. Users can pass it to "--explain" or
+    # put it in an ignore comment.
     code: str = ""
     # An internal identifier for diagnostics that have no code. It's never printed.
     name: str = ""

@@ -17,9 +17,9 @@ field_db_default_supported = True
 
 
 class AddField(operations.AddField):
-    """Add a field that the old release can omit, until :class:`PostAddField` runs.
+    """Add a field in a form that lets the old release insert rows without it.
 
-    Until then, the column is nullable or has a database default.
+    The column is nullable or has a database default until :class:`PostAddField` runs.
     """
 
     __module__ = "syzygy.operations"
@@ -33,7 +33,7 @@ class AddField(operations.AddField):
 
     @cached_property
     def migration_name_fragment(self) -> str:
-        """Like Django's property, but assignable."""
+        """The suggested migration name. Unlike Django's property, it can be set."""
         return super().migration_name_fragment
 
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
@@ -51,7 +51,10 @@ class AddField(operations.AddField):
 
 
 class PostAddField(operations.AlterField):
-    """Give the field its declared definition after the rollout."""
+    """After the rollout, undo the temporary default or NULL from :class:`AddField`.
+
+    This gives the field the definition that its model declares.
+    """
 
     __module__ = "syzygy.operations"
     stage = Stage.POST_DEPLOY
@@ -63,7 +66,11 @@ class PostAddField(operations.AlterField):
 
 
 class PreRemoveField(operations.AlterField):
-    """Relax a field so that the new release can insert and delete rows without it."""
+    """Prepare a field for removal, so the new release can insert and delete rows.
+
+    The column becomes nullable or gets a database default, and any foreign key
+    constraint is dropped.
+    """
 
     __module__ = "syzygy.operations"
     stage = Stage.PRE_DEPLOY

@@ -66,10 +66,10 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Preserve two 1.x behaviors. Clearing first_part prevents a migration from
-        # being split across the stages. Clearing the verdict's code hides data
-        # migrations from make_schedule(), which might otherwise unapply them before the
-        # rollout.
+        # Preserve two 1.x behaviors. first_part lists the operations that may run ahead
+        # of the rest, so clearing it keeps each migration in a single stage. The
+        # verdict's code is how make_schedule() recognizes a data migration, so clearing
+        # that keeps data migrations from being unapplied before the rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first_part=[], verdict=verdict))
 

@@ -34,7 +34,7 @@ def _forget_backend(**kwargs: object) -> None:
 
 
 def join_quorum(namespace: str, quorum: int) -> bool:
-    """Join a namespace's quorum and return whether this caller completed it."""
+    """Join a namespace's quorum and return whether this was the last caller needed."""
     return _get_backend().join(namespace, quorum)
 
 

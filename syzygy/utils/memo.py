@@ -50,7 +50,8 @@ def recall(key: Hashable, compute: Callable[[], T]) -> T:
 def identify(migrations: Iterable[Migration]) -> Hashable:
     """Return a cache key for a sequence of migrations.
 
-    The key includes their operations, because a migration keeps its name when it's
-    split or when one of its operations is skipped.
+    The key includes their operations, because names aren't enough: Syzygy may run only
+    some of a migration's operations, if it splits the migration between the two stages
+    or skips an operation.
     """
     return tuple((str(migration), *migration.operations) for migration in migrations)

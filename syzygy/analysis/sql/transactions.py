@@ -28,9 +28,9 @@ class Scope(Enum):
 class TransactionControl:
     """How the SQL in a single ``execute()`` call affects the session's transactions."""
 
-    # The scopes that any of its statements opens.
+    # The kinds of session state (a transaction, table locks, etc.) that the SQL starts.
     opens: frozenset[Scope] = frozenset()
-    # The scopes that it closes and doesn't reopen.
+    # The kinds that the SQL ends and doesn't start again.
     closes: frozenset[Scope] = frozenset()
     # Whether it may commit part of its work and then fail.
     commits_midway: bool = False
@@ -39,12 +39,12 @@ class TransactionControl:
 
     @property
     def leaves_open(self) -> bool:
-        """Whether later SQL has to close a scope that this SQL opens."""
+        """Whether the SQL leaves something open, such as a BEGIN without a COMMIT."""
         return bool(self.opens - self.closes)
 
 
 class _Patterns(NamedTuple):
-    """Regular expressions for the statements that open and close a scope."""
+    """Regular expressions for a pair of statements, such as BEGIN and COMMIT."""
 
     opening: str
     closing: str
@@ -106,10 +106,10 @@ def get_control(
 
 
 def _defines_one_routine(statements: Sequence[ParsedStatement]) -> bool:
-    """Return whether the statements are really one routine that ``parse()`` split up.
+    """Return whether the statements are really one CREATE that ``parse()`` split up.
 
-    This happens with the body of an event, or with a body that has no BEGIN, such as
-    IF ... END IF.
+    ``parse()`` splits at the semicolons inside MySQL's CREATE EVENT. It does the same
+    to a trigger, procedure, or function whose body has no BEGIN, such as IF ... END IF.
     """
     if not statements:
         return False

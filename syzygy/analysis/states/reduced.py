@@ -1,6 +1,6 @@
 """Find the models that one of Django's operations needs, and render only those.
 
-The package docstring explains reduced states and outlines.
+The result is called a reduced state. ``__init__.py`` explains what it contains.
 """
 
 import inspect
@@ -34,7 +34,7 @@ from syzygy.analysis.states.references import (
 from syzygy.analysis.states.state import Models, State, copy_models
 from syzygy.utils import internals
 
-# A note added to errors that a reduced state may have caused.
+# A note added to errors that may be caused by rendering only some of the models.
 WAY_OUT = (
     "Syzygy rendered only some of the models here. If this error doesn't occur "
     "without Syzygy, set MIGRATION_REDUCED_STATES = False."
@@ -51,12 +51,13 @@ _ERRORS_OF_RENDERING = (
     TypeError,
     ValueError,
 )
-# Meta options that refer to fields, which an outline may not have.
+# Meta options that refer to fields. They're left out when a model is cut down to its
+# key fields, since the fields they name may be gone.
 _OPTIONS_WITH_FIELDS = {"constraints", "indexes", "order_with_respect_to"}
 
 
 class CannotReduce(Exception):
-    """A reduced state isn't safe here, so the full state must be used instead."""
+    """Rendering only some of the models isn't safe here, so all must be rendered."""
 
 
 def get_model(state: ProjectState, key: ModelKey) -> type[Model]:
@@ -82,7 +83,8 @@ def get_models_by_key(
 def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model]]:
     """Return the classes of the given models and their auto-created join tables.
 
-    Missing and swapped models are skipped. The caveats of :func:`get_model` apply.
+    Missing and swapped models are skipped. As with :func:`get_model`, relations may be
+    incomplete, so don't use these classes for queries.
     """
     existing = state.models.keys() & keys
     if not existing:
@@ -103,7 +105,7 @@ def _render_at_least(state: ProjectState, keys: set[ModelKey]) -> StateApps:
     if fallback.may_reduce_states():
         with suppress(CannotReduce):
             return reduce_state(state, keys).apps
-    # The state caches these classes for the next call.
+    # Fall back on rendering every model. state.apps is cached for the next call.
     with suppress(ValueError):
         return state.apps
     incomplete = copy_models(state)
@@ -131,7 +133,11 @@ def find_needed_models(
 
 
 def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
-    """Return the models whose custom relations may add a field to the given model."""
+    """Return the models that point to model ``key`` through a custom relation field.
+
+    Only fields that customize ``contribute_to_class()`` or
+    ``contribute_to_related_class()`` count, since they may add a field to that model.
+    """
     relations = [
         (referrer, field)
         for referrer, model in state.models.items()
@@ -147,23 +153,24 @@ def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     }
 
 
-# Rendering a reduced state.
+# Rendering a reduced state, which has only some of the project's models.
 
 
 class _ReducedApps(StateApps):
-    """The app registry of a reduced state."""
+    """The app registry of a state in which only some of the models are rendered."""
 
-    # Give this method a separate cache. Registering a model clears the one that all
-    # registries share, so every relation would have to search the installed models
-    # again when it's cloned.
+    # Give this method its own cache. Django shares one cache between all registries and
+    # clears it whenever a model is registered, so each relation field would have to
+    # search the installed models again every time the field is cloned.
     get_swappable_settings_name = cache(
         inspect.unwrap(StateApps.get_swappable_settings_name)
     )
 
 
 def reduce_state(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
-    """Return a rendered state with just the given models and the outlines they need.
+    """Return a state in which only the models in ``keys`` are fully rendered.
 
+    The models they refer to are rendered too, but usually with just their key fields.
     Keys that aren't in ``state`` are ignored. Raises ``CannotReduce`` if the project's
     code failed to find a model or field, or might later. Retrying with the full state
     then shows whether the error is real.
@@ -201,12 +208,16 @@ def _get_used_fields(
 
 
 def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelState]:
-    """Return the given models, plus as much of the others as rendering them takes."""
+    """Return the models in ``keys``, plus the related models needed to render them.
+
+    Where possible, the related models are cut down to their key fields.
+    """
     whole_models = _collect_whole_models(state, keys)
     referenced_names = find_referenced_names(whole_models.values())
     while True:
         models = _with_outlines(state, whole_models, referenced_names)
-        # An outline's key may in turn refer to a field on another outline.
+        # A related model's key may itself be a relation with a to_field, so repeat
+        # until no more referenced fields turn up.
         all_names = find_referenced_names(models.values())
         if all_names == referenced_names:
             # Sort, because Django matches up two states' reverse relations by position.
@@ -217,7 +228,7 @@ def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelStat
 def _with_outlines(
     state: ProjectState, whole_models: Models, referenced_names: set[str]
 ) -> Models:
-    """Return the given models, plus the outlines needed to render them."""
+    """Return ``whole_models``, plus key-only copies of the models they refer to."""
     models = dict(whole_models)
     pending = [key for model in models.values() for key in get_targets(model)]
     while pending:
@@ -274,13 +285,14 @@ def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
 
     If custom code is involved in building the model, return it unchanged.
     """
-    # Ignore custom relations. They only deal with their target, and a project may have
-    # one on most of its models.
+    # Don't look for custom code in relation fields. It only affects the model that the
+    # relation points to, and a project may have such a field on most of its models.
     columns = [field for field in get_fields(model) if not field.is_relation]
     if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
         return model
     if model.options.get("auto_created"):
-        # Django creates and drops this through model's table along with its field.
+        # This is a through model marked as auto-created. Django creates and drops its
+        # table along with the many-to-many field, so it needs all of its fields.
         return model
     keys = list(_get_keys(model, referenced_names).items())
     options = {

@@ -66,7 +66,11 @@ def find_subclasses(state: ProjectState, key: ModelKey) -> Iterator[ModelKey]:
 
 
 def find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
-    """Return the models that refer to a model, directly or through a chain of keys."""
+    """Return the models that refer to a model, directly or through a chain of keys.
+
+    For example, if B's primary key is a ``OneToOneField`` to A, a model with a foreign
+    key to B also refers to A.
+    """
     referenced_names = find_referenced_names(state.models.values())
     referrers: set[ModelKey] = set()
     targets = {key}
@@ -86,9 +90,9 @@ def find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
 
 
 def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
-    """Return whether a relation to this model may lead on to another model's key.
+    """Return whether a foreign key to this model may really hold another model's key.
 
-    This happens with inheritance, or when the model's own key is a relation.
+    This happens if the model inherits from another, or if its own key is a relation.
     """
     if any(get_bases(model)):
         return True
@@ -99,9 +103,10 @@ def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
 
 
 def is_key(name: str, field: Field, referenced_names: set[str]) -> bool:
-    """Return whether a relation may depend on a field, as it does on a primary key.
+    """Return whether a field is a key, meaning that a relation may point to it.
 
-    ``referenced_names`` comes from :func:`find_referenced_names`.
+    Keys are primary keys, parent links, and the fields in ``referenced_names``, which
+    holds the names used in any ``to_field`` or composite primary key.
     """
     if field.primary_key or getattr(field.remote_field, "parent_link", False):
         return True

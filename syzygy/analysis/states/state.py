@@ -49,8 +49,9 @@ class State(ProjectState):
     to reproduce that:
 
     ``is_delayed``
-        Whether Django would have left some classes stale. From then on, it renders
-        fresh classes for each ``RunPython``.
+        Whether Django would have skipped re-rendering some models, leaving their
+        classes stale. From then on, Django renders fresh classes for each
+        ``RunPython``.
     ``deleted_models``
         The models that have been deleted or renamed. A reference to one may not be
         removed until a later operation, and Django keeps using its last class until
@@ -121,7 +122,7 @@ class State(ProjectState):
     def fork(self, keys: Collection[ModelKey]) -> Self:
         """Return a copy that shares all models except ``keys`` with this state.
 
-        Only those models may be changed in the copy, which is unrendered.
+        The copy is unrendered, and only the models in ``keys`` may be changed in it.
         """
         fork = copy(self)
         fork.models = dict(self.models)
@@ -143,7 +144,10 @@ class State(ProjectState):
         super().rename_model(app_label, old_name, new_name)
 
     def _note_former_target(self, key: ModelKey) -> None:
-        """Update ``former_targets`` for a model that is about to be added."""
+        """Record which models still point to a deleted model that's being recreated.
+
+        ``former_targets`` maps each of them to the deleted version of model ``key``.
+        """
         if key in self.models or key not in self.deleted_models:
             return
         self.former_targets = dict(self.former_targets)
@@ -163,8 +167,9 @@ class State(ProjectState):
     def rename_field(self, *args: Any, **options: Any) -> None:
         """Rename a field without affecting any other state.
 
-        Django updates fields that refer to the old name in place, but those objects are
-        shared with earlier states and the migration files, so copy them first.
+        Django modifies the relation fields that refer to the old name in place. Those
+        field objects are shared with earlier states and the migration files, so copy
+        them first.
         """
         for model in self.models.values():
             for name, field in model.fields.items():

@@ -1,4 +1,4 @@
-"""The base class for quorum backends, which tracks parties with shared counters."""
+"""The base class for quorum backends, which counts callers with shared counters."""
 
 import math
 from threading import get_ident
@@ -78,10 +78,10 @@ class QuorumBase:
         return bool(confirmations)
 
     def _get_last_ticket(self, namespace: str, quorum: int) -> int:
-        """Return the last ticket of the group that this thread has joined.
+        """Return the highest ticket number in this thread's group, which is its ID.
 
-        Fall back to the group that any thread joined most recently, and then to the
-        first group.
+        If this thread hasn't joined a group, use the one that any thread joined most
+        recently, or else the first group.
         """
         latest_group = self._latest_groups.get(namespace, quorum)
         thread_key = (namespace, get_ident())
