@@ -48,7 +48,10 @@ class StageWriter(MigrationWriter):
 
 
 def refuse_optimization(original: Migration, optimized: Migration) -> None:
-    """Raise :class:`Refused` if the optimized file would lose a declaration."""
+    """Raise :class:`Refused` if optimizing would lose something the file declares.
+
+    Examples include an ignore comment and an operation's stage.
+    """
     loss = _find_loss(original, optimized)
     if loss:
         error = make_error(
@@ -93,7 +96,10 @@ def refuse_updates(
 
 
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
-    """Judge a migration as if it were deployed alone, as the system check does."""
+    """Work out a migration's stage and safety as if it were deployed alone.
+
+    The system check makes the same assumption.
+    """
     [judged] = judge_migrations([migration], state)
     return judged
 
@@ -131,9 +137,10 @@ def _find_missing_dependency(
 
 
 def _find_loss(original: Migration, rewritten: Migration) -> str | None:
-    """Return an error message if rewriting the file would lose a declaration.
+    """Return an error message if rewriting the file would lose something it declares.
 
-    ``allow_long_locks`` counts too, since it could end up covering other operations.
+    A migration that sets ``allow_long_locks`` is always refused, since that permission
+    could end up covering operations it wasn't meant for.
     """
     if getattr(original, "allow_long_locks", False):
         return "It sets allow_long_locks, which was meant for its current operations."
@@ -163,7 +170,8 @@ def _loses_stage(info: OperationInfo, rewritten: Migration) -> bool:
     """Return whether the rewritten file would lose an operation's declared stage."""
     operation = info.operation
     stage = info.declared_stage
-    # Syzygy 1.x's AddField declares pre-deploy, which Django's AddField gets anyway.
+    # The AddField from Syzygy 1.x declares itself pre-deploy. Django's AddField runs in
+    # that stage anyway, so nothing is lost.
     if info.added and stage is Stage.PRE_DEPLOY:
         return False
     if not any(other is operation for other in rewritten.operations):
@@ -174,7 +182,10 @@ def _loses_stage(info: OperationInfo, rewritten: Migration) -> bool:
 
 
 def _find_conflict(original: JudgedMigration, updated: JudgedMigration) -> str | None:
-    """Return why the new operations can't share a file with the old ones, if so."""
+    """Return why the added operations can't share a file with the existing ones.
+
+    Return ``None`` if they can.
+    """
     if not updated.verdict.safe or updated.verdict.code == FALLBACK:
         return updated.verdict.reason
     declared = _get_declared_stage(original.migration)

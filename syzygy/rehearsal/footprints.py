@@ -63,7 +63,10 @@ class _TableObject(NamedTuple):
 
 
 def find_footprint(before: ProjectState, after: ProjectState) -> Footprint:
-    """Return an operation's footprint, given the states before and after it."""
+    """Return the tables, columns, and constraints that an operation changes.
+
+    ``before`` and ``after`` are the project states on either side of the operation.
+    """
     old = dict(_list_objects(before))
     new = dict(_list_objects(after))
     added = new.keys() - old.keys()

@@ -46,7 +46,7 @@ class _Holder(NamedTuple):
 
 
 class _SessionLock:
-    """A connection's migration lock, which must still be held for every change."""
+    """A connection's migration lock, which is rechecked for every database change."""
 
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
@@ -103,7 +103,8 @@ class _SessionLock:
 
     def _execute(self, execute: Callable[..., T], sql: object, *args: object) -> T:
         connection = self.connection
-        # If a transaction can be rolled back, it's enough to check the lock on commit.
+        # If this statement can still be rolled back, it's enough to check the lock when
+        # its transaction commits.
         can_roll_back = (
             connection.in_atomic_block and connection.features.can_rollback_ddl
         )
@@ -112,7 +113,8 @@ class _SessionLock:
             return execute(sql, *args)
         self.check()
         # The lock could still be lost after the check, for example while the statement
-        # is waiting for a row lock.
+        # is waiting for a row lock. Where needed, give the statement its own
+        # transaction so that the lock is checked again on commit.
         with self.backend.migration_lock.committing_separately(str(sql)):
             return execute(sql, *args)
 
@@ -181,7 +183,8 @@ def claim(recorder: Recorder, migration: Migration, *, is_applied: bool) -> None
     connection = recorder.connection
     lock = _migration_locks.get(_get_holder(connection))
     if lock:
-        # Checking on commit would be too late for the side effects of Python code.
+        # Check the lock now as well as on commit, since a rollback can't undo the side
+        # effects of a migration's Python code.
         lock.check()
     get_backend(connection).migration_lock.lock_history()
     is_recorded = recorder.is_recorded(migration)

@@ -142,13 +142,13 @@ def without_indexes(rows: Rows) -> Rows:
 
 
 def count_rows(rows: Rows) -> int:
-    """Return ``rows.count()``, with the role's timeouts turned off."""
+    """Return ``rows.count()``, ignoring any timeouts set for the database user."""
     with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.count()
 
 
 def has_rows(rows: Rows) -> bool:
-    """Return ``rows.exists()``, with the role's timeouts turned off."""
+    """Return ``rows.exists()``, ignoring any timeouts set for the database user."""
     with get_backend(connections[rows.db]).rows.reading_all_rows():
         return rows.exists()
 
@@ -210,7 +210,8 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
         if not keys:
             position = stretch_end
             continue
-        # A batch that isn't full covers the rest of the stretch.
+        # If the search found less than a full batch, no other rows match up to
+        # stretch_end, so the batch can extend that far.
         batch_end = stretch_end if len(keys) < size.rows else keys[-1]
 
         batch_started = time.perf_counter()
@@ -246,7 +247,11 @@ def _raise_for_single_row(
 
 
 def is_about_rejected_row(error: CommandError | DatabaseError) -> bool:
-    """Return whether an error, raw or from a batch, is due to a rejected row."""
+    """Return whether an error means that the database rejected a row's values.
+
+    ``error`` is either the database's own error or the ``CommandError`` that
+    :func:`run_in_batches` wraps it in.
+    """
     cause = error.__cause__ if isinstance(error, CommandError) else error
     return isinstance(cause, DatabaseError) and errors.is_caused_by_rows(cause)
 
@@ -307,7 +312,8 @@ def _process_batch(
     locks_rows: bool,
 ) -> object:
     """Return the result of ``process`` for a batch, or raise :class:`_RowIsLocked`."""
-    # An outer transaction holds its locks until it ends, so smaller batches don't help.
+    # Inside an outer transaction, row locks are held until it ends. Retrying with a
+    # smaller batch wouldn't help there, so just wait for any locked rows.
     if not locks_rows or connections[batch.db].in_atomic_block:
         return _run_with_lock_timeout(batch, partial(process, batch))
     if len(keys) == 1:
@@ -355,8 +361,8 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
     connection = connections[batch.db]
     backend = get_backend(connection)
     timeouts = get_lock_timeouts(connection) or LockTimeouts(backend)
-    # After a timeout, the blocking session is looked up by the tables named in
-    # ``statement``, so the table name alone is enough.
+    # After a timeout, Syzygy looks up the blocking session by the tables named in
+    # timeouts.statement. That needn't be real SQL: the table name is enough.
     table = get_db_table(batch)
     timeouts.statement = f'"{table}"'
 

@@ -14,8 +14,9 @@ from django.db.models import Field, Func, Value
 from syzygy.database.backends.editor import TemporaryDefaultMixin
 from syzygy.database.journal.records import DefaultPurpose
 
-# A sentinel for a temporary default of NULL, since None would mean "no default". Sync
-# triggers and backfills rely on the NULL to spot rows that don't have a value yet.
+# A sentinel for a temporary default of NULL, since None would mean "no default". A
+# column gets this default so that sync triggers and backfills can spot the rows that
+# don't have a value in it yet.
 NULL = object()
 
 

@@ -19,9 +19,10 @@ MAX_RANGES = 200
 
 
 def divide(rows: Rows) -> list[KeyRange]:
-    """Split all primary keys into ranges, each with about the same number of ``rows``.
+    """Split the table into primary key ranges that share ``rows`` about equally.
 
-    The bounds are JSON values. Raise ``CommandError`` if the keys can't be serialized.
+    Together, the ranges cover every possible key. Their bounds are JSON values. Raise
+    ``CommandError`` if the keys can't be serialized.
     """
     total = batches.count_rows(rows)
     rows = batches.without_indexes(rows)

@@ -35,7 +35,11 @@ def require_visible_rows(connection: BaseDatabaseWrapper, table: str) -> None:
 
 
 def require_exact_key(rows: Rows) -> None:
-    """Raise ``CommandError`` if the primary key's type could make batches skip rows."""
+    """Raise ``CommandError`` if the primary key's type could make batches skip rows.
+
+    Batches are selected by primary key range, which is only reliable if the key's
+    values can be compared exactly.
+    """
     table = rows.model._meta.db_table
     inexact = get_backend(connections[rows.db]).catalog.find_inexact_columns(table)
     for column in get_key_columns(rows.model):
@@ -50,7 +54,11 @@ def require_exact_key(rows: Rows) -> None:
 
 
 def require_time_zones_for(rows: Rows, name: str, value: Any) -> None:
-    """Run :func:`require_time_zones` on a backfill's value and filter conditions."""
+    """Raise ``CommandError`` if a backfill needs a time zone that MySQL doesn't have.
+
+    Check both the ``value`` for the field ``name`` and the filters on ``rows``. See
+    :func:`require_time_zones`.
+    """
     connection = connections[rows.db]
     if connection.vendor != "mysql":
         return
