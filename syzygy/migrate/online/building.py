@@ -27,7 +27,9 @@ _POLL_SECONDS = 1
 
 
 class Builder:
-    """Creates one migration's prebuilt objects and registers them with ``prebuilt``.
+    """Builds indexes, constraints and columns ahead of one migration.
+
+    Each object is registered with ``prebuilt``, which tracks it in the journal.
 
     ``caveats`` lists reasons why the SQL may differ from the plan. The steps that build
     indexes and constraints share this list, so the caller can add to it at any time.
@@ -55,7 +57,8 @@ class Builder:
     def build(self, build: Build, last_backfill: Step | None = None) -> Steps:
         """Build an index or constraint, unless an earlier run already did.
 
-        For a constraint, ``last_backfill`` runs between adding and validating it.
+        A constraint is added as NOT VALID and then validated. ``last_backfill`` runs in
+        between, to replace any NULLs written before the constraint was added.
         """
         kind = (
             EntryKind.PREBUILT_INDEX
@@ -88,10 +91,10 @@ class Builder:
         return bool(self._find_objects(build))
 
     def find_lost_build(self) -> Build | None:
-        """Return a finished build whose object is now missing or invalid, if any.
+        """Return an index or constraint that was built but is now missing or invalid.
 
-        Call this before the migration's first statement, when only another client could
-        have dropped the object.
+        Return ``None`` if they're all intact. Call this before the migration's first
+        statement, when only another client could have dropped one.
         """
         for build in self._completed_builds:
             existing = self._find_objects(build)
@@ -189,7 +192,7 @@ class Builder:
             # just before it commits.
             time.sleep(_POLL_SECONDS)
 
-    # Shadow columns.
+    # Shadow columns, which hold a copy of a column's values in its new type.
 
     def add_shadow_column(self, shadow: ShadowColumn) -> Steps:
         """Add a shadow column and its sync trigger, unless they're already in place."""

@@ -91,8 +91,9 @@ def _conflicts_with_column(
 ) -> bool:
     """Return whether a statement reuses a prebuilt column's name or renames its table.
 
-    Nothing else justifies dropping the column, because it may be in use if someone
-    finished its migration by hand.
+    A prebuilt column is one that was added ahead of its migration. These are the only
+    two reasons to drop it, because it may hold real data if someone finished that
+    migration by hand.
     """
     if statement.table != entry.key.table:
         return False
@@ -108,8 +109,9 @@ def _conflicts_with_column(
 def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     """Return whether a statement may drop the index or constraint that was copied.
 
-    A shadow column gets copies of the original column's indexes and constraints. If one
-    of the originals is dropped, its copy has to go too.
+    To change a column's type online, a *shadow column* of the new type is built with
+    copies of the original column's indexes and constraints. ``entry`` records one such
+    copy, which has to go if its original is dropped.
     """
     original = entry.definition["name"]
     if not statement.template:

@@ -33,9 +33,11 @@ CLEANUP_SECONDS = 20
 
 
 class PrebuiltObjects:
-    """The objects that this run builds or reuses for the migration ``owner``.
+    """Tracks the indexes, constraints and columns built ahead of one migration.
 
-    ``partitions`` holds the unquoted names of the partitions that objects are built on.
+    ``owner`` is that migration, and objects reused from an earlier run count too. For
+    partitioned tables, ``partitions`` holds the unquoted names of the partitions that
+    objects are built on.
     """
 
     def __init__(self, database: Database, owner: MigrationKey | None) -> None:
@@ -77,25 +79,32 @@ class PrebuiltObjects:
         return [entry for entry in entries if entry.key in self._keys]
 
     def forget_taken_over(self) -> None:
-        """Delete the entries of the objects that the migration has just taken over."""
+        """Delete the journal entries of the prebuilt objects the migration just used.
+
+        Those objects are now an ordinary part of the schema.
+        """
         for entry in self._read_entries():
             if entry.key.table in self.partitions:
                 # There may be hundreds of partitions and the table is still locked, so
                 # let drop_unused() delete these entries after the transaction.
                 continue
-            # Taking over an object removes its temporary name, so there's nothing left
-            # to drop. Columns are the exception, since they never had a temporary name.
+            # When the migration uses an object, the temporary name goes away, so
+            # there's no SQL left to drop it. That test doesn't work for columns, which
+            # never had a temporary name.
             is_column = entry.key.kind is EntryKind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
                 self.journal.delete_entry(entry)
 
     def forget_all(self) -> None:
-        """Delete all entries. A preview assumes that every object is taken over."""
+        """Delete the journal entries of all of the migration's prebuilt objects.
+
+        This is for a preview, which assumes that the migration uses every object.
+        """
         for entry in self._read_entries():
             self.journal.delete_entry(entry)
 
     def drop_unused(self) -> Steps:
-        """Drop the objects that the migration hasn't taken over."""
+        """Drop the prebuilt objects that the migration didn't end up using."""
         yield from drop_prebuilt(self.database, self._read_entries())
 
     def drop_after_failure(self, error: BaseException) -> Steps:
@@ -183,9 +192,10 @@ def forget_taken_over_columns(
 ) -> Steps:
     """Stop tracking the prebuilt columns for which ``is_taken_over`` returns true.
 
-    This removes both the comment that marks the column and its journal entry. A model
-    can gain such a column without its migration running, for example with ``--fake``.
-    Releases then write to the column, so it must never be dropped as a leftover.
+    A prebuilt column is one that was added ahead of its migration. This removes both
+    the comment that marks it as such and its journal entry. A model can gain the column
+    without that migration running, for example with ``--fake``. Releases then write to
+    the column, so it must never be dropped as a leftover.
     """
     if not database.is_in_use:
         return
@@ -224,10 +234,11 @@ def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
 def clean_up(
     database: Database, models: ProjectState, is_abandoned: Callable[[Entry], bool]
 ) -> Steps:
-    """Drop objects left by abandoned migrations, and report any from interrupted ones.
+    """Drop the objects that were prebuilt for migrations that have been abandoned.
 
-    ``models`` is the state of the applied migrations. Columns that appear in it are
-    never dropped.
+    Objects for a migration that was merely interrupted are kept, and reported to the
+    user. ``models`` is the state of the applied migrations. Columns that appear in it
+    are never dropped.
     """
 
     def is_declared(entry: Entry) -> bool:

@@ -35,9 +35,10 @@ class Substitute:
 
 @dataclass(frozen=True)
 class Takeover:
-    """The changes to a migration's SQL that make it use prebuilt objects.
+    """The changes to a migration's SQL that make it use objects built ahead of time.
 
-    With the default values, Django's SQL runs unchanged.
+    For example, a prebuilt index is renamed instead of being created again. With the
+    default values, Django's SQL runs unchanged.
     """
 
     # Maps the ``key`` of one of Django's statements to the SQL that replaces it.
@@ -48,13 +49,17 @@ class Takeover:
     # longer match the prebuilt objects.
     check_locked_tables: Callable[[], None] = lambda: None
     # Why some of the work couldn't be done online. If another operation in the same
-    # migration is to blame, the remedy is left empty for the caller to fill in.
+    # migration is to blame, the advice in ``obstacle.remedy`` is left empty for the
+    # caller to fill in.
     obstacle: Obstacle | None = None
     # Why the SQL may differ from the plan.
     caveats: Sequence[str] = ()
 
     def get_replacements(self) -> dict[str, _Confirm]:
-        """Return the ``replacements`` for the migration's schema editor."""
+        """Return the substitutes in the form that the schema editor expects.
+
+        Each statement's key is mapped to a function that returns the SQL to run.
+        """
         return {key: substitute.confirm for key, substitute in self.substitutes.items()}
 
     def replace(self, statements: Sequence[Statement]) -> Iterator[Statement]:

@@ -40,8 +40,8 @@ class Alteration:
     destructive_operations: Sequence[str] = ()
     # Whether SQLite must keep columns that no model declares when it rebuilds a table.
     keeps_unknown_columns: bool = False
-    # For each operation in the migration file, the number of operations that replace it
-    # in ``migration``. See Adapter.
+    # An operation in the migration file may be replaced by several in ``migration``.
+    # This gives the number of replacements for each one. See Adapter.
     piece_counts: list[int] | None = None
     # The next three are only set for real migrations, not for temporary changes.
     migration_run: MigrationRun | None = None

@@ -97,7 +97,10 @@ class Collector:
     def _look_up_constraints(
         self, read: Callable[[], Constraints], table: str
     ) -> Constraints:
-        """Return a table's constraints, even if a pending step has yet to create it."""
+        """Return a table's constraints, allowing for planned steps that haven't run.
+
+        If one of those steps has yet to create the table, it has no constraints.
+        """
         if self.forecast.changes_constraints(table):
             self.forecast.add_caveat(f"the constraints of {table} are looked up later")
             if not self.backend.catalog.table_exists(table):
@@ -105,7 +108,7 @@ class Collector:
         return read()
 
     def _guard_migration(self, migration: Migration) -> Migration:
-        """Return a copy of a migration that only collects its SQL."""
+        """Return a copy of a migration that collects its SQL instead of running it."""
         operations = []
         for operation in migration.operations:
             operations.append(self._guard(operation))
@@ -120,7 +123,7 @@ class Collector:
         return guarded
 
     def _guard(self, operation: Operation) -> Operation:
-        """Return a copy of an operation that only collects its SQL."""
+        """Return a copy of an operation that collects its SQL instead of running it."""
         guarded = copy(operation)
         if type(guarded) is SeparateDatabaseAndState:
             guarded.database_operations = [
@@ -168,8 +171,9 @@ class Collector:
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             if self._is_interruption(error):
-                # Don't carry on without the SQL, or the operation would end up running
-                # under a long lock.
+                # The error is transient, such as a timeout. Don't carry on without the
+                # SQL: it's needed to plan the work online, so the operation would end
+                # up running under a long lock.
                 raise
             # The operation may depend on an earlier statement that hasn't run yet. If
             # the error is real, it will come up again when the migration runs.
@@ -179,9 +183,9 @@ class Collector:
             self._note_changes(start, changes)
 
     def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:
-        """Tag each statement from index ``start`` onward with the change it makes."""
-        # A self-referential key produces two changes to the same table. Keep the first,
-        # which causes the second.
+        """Tag each statement from index ``start`` onward with its table's change."""
+        # Altering a key that the same table refers to produces two changes to that
+        # table. Keep the first, which causes the second.
         changes_by_table: dict[str, TableChange] = {}
         for change in changes:
             changes_by_table.setdefault(change.table, change)

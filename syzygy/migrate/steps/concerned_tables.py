@@ -85,11 +85,11 @@ def _is_about_large_table(
 
 
 def _may_reach_any_table(info: OperationInfo, state: ProjectState) -> bool:
-    """Return whether it takes the actual SQL to tell which tables an operation affects.
+    """Return whether an operation may affect tables that only its SQL would reveal.
 
     When a model is renamed or a field is altered, Django also alters the foreign keys
-    that point to it, and any that point to those. Renamed fields count too, since they
-    may be altered later under the new name.
+    that point to it, and any foreign keys that point to those. Renamed fields count
+    too, since they may be altered later under the new name.
     """
     operation = info.operation
     if isinstance(operation, ops.RenameModel):
@@ -116,8 +116,9 @@ def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
 def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
     """Yield the table of an operation's model and the tables it's related to.
 
-    ``state`` may not reflect earlier operations. That's fine, because any table it's
-    missing is yielded for the operation that introduced it.
+    ``state`` may not include the effects of earlier operations, so a table that one of
+    them introduced can be missed here. That's fine, because the caller also passes that
+    earlier operation to this function.
     """
     operation = info.operation
     model = info.added.model if info.added else info.model

@@ -99,7 +99,10 @@ class Database:
         return self.use is DatabaseUse.LIVE
 
     def for_preview(self) -> "Database":
-        """Return a copy for previewing, with a draft journal and an empty forecast."""
+        """Return a copy for planning steps without running them, as with --plan.
+
+        The copy writes to a draft of the journal, and starts with no planned changes.
+        """
         preview = replace(
             self,
             journal=DraftJournal(self.connection),

@@ -12,7 +12,10 @@ from syzygy.migrate.transitional.recording import recorded
 def draft_journal(
     database: Database, alteration: Alteration, statements: list[Statement]
 ) -> None:
-    """Update a preview's draft journal as if ``statements`` had run."""
+    """Update the journal as if ``statements`` had run, for a preview such as --plan.
+
+    A preview only writes to a draft of the journal, not to the real one.
+    """
     journal = database.journal
     # The statements don't run, so the block is empty.
     with recorded(
@@ -21,8 +24,9 @@ def draft_journal(
         pass
     if not alteration.is_backward:
         return
-    # Unapplying a migration only relaxes the columns that it touches. Mark any other
-    # temporary changes as unconfirmed so that they're checked against the catalog.
+    # Unapplying a migration only makes temporary changes to the columns that its SQL
+    # touches. Mark any other expected changes as unconfirmed (INTENDED), so that
+    # they're checked against the database's catalog.
     for key in alteration.new_changes:
         if _is_touched(database, key, statements):
             continue

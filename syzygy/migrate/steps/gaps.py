@@ -35,7 +35,8 @@ def find_nonatomic(database: Database, alteration: Alteration) -> list[Replaceme
 def guarding(database: Database, gaps: Sequence[Replacement]) -> Iterator[None]:
     """Turn off a table's lock timeout for as long as its constraint is missing.
 
-    If an exception is raised in the meantime, add a note about the missing constraint.
+    ``gaps`` lists the constraints that the migration drops before it adds their
+    replacements. If an exception is raised while one is missing, add a note saying so.
     """
     timeouts = get_lock_timeouts(database.connection)
     if not gaps or timeouts is None or database.is_preview:

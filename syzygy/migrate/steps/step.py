@@ -59,22 +59,24 @@ class Step:
     allow_long_locks: bool = False
     # Whether the step's migration touches, or might touch, a large table.
     may_concern_large_table: bool = False
-    # If the description is a list of operations, its items, so a plan can shorten it.
+    # If the description joins several operations, the text for each one, so that the
+    # printed plan can shorten the list.
     clauses: Sequence[str] = ()
     # Reasons why the SQL that actually runs may differ from ``statements``.
     caveats: Sequence[str] = ()
     # Warnings to show in the plan, even if the table is small.
     warnings: Sequence[str] = ()
-    # Why the step can't run online.
+    # Why the step can't run online, that is, without a long lock on a table.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
-    # Called instead of ``run`` in a preview, to update the preview's draft journal.
+    # Called instead of ``run`` in a preview such as --plan. It updates a draft of the
+    # journal as if the step had run.
     draft: Callable[[], None] | None = None
 
     @property
     def migration(self) -> str | None:
         """The name of the step's migration, such as "shop.0002_order"."""
-        # The journal stores a missing owner as two empty strings.
+        # For a step without a migration, the journal stores the key ("", "").
         if self.owner and all(self.owner):
             return format_migration(self.owner)
         return None
@@ -100,7 +102,10 @@ class JournalUpdate:
 
 
 class Begin:
-    """Tells the executor that all checks passed, so it can record the deployment."""
+    """A marker in a plan that says all of the up-front checks have passed.
+
+    When the executor reaches it, it can record the deployment in the journal.
+    """
 
 
 # If a step fails, the executor throws the exception into the generator so that the

@@ -31,7 +31,8 @@ from syzygy.migrate.transitional.translation import build_type
 def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefault:
     """Read a field's temporary default from the database's catalog.
 
-    It's needed because SQLite and MySQL must restate the default to alter the column.
+    The default is needed because SQLite and MySQL have to restate it whenever they
+    alter the column.
     """
     key = entry.key
     definition = entry.definition
@@ -49,11 +50,11 @@ def read_default(backend: Backend, entry: Entry, field: Field) -> TemporaryDefau
 def find_discrepancy(
     backend: Backend, entry: Entry, model: type[Model], element: ElementName
 ) -> str | None:
-    """Return how the database contradicts an entry, or ``None`` if they agree.
+    """Return how the database contradicts a journal entry, or ``None`` if they agree.
 
-    ``model`` is the declared model, and ``element`` is the name of the relaxed field,
-    constraint or ``unique_together`` item. The result is a clause to use in an error
-    message, such as "the column is NOT NULL".
+    ``model`` is the declared model, and ``element`` names the field, constraint or
+    ``unique_together`` item whose temporary change the entry records. The result is a
+    clause to use in an error message, such as "the column is NOT NULL".
     """
     key = entry.key
     if isinstance(element, tuple):
@@ -136,7 +137,11 @@ def has_foreign_key(table: Table, column: str | None) -> bool:
 
 
 def _compare_join_table(backend: Backend, field: Field) -> str | None:
-    """Return a discrepancy if a join table is missing or still has both its keys."""
+    """Check that a many-to-many table has had a foreign key constraint dropped.
+
+    Return a description of the discrepancy if the table is missing or still has both of
+    its foreign keys, and ``None`` otherwise.
+    """
     relation: Any = field.remote_field  # The stubs don't know the kind of relation.
     options = relation.through._meta
     if backend.catalog.read_column(options.db_table, options.pk.column) is None:

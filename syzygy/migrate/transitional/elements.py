@@ -20,7 +20,7 @@ from syzygy.database.rows.defaults import get_purpose
 from syzygy.database.rows.fields import get_column_name, get_field
 from syzygy.utils.provenance import are_djangos
 
-# Identifies an element within its model. It is one of:
+# Identifies a field or constraint within its model. It is one of:
 # - the name of a field;
 # - a one-item tuple with the name of a constraint;
 # - a tuple of field names, for an item of unique_together.
@@ -78,7 +78,7 @@ def unique_together_key(model: ModelKey, names: tuple[str, ...]) -> ElementKey:
 
 
 def get_constraint_key(constraint: Constraint) -> ElementKey:
-    """Return the key of the element that declares a constraint."""
+    """Return the key of the field or ``Meta`` item that a constraint comes from."""
     if isinstance(constraint.declaration, BaseConstraint):
         return constraint_key(constraint.model, constraint.name)
     return ElementKey(*constraint.model, constraint.declaration)
@@ -89,7 +89,11 @@ def locate_constraints(
     keys: Collection[ElementKey],
     state: ProjectState,
 ) -> list[ElementKey]:
-    """Return the ``keys`` whose elements declare one of ``constraints`` in a state."""
+    """Return the ``keys`` that are the source of one of ``constraints`` in ``state``.
+
+    For example, a unique constraint may come from a field with ``unique=True``, an item
+    of ``unique_together``, or ``Meta.constraints``.
+    """
     located = []
     for model in sorted({key.model for key in keys}):
         for declared in find_constraints(model, state):
@@ -102,7 +106,11 @@ def locate_constraints(
 def keep_constraints(
     relaxed: Elements, constraints: Collection[Constraint], state: ProjectState
 ) -> Elements:
-    """Return a copy of ``relaxed`` in which ``constraints`` are still enforced."""
+    """Return a copy of ``relaxed`` in which ``constraints`` are still enforced.
+
+    ``relaxed`` holds the less strict fields and the dropped constraints that a rollout
+    would otherwise use.
+    """
     elements = dict(relaxed)
     for key in locate_constraints(constraints, relaxed, state):
         element = relaxed[key]
@@ -142,7 +150,11 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
 
 
 def combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
-    """Return ``needed`` with the temporary changes from ``actual`` added to it."""
+    """Return the field ``needed``, plus the temporary changes its column already has.
+
+    The existing changes are the differences between ``declared``, the field in the
+    models, and ``actual``, the field as it is in the database.
+    """
     field = keep_temporary_changes(declared, actual, needed)
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
     needs_own_default = field.has_db_default() and get_purpose(field)
@@ -179,7 +191,10 @@ def get_state_field(state: ProjectState, key: ElementKey) -> Field:
 def is_indexed_as_text(
     state: ProjectState, key: ElementKey, relaxed: Element | None
 ) -> bool:
-    """Return whether relaxing a field would turn an indexed column into a text one."""
+    """Return whether widening a field would turn an indexed column into a text one.
+
+    ``relaxed`` is the less strict version of the field to use during the rollout.
+    """
     if not isinstance(relaxed, TextField):
         return False
     declared = get_state_field(state, key)
@@ -195,7 +210,10 @@ def is_indexed_as_text(
 
 
 def get_relaxed_field(elements: Elements, key: ElementKey, declared: Field) -> Field:
-    """Return the relaxed field from ``elements``, falling back on ``declared``."""
+    """Return a field with its temporary changes, if ``elements`` has such a version.
+
+    Otherwise, return ``declared``, the field as the model declares it.
+    """
     relaxed = elements.get(key)
     if isinstance(relaxed, Field):
         return relaxed

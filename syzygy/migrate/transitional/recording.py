@@ -45,10 +45,12 @@ def select_local(
 
 
 def select_staying(changes: TemporaryChanges, migration: Migration) -> TemporaryChanges:
-    """Filter out temporary changes to models that a migration moves to another app.
+    """Return ``changes`` without those for models that a migration moves between apps.
 
-    Such a migration only deletes the model from the state. The table still has its
-    temporary changes, so the journal has to keep their entries.
+    Such a migration only deletes the model from the state, so its table still has the
+    temporary changes. They're left out here because the result is compared with the
+    changes after the migration. Otherwise, they would seem to have ended, and their
+    journal entries would be deleted.
     """
     moved = _find_moved_models(migration)
     return {key: change for key, change in changes.items() if change.model not in moved}
@@ -111,9 +113,10 @@ def recorded(
 ) -> Iterator[None]:
     """Update the journal for the step that runs inside the ``with`` block.
 
-    ``before`` and ``after`` are the temporary changes on either side of the step.
-    ``owner`` is the migration that needs the new ones. If it's ``None``, no entries are
-    added. New and updated entries get the status ``outcome`` once the step succeeds.
+    ``before`` and ``after`` are the temporary changes that exist before and after the
+    step. ``owner`` is the migration that needs the new changes. If ``owner`` is
+    ``None``, no entries are added. New and updated entries get the status ``outcome``
+    once the step succeeds.
     """
     if before == after:
         yield
@@ -182,7 +185,11 @@ def _is_up_to_date(entry: Entry, change: TemporaryChange) -> bool:
 
 
 def _inherit(entry: Entry, change: TemporaryChange, ending: Sequence[Entry]) -> Entry:
-    """Return ``entry`` with its predecessor's owner and age, if it was just renamed."""
+    """Return a new journal entry, with its history carried over after a rename.
+
+    When a table or column is renamed, the entry under the old name ends and ``entry``
+    replaces it. The new entry keeps the old one's migration and start time.
+    """
     for earlier in ending:
         if earlier.key == change.origin and earlier.definition == entry.definition:
             return replace(entry, owner=earlier.owner, since=earlier.since)

@@ -37,7 +37,8 @@ from syzygy.migrate.transitional.translation import (
     find_temporary_changes,
 )
 
-# With these statuses, the statement of an entry may or may not have run.
+# A journal entry has one of these statuses while its temporary change is being made or
+# removed, so the SQL for that may or may not have run.
 _UNCERTAIN = {EntryStatus.INTENDED, EntryStatus.ENDING}
 # The kinds of temporary change that a newly added column can have.
 _OF_NEW_COLUMNS = {
@@ -48,7 +49,7 @@ _OF_NEW_COLUMNS = {
 
 
 class AppOperation(NamedTuple):
-    """An operation on the transitional schema, paired with its app label."""
+    """An operation that adds or removes a temporary change, with its app label."""
 
     app_label: str
     operation: Operation
@@ -61,8 +62,8 @@ class TransitionalSchema:
 
     - ``models`` is the state according to the applied migrations.
     - ``state`` is the actual state of the database, including temporary changes.
-    - ``entries`` pairs the key of each relaxed field or constraint (an *element*) with
-      the journal entry for its temporary change.
+    - ``entries`` holds a (key, journal entry) pair for each temporary change. The key
+      identifies the field or constraint (the *element*) that was made less strict.
     - ``known_defaults`` maps (table, column) to the temporary defaults set by the
       current command. Any others are read from the catalog.
     """
@@ -114,10 +115,10 @@ class TransitionalSchema:
         return [entry for entry in entries if entry.key.kind.is_transitional]
 
     def _include(self, entry: Entry, place: EntryKey) -> None:
-        """Add an entry to ``entries`` if its field or constraint is in ``models``.
+        """Add a journal entry to ``entries`` if ``models`` has its field or constraint.
 
         ``place`` is the entry's key, using the table and column names from ``models``.
-        The two only differ when a rename is about to be unapplied.
+        It only differs from ``entry.key`` when a rename is about to be unapplied.
         """
         if place.kind is EntryKind.SYNC_TRIGGER:
             return
@@ -130,7 +131,7 @@ class TransitionalSchema:
         self.assume(elements)
 
     def _find_element(self, place: EntryKey) -> ElementKey | None:
-        """Return the key of the field or constraint at ``place``, if there is one."""
+        """Return the key of the field or constraint a journal key refers to, if any."""
         return find_element(self.models, place)
 
     def _is_declared(self, entry: Entry) -> bool:
@@ -168,8 +169,9 @@ class TransitionalSchema:
     ) -> str | None:
         """Return how the catalog contradicts an entry, or ``None`` if it doesn't."""
         if entry.key.kind is EntryKind.SYNC_TRIGGER:
-            # Don't check triggers. If one is missing, verifying the conversion will
-            # find the rows that it didn't sync.
+            # Don't check the triggers that keep a ConvertFields' old and new columns in
+            # sync. If one is missing, the rows that it didn't sync will be found when
+            # the converted data is verified.
             return None
         key = self._find_element(entry.key)
         if key is None:
@@ -239,7 +241,8 @@ class TransitionalSchema:
             return False
         if not self._has_column(key):
             return True
-        # The entry is stale if the models declare its element and the database matches.
+        # The models declare this field or constraint, and the database no longer
+        # differs from them in the way that the entry records, so the entry is stale.
         return self._is_declared(entry)
 
     # Inspecting and changing the state.
@@ -256,16 +259,17 @@ class TransitionalSchema:
         return list(dict.fromkeys(keys))
 
     def has_only_temporary_default(self, key: ElementKey) -> bool:
-        """Return whether a default is the only temporary change of an element."""
+        """Return whether the only temporary change to a field is a default."""
         kinds = {entry.key.kind for other, entry in self.entries if other == key}
         return kinds == {EntryKind.TEMPORARY_DEFAULT}
 
     def find_unfilled(self) -> dict[ElementKey, Entry]:
-        """Return the fields that a conversion hasn't finished backfilling.
+        """Return the fields that a ``ConvertFields`` hasn't finished backfilling.
 
-        Each is mapped to the journal entry for its sync triggers. Replacing the NULLs
-        in such a field isn't safe: the triggers would mistake that for a write from a
-        release and overwrite the other side of the conversion.
+        Each is mapped to the journal entry for the triggers that keep the old and new
+        fields in sync. Replacing the NULLs in such a field isn't safe: the triggers
+        would mistake that for a write by the application, and overwrite the fields that
+        still hold the real data.
         """
         if not self.entries:
             return {}
@@ -282,10 +286,12 @@ class TransitionalSchema:
         return unfilled
 
     def get_restored_elements(self, is_ending: Callable[[Entry], bool]) -> Elements:
-        """Return the elements as they'll be once the selected temporary changes end.
+        """Return fields and constraints as they'll be once some temporary changes end.
 
-        Only elements with a change selected by ``is_ending`` are included. A field from
-        :meth:`find_unfilled` stays relaxed for as long as its triggers exist.
+        ``is_ending`` selects the journal entries of the changes to remove, and only the
+        fields and constraints that they affect are returned. A field that's still being
+        backfilled (see :meth:`find_unfilled`) keeps its temporary changes for as long
+        as its sync triggers exist.
         """
         unfilled = self.find_unfilled()
         ending_keys = set()
@@ -311,17 +317,18 @@ class TransitionalSchema:
         return is_relation, str(key)
 
     def assume(self, elements: Elements) -> None:
-        """Update ``state`` as if the database had these elements."""
+        """Update ``state`` to match these fields and constraints. No SQL is run."""
         if any(self.compare(elements)):
             self.state = copy_models(self.state)
         for app_label, operation in self.compare(elements):
             operation.state_forwards(app_label, self.state)
 
     def compare(self, elements: Elements) -> Iterator[AppOperation]:
-        """Yield the operations that make the database match these elements.
+        """Yield the operations that make the database match ``elements``.
 
-        Each element is compared with ``state`` lazily, so the caller can apply the
-        operations while iterating.
+        ``elements`` holds the desired version of some fields and constraints. Each one
+        is compared with ``state`` lazily, so the caller can apply the operations while
+        iterating.
         """
         for key, target in elements.items():
             for operation in self._compare_element(key, target):
@@ -330,7 +337,10 @@ class TransitionalSchema:
     def _compare_element(
         self, key: ElementKey, target: Element | None
     ) -> Iterator[Operation]:
-        """Yield the operations that turn an element of ``state`` into ``target``."""
+        """Yield operations to turn a field or constraint in ``state`` into ``target``.
+
+        A ``target`` of ``None`` means that the constraint should be dropped.
+        """
         if isinstance(target, Field):
             field = get_state_field(self.state, key)
             yield from _get_field_operations(key, field, target)
@@ -384,7 +394,11 @@ def _is_same_column(field: Field, other: Field) -> bool:
 
 
 def _identify_default(field: Field) -> object:
-    """Return a field's ``db_default`` for comparison, ignoring temporary values."""
+    """Return a value for comparing one field's ``db_default`` with another's.
+
+    Two temporary defaults count as equal, whatever their exact values, if they serve
+    the same purpose and are either both NULL or both not NULL.
+    """
     purpose = get_purpose(field)
     if purpose is None:
         return field.db_default

@@ -32,7 +32,10 @@ _AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
 
 
 class _DefinedObject(NamedTuple):
-    """The thing a line defines: a column, a key or constraint, or table options."""
+    """What one line of SHOW CREATE TABLE defines.
+
+    This is a column, a key or constraint, or the table's options.
+    """
 
     kind: str
     quoted_name: str = ""
@@ -43,7 +46,10 @@ _PRIMARY_KEY = _DefinedObject("primary key")
 
 
 def read_lines(backend: Backend, table: str) -> list[str]:
-    """Return a table's definition, minus the parts that depend on other tables."""
+    """Return a table's definition, as the sorted lines of SHOW CREATE TABLE.
+
+    Parts that depend on other tables are left out.
+    """
     # The quotes depend on the session's sql_mode.
     definition = backend.catalog.read_definition(backend.quote(table)).replace('"', "`")
     lines = []
@@ -80,7 +86,7 @@ def is_idempotent(sql: str) -> bool:
 
 
 def is_foreign_key(line: str) -> bool:
-    """Return whether a line of a definition is a foreign key."""
+    """Return whether a line from SHOW CREATE TABLE defines a foreign key."""
     return line.startswith("CONSTRAINT ") and " FOREIGN KEY " in line
 
 
@@ -135,7 +141,7 @@ def _list_actions(sql: str) -> list[ParsedStatement]:
 def _find_objects(
     action: ParsedStatement,
 ) -> tuple[_DefinedObject | None, _DefinedObject | None]:
-    """Return the object that an action creates, and the one that it drops."""
+    """Return the column or key that a DDL action creates, and the one that it drops."""
     if action.search(rf"^ADD CONSTRAINT {NAME} PRIMARY KEY\b"):
         return _PRIMARY_KEY, None
     if action.search(r"^DROP PRIMARY KEY\b"):
@@ -158,7 +164,10 @@ def _find_objects(
 def _remove_effect(
     action: ParsedStatement, old: set[str], new: set[str]
 ) -> tuple[set[str], set[str]]:
-    """Return the old and new definitions, minus anything ``action`` could change."""
+    """Return two versions of a table's definition, minus what ``action`` could change.
+
+    Any difference that remains between ``old`` and ``new`` has some other cause.
+    """
     created, dropped = _find_objects(action)
     if created and dropped:
         names = dropped.quoted_name, created.quoted_name

@@ -43,20 +43,26 @@ from syzygy.utils.output import format_migration, say
 def find_pending(
     journal: Journal, applied: Container[MigrationKey]
 ) -> list[ResumePoint]:
-    """Return the resume points, skipping migrations that have since been completed."""
+    """Return the saved progress of interrupted steps that still have to be finished.
+
+    Migrations that have been completed since the interruption are skipped.
+    """
     points = find_unfinished(journal)
     return [point for point in points if not _is_recorded(point.target, applied)]
 
 
 def _is_recorded(target: ResumeTarget, applied: Container[MigrationKey]) -> bool:
-    """Return whether Django has recorded the target as fully applied or unapplied."""
+    """Return whether Django has recorded an interrupted migration as finished.
+
+    That means applied, or unapplied if it was being unapplied.
+    """
     if target.key is None:
         return False
     return split.is_applied(target.key, applied) != target.is_backward
 
 
 def find_point(journal: Journal, target: ResumeTarget) -> ResumePoint | None:
-    """Return a target's resume point, or ``None`` if it wasn't interrupted."""
+    """Return a migration's saved progress, or ``None`` if it wasn't interrupted."""
     for point in find_unfinished(journal):
         if point.target == target:
             return point
@@ -103,8 +109,10 @@ def refuse_altering(
 ) -> None:
     """Raise ``CommandError`` if statements alter an interrupted migration's tables.
 
-    Once a table is altered, it can't be used to verify how far that migration got.
-    ``migration`` is the key of the migration that the statements come from, if any.
+    ``points`` holds the saved progress of the interrupted migrations. Once another step
+    has altered one of their tables, that table no longer shows how far the interrupted
+    migration got. ``migration`` is the key of the migration that ``statements`` come
+    from, if any.
     """
     for point in points:
         for statement in statements:
@@ -115,7 +123,7 @@ def refuse_altering(
 
 
 def _name_dependency(target: ResumeTarget, other: MigrationKey | None) -> str:
-    """Return the name of ``other`` if the target depends on it, and "" otherwise."""
+    """Return ``other``'s name if the interrupted migration depends on it, or ""."""
     graph = Loader(None).graph
     if other is None or target.is_backward or target.key not in graph.nodes:
         return ""
@@ -170,7 +178,7 @@ def settle(
 def _get_outline(
     target: ResumeTarget, migration: Migration | None, loader: Loader
 ) -> Outline:
-    """Return a migration's outline, or an empty one if its file is missing."""
+    """Return a migration's numbered operations, or none if its file is missing."""
     if migration is None and target.key and target.key in loader.graph.nodes:
         migration = loader.get_node(target.key)
     operations = migration.operations if migration else []
@@ -180,7 +188,11 @@ def _get_outline(
 def _refuse_abandoned_drop(
     point: ResumePoint, progress: Progress | None, loader: Loader, *, withdraws: bool
 ) -> None:
-    """Refuse to continue if the release needs something that may be half dropped."""
+    """Raise ``CommandError`` if this command would leave a drop half finished.
+
+    An interrupted migration that this command doesn't resume may have begun to drop a
+    column or table that the release being deployed still needs.
+    """
     may_have_dropped = withdraws and progress is None and not point.is_trusted
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:
@@ -221,7 +233,10 @@ def describe_continuation(target: ResumeTarget, progress: Progress) -> str:
 
 
 def complete(database: Database, point: ResumePoint) -> Steps:
-    """Yield a step that runs the remaining statements stored in a trusted entry."""
+    """Yield a step that runs the rest of an interrupted operation's statements.
+
+    The SQL comes from the journal entry, so ``point`` must have a valid signature.
+    """
     statements = [Statement(sql) for sql in point.progress.remaining]
     # Take this setting from the migration file rather than from the journal.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in

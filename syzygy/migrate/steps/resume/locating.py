@@ -49,7 +49,10 @@ def find_progress(
 
 
 def compare_with_catalog(point: ResumePoint) -> Progress | None:
-    """Return the progress that matches the actual tables, or ``None`` if none does."""
+    """Work out an interrupted migration's real progress by inspecting its tables.
+
+    Return ``None`` if the saved progress isn't trusted or can't account for the tables.
+    """
     if not point.is_trusted:
         return None
     progress = point.progress
@@ -70,7 +73,11 @@ def compare_with_catalog(point: ResumePoint) -> Progress | None:
 def _explain_by_statement(
     point: ResumePoint, actual: dict[str, str]
 ) -> Progress | None:
-    """Return the progress if the in-flight statement explains the current tables."""
+    """Return updated progress if the interrupted statement turns out to have run.
+
+    ``actual`` maps each table to a hash of its current definition. Return ``None``
+    unless that statement accounts for every difference from the saved progress.
+    """
     progress = point.progress
     if progress.lines is None:
         return None
@@ -90,10 +97,11 @@ def _explain_by_statement(
 
 
 def _restores_line(point: ResumePoint) -> bool:
-    """Return whether the in-flight statement seems to put back something removed.
+    """Return whether the interrupted statement re-adds something the migration removed.
 
-    For example, it may re-add a column that an earlier statement dropped. There's then
-    no telling whether it ran or someone reversed the earlier statement by hand.
+    For example, it may add a column that an earlier statement dropped. If the column
+    exists now, there's no telling whether the interrupted statement ran or someone
+    reversed the earlier one by hand.
     """
     progress = point.progress
     sql = progress.remaining[0]
@@ -112,11 +120,12 @@ def _restores_line(point: ResumePoint) -> bool:
 
 
 def _may_be_stale(progress: Progress, outline: Outline) -> bool:
-    """Return whether custom code has run and the migration still had more to do.
+    """Return whether a migration was interrupted after custom code but before its end.
 
-    This includes operations that have since been removed from the file. The catalog
-    can't show whether the code needs to run again. Skipping a copy would lose whatever
-    clients have written since, while repeating "n = n * 10" would corrupt the data.
+    Operations that have since been removed from the file still count as work left to
+    do. The database's catalog can't show whether the code needs to run again. Skipping
+    code that copies data would lose whatever clients have written since, while
+    repeating an update like "n = n * 10" would corrupt the data.
     """
     if progress.backfill and progress.statements:
         return True
@@ -125,7 +134,11 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
 
 
 def _before_filling_nulls(progress: Progress) -> Progress:
-    """Step back to repeat the UPDATE before a NOT NULL, in case there are new NULLs."""
+    """Move back one statement if the last to run was Django's UPDATE to replace NULLs.
+
+    Clients may have written more NULLs since the interruption, and those would keep the
+    column from becoming NOT NULL.
+    """
     if not progress.done:
         return progress
     if matches(progress.statements[progress.done - 1], r"^UPDATE .* IS NULL$", "mysql"):
@@ -149,7 +162,8 @@ def _take_users_word(
         get_recovery(operation, is_backward=outline.is_backward)
         for operation in outline.operations[:position]
     }
-    # Remember that code has run, since another interruption would make it stale again.
+    # Remember whether any skipped operation is custom code or a backfill. After another
+    # interruption, the user has to be asked again whether it needs to be rerun.
     has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
     progress = replace(
         progress,

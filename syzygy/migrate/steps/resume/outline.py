@@ -42,7 +42,10 @@ class Recovery(Enum):
 
 
 def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
-    """Return how to resume an operation, which must not contain nested operations."""
+    """Return how to treat an operation when resuming its interrupted migration.
+
+    The operation must not contain nested operations.
+    """
     if isinstance(operation, ConvertFields):
         if operation.run.is_verified:
             return Recovery.COMPARE
@@ -71,7 +74,8 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
 class Outline:
     """The operations in a migration file, in the order they run.
 
-    ``piece_counts`` gives the number of pieces for each operation, in file order. If
+    At run time, each operation may be replaced by any number of others, called its
+    *pieces*. ``piece_counts`` gives that number for each operation, in file order. If
     it's ``None``, every operation runs as written.
     """
 
@@ -139,7 +143,11 @@ class Outline:
         return not self.has_finished_operations(progress)
 
     def move(self, progress: Progress, place: Place) -> Progress:
-        """Return ``progress`` moved to ``place``, based on the file as it is now."""
+        """Return a copy of ``progress`` that points at ``place``.
+
+        The operation counts, hashes and descriptions are updated to match the current
+        version of the migration file.
+        """
         piece_counts = [*self._piece_counts, 1]
         begun = self.operations[: place.position + 1]
         groups = groupby(str(operation.describe()) for operation in begun)
@@ -156,7 +164,12 @@ class Outline:
     def replace_pieces(
         self, adapted: Migration, substitute: Callable[[Place, Operation], Operation]
     ) -> Migration:
-        """Return a copy of ``adapted`` with each piece run through ``substitute``."""
+        """Return a copy of a migration with its operations replaced by ``substitute``.
+
+        ``adapted`` is the migration as it will actually run. ``substitute`` is called
+        with the position of each of its operations, including nested ones, and with the
+        operation itself.
+        """
         places = reversed(self._places) if self.is_backward else iter(self._places)
 
         def replace_nested(operation: Operation) -> Operation:
@@ -205,7 +218,8 @@ def _serialize(operation: Operation) -> str:
     """Serialize an operation's arguments the way ``makemigrations`` would."""
     if isinstance(operation, RunPython):
         # The functions may be lambdas, which can't be serialized. It's enough to record
-        # which are no-ops, since nothing else is skipped without asking the user.
+        # which of them are no-ops, because resuming never skips any other function
+        # without asking the user.
         functions = operation.code, operation.reverse_code
         are_noops = [function is RunPython.noop for function in functions]
         return f"{operation.describe()} {are_noops}"

@@ -38,9 +38,10 @@ _TEMPORARY = "alter a temporary change"
 
 @dataclass(frozen=True)
 class ResumeTarget:
-    """The migration that an entry tracks, and whether it's being unapplied.
+    """The migration whose progress is being recorded, and the direction it runs in.
 
-    ``key`` is ``None`` if the entry tracks a temporary change instead.
+    ``key`` is ``None`` if the work being recorded is a temporary schema change rather
+    than a migration.
     """
 
     key: MigrationKey | None
@@ -48,7 +49,10 @@ class ResumeTarget:
 
     @classmethod
     def of(cls, run: MigrationRun | None) -> "ResumeTarget":
-        """Return the target of a step. ``run`` is ``None`` for a temporary change."""
+        """Return the target for a step that applies or unapplies a migration.
+
+        For a step that makes a temporary schema change instead, ``run`` is ``None``.
+        """
         if run is None:
             return cls(None)
         return cls(get_graph_key(run.migration), run.is_backward)
@@ -86,9 +90,11 @@ class ResumeTarget:
 
 
 class Place(NamedTuple):
-    """The zero-based index of an operation, and of a piece within that operation.
+    """A position in a migration: the zero-based index of an operation and of a piece.
 
-    See ``outline.py`` for what pieces are.
+    An operation in the migration file may be run as several operations, called its
+    *pieces*. For example, an ``AddField`` may become an ``AddField`` followed by an
+    ``AlterField``. See ``outline.py``.
     """
 
     position: int
@@ -108,43 +114,49 @@ class Progress:
     # The number of operations in the file, and of pieces in the current operation.
     operation_count: int = 0
     piece_count: int = 1
-    # ``digest`` covers the finished operations, and ``fingerprint`` the current one.
+    # Hashes that reveal whether the migration file has been edited. ``digest`` covers
+    # the finished operations, and ``fingerprint`` covers the current one.
     digest: str = ""
     fingerprint: str = ""
-    # The descriptions of those operations, in case the file is edited or removed. They
-    # are (text, count) pairs so that a long series of RunSQL doesn't bloat the entry.
+    # The descriptions of the finished and current operations, in case the file is
+    # edited or removed. They are (text, count) pairs so that a long series of RunSQL
+    # doesn't bloat the journal entry.
     descriptions: list[tuple[str, int]] = field(default_factory=list)
 
-    # Django's statements for the current piece, and how many of them have run.
+    # Django's SQL for the operation (or piece of one) that's running, and how many of
+    # those statements have run.
     statements: list[str] = field(default_factory=list)
     done: int = 0
-    # While a statement is in flight, the definition its table had beforehand.
+    # While a statement is running, its table's SHOW CREATE TABLE lines from beforehand.
     lines: list[str] | None = None
-    # Whether the current piece is custom code that has sent a statement or finished.
+    # Whether custom code is what's running, and it has sent a statement or finished.
     has_begun_code: bool = False
 
-    # Digests of the tables that Django's statements have altered, at three points: the
-    # latest, before the current piece altered them, and before any finished piece did.
+    # Each of these maps the tables that Django's statements have altered to a hash of
+    # the table's definition: as last seen, as it was before ``statements`` altered it,
+    # and as it was before the already finished work altered it.
     tables: dict[str, str] = field(default_factory=dict)
     before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
     # A digest of each line that those statements have removed from a table definition.
     removed: list[str] = field(default_factory=list)
 
-    # Whether any finished piece had an effect, ran custom code, or dropped a column, a
-    # table or sync triggers, respectively.
+    # Whether the work that has finished so far had any effect, ran custom code, or
+    # dropped a column, a table or sync triggers, respectively.
     has_effect: bool = False
     has_run_code: bool = False
     has_dropped: bool = False
-    # The first finished backfill or conversion, provided that no later piece has had an
-    # effect. Clients may have written since then, but it's safe to run it again.
+    # The position of the first finished Backfill or ConvertFields, provided that
+    # nothing after it has had an effect. Clients may have written since it ran, but
+    # it's safe to run it again.
     backfill: Place | None = None
-    # For a temporary change, the value of read_history() when the change started.
+    # When tracking a temporary change, the value of read_history() when it started.
+    # It's used to detect an out-of-date journal entry.
     history: str = ""
 
     @property
     def remaining(self) -> list[str]:
-        """The current piece's statements that haven't run yet or are in flight."""
+        """The items of ``statements`` that haven't run yet or are still running."""
         return self.statements[self.done :]
 
     @property
@@ -154,9 +166,10 @@ class Progress:
 
     @property
     def has_begun_piece(self) -> bool:
-        """Whether any of Django's statements for the current piece took effect."""
+        """Whether any of the SQL in ``statements`` has taken effect."""
         if _drops_triggers(self.statements):
-            # Triggers aren't part of a table's definition, so assume they're gone.
+            # Triggers aren't part of a table's definition, so the hashes can't show
+            # whether they were dropped. Assume that they were.
             return True
         earlier = self.tables | self.before_piece
         return earlier != self.tables
@@ -194,7 +207,7 @@ class Progress:
         return replace(self, done=done, lines=None, tables=tables, removed=removed)
 
     def at_start_of_piece(self) -> "Progress":
-        """Return the progress as if none of the piece's statements had run."""
+        """Return the progress as if none of the SQL in ``statements`` had run."""
         earlier = self.tables | self.before_piece
         tables = {table: earlier[table] for table in self.before_migration}
         return replace(
@@ -202,7 +215,11 @@ class Progress:
         )
 
     def after_piece(self) -> "Progress":
-        """Return the progress advanced to the next piece or the next operation."""
+        """Return the progress once the work at the current ``place`` has finished.
+
+        An operation may run as several smaller ones, called pieces. Advance to the next
+        piece if there is one, and to the next operation otherwise.
+        """
         progress = self
         if self.statements or self.has_begun_code:
             is_code = self.has_begun_code or self.backfill is not None
@@ -226,9 +243,11 @@ class Progress:
 
 
 class ResumePoint:
-    """Loads and saves the journal entry for a target. The entry may not exist yet.
+    """Loads and saves the journal entry that records how far a migration has gotten.
 
-    If the entry can't be verified, ``is_trusted`` is false and ``progress`` is empty.
+    The entry may not exist yet, and it may track a temporary change instead of a
+    migration. If it can't be verified, ``is_trusted`` is false and ``progress`` is
+    empty.
     """
 
     def __init__(self, journal: Journal, entry: Entry) -> None:
@@ -267,14 +286,14 @@ class ResumePoint:
             self.progress = Progress(**{name: stored[name] for name in known})
 
     def _get_signed_value(self, stored: dict[str, Any]) -> str:
-        # Include the name so that the signature can't be reused for another migration
-        # or for the other direction.
+        # Include the entry's name, such as "apply shop.0002_order", so that the
+        # signature can't be reused for another migration or for the other direction.
         digest = make_digest(self.entry.key.column, self.entry.owner, stored)
         # The suffix is the version of the entry's format.
         return f"{digest}.2"
 
     def read_digests(self) -> dict[str, str]:
-        """Return the current digest of each table that the migration has altered."""
+        """Hash the current definition of each table that the migration has altered."""
         return {
             table: make_digest(read_lines(self.backend, table))
             for table in self.progress.tables
@@ -301,7 +320,7 @@ class ResumePoint:
 
 
 def find_unfinished(journal: Journal) -> list[ResumePoint]:
-    """Return the resume point of each step that was interrupted."""
+    """Return the saved progress of each step that was interrupted."""
     if not get_backend(journal.connection).features.resumes_operations:
         return []
     return select_unfinished(journal, journal.get_entries())
@@ -334,8 +353,9 @@ def make_digest(*values: object) -> str:
 def read_history(journal: Journal) -> str:
     """Return a digest of the migration history and the latest deployment's status.
 
-    It changes whenever a migration is recorded or a deployment advances. That tells the
-    last command's entry apart from a replayed older one, whose signature is also valid.
+    The digest changes whenever a migration is recorded or a deployment advances.
+    Storing it in a signed journal entry reveals when someone puts back an entry from an
+    earlier command, which the signature alone wouldn't catch.
     """
     recorder = MigrationRecorder(journal.connection)
     records = None

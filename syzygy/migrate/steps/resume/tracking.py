@@ -43,8 +43,9 @@ _Run: TypeAlias = Callable[[BaseDatabaseSchemaEditor], None]
 class Tracker:
     """Runs one step's operations and records their progress.
 
-    Any statements left over in ``point`` must have been completed first. Between
-    operations, ``point.progress`` may be ahead of what's saved in the journal.
+    ``point`` holds the saved progress. If an interrupted operation left statements in
+    it, they must have been run first. Between operations, ``point.progress`` may be
+    ahead of what's saved in the journal.
     """
 
     def __init__(self, point: ResumePoint, outline: Outline) -> None:
@@ -55,7 +56,10 @@ class Tracker:
 
     @property
     def _may_save(self) -> bool:
-        """Whether the journal can be updated without disturbing the user's SQL."""
+        """Whether the journal can be updated without disturbing the user's SQL.
+
+        It can't while the migration's own SQL holds a transaction or table locks.
+        """
         return not timeouts.is_in_own_transaction(self.connection)
 
     def track(self, place: Place, operation: Operation) -> Operation:
@@ -180,7 +184,7 @@ class Tracker:
         execute(sql, params)
 
     def clean_up(self) -> None:
-        """After an error, delete the entry if the next command doesn't need it."""
+        """After an error, delete the saved progress if there's nothing to resume."""
         connection = self.connection
         if (
             not self._may_save
@@ -227,9 +231,10 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
             is_expected = is_duplicate or errors.is_caused_by_rows(error)
             if point.target.key is not None or not is_expected:
                 raise
-            # This is a temporary change, and existing rows violate the new definition.
-            # Skip the statement but run the rest, which restore anything that was
-            # dropped to make way for it.
+            # These statements make a temporary change rather than run a migration, and
+            # this one failed because of existing rows or a duplicate foreign key. Skip
+            # it but run the rest, which restore anything that was dropped to make way
+            # for it.
             point.progress = replace(progress, done=progress.done + 1)
             run_statements(point, point.progress)
             # A duplicate foreign key isn't an error, since an earlier run may have

@@ -21,13 +21,15 @@ from syzygy.utils.provenance import only_runs_nested
 
 
 class Adapter:
-    """Adapts a migration that's about to be applied or unapplied.
+    """Rewrites a migration's operations to allow for the database's temporary changes.
 
-    ``context`` holds the states before the migration, and the adapter works on its own
-    copies of them. After :meth:`adapt`, ``destructive_operations`` describes the
-    operations that lose data, and ``piece_counts`` gives the number of operations that
-    replace each original one. Each database operation in a ``SeparateDatabaseAndState``
-    is counted separately.
+    The migration is about to be applied or unapplied. ``context`` holds the states
+    before it, and the adapter works on its own copies of them.
+
+    After :meth:`adapt`, ``destructive_operations`` describes the operations that lose
+    data, and ``piece_counts`` gives the number of operations that replace each original
+    one. Each database operation in a ``SeparateDatabaseAndState`` is counted
+    separately.
     """
 
     def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:

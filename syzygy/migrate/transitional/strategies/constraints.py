@@ -57,9 +57,10 @@ class RemoveConstraintStrategy(Strategy):
         return [self.operation]
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Leave the constraint out if a temporary change has dropped it.
+        """Add the constraint back, unless a temporary change has dropped it.
 
-        It's restored at the very end, provided that no rows violate it.
+        In that case, it's restored at the very end of the rollback, provided that no
+        rows violate it.
         """
         return self.contract(context)
 

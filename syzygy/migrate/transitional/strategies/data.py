@@ -86,10 +86,11 @@ def with_historical_models(migration: Migration, state: ProjectState) -> Migrati
 def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> None:
     """Remove fields from ``historical`` if their columns are gone from ``current``.
 
-    ``current`` includes later migrations that were applied out of order. Anything they
-    added stays hidden, just as it is from the old release. That way, code that merges
-    duplicates fails on a new foreign key instead of deleting the related rows that the
-    new release has created.
+    ``historical`` is the state that a data migration gets its models from. ``current``
+    also includes later migrations that were applied out of order. Anything that those
+    added stays hidden from the data migration, just as it is from the old release. That
+    way, code that merges duplicates fails on a new foreign key instead of deleting the
+    related rows that the new release has created.
     """
     for key in historical.models.keys() & current.models.keys():
         # Compare columns rather than names, since a renamed field keeps its column.
