@@ -29,7 +29,8 @@ def judge_for_server(
 ) -> list[JudgedMigration]:
     """Like ``judge_migrations()``, but allow for constraints the database will skip.
 
-    ``state`` and ``begun`` are passed on to that function.
+    For example, MySQL has no conditional unique constraints, so adding one is safe in
+    either stage. ``state`` and ``begun`` are passed on to ``judge_migrations()``.
     """
     rollout = judge_migrations(migrations, state, begun)
     omitted = set(_find_omitted(rollout, state, connection))
@@ -72,7 +73,10 @@ def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool
 
 
 def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigration:
-    """Rejudge a migration, letting the ``omitted`` operations run in either stage."""
+    """Recompute a migration's stage, letting ``omitted`` operations run in either one.
+
+    Those operations add or remove a constraint that the database doesn't support.
+    """
     if judged.verdict.safe:
         # If the deployment both adds and removes a constraint, leave those operations
         # alone. The scheduler skips them.

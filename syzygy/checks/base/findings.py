@@ -22,14 +22,15 @@ class Finding:
     # For a finding about a lock, the locked table. The finding is discarded if that
     # table is small, unless Python code runs while the lock is held.
     locked_table: str = ""
-    obstacle: Obstacle | None = None  # The cause, if the lock is only an estimate.
+    # Why the table is locked, if the lock was predicted without querying the database.
+    obstacle: Obstacle | None = None
     runs_python: bool = False
     # The identifier for "--explain" and for ignore comments, such as "long-lock". If a
     # check leaves this empty, the linter fills in the check's own code.
     code: str = ""
     headline: str = ""  # Defaults to the standard headline for the code.
-    # Whether values are silently rounded or truncated. Declaring a stage doesn't
-    # override such a finding.
+    # Whether the finding is about values being silently rounded or truncated. Declaring
+    # a stage turns some errors into warnings, but never these.
     rounds_values: bool = False
 
     # The remaining fields are set by ignore_comments.add_locations().

@@ -30,7 +30,8 @@ class LintedOperation:
     """
 
     info: OperationInfo
-    # The verdict on this operation. For the whole migration, see judged.verdict.
+    # The stage this operation needs, and why. judged.verdict covers its whole
+    # migration.
     verdict: Verdict
     judged: JudgedMigration
     backend: Backend
@@ -85,13 +86,16 @@ class LintedOperation:
         return self.judged.new_release.lineage.find(name, at=self._recorded_info)
 
     def get_name(self, life: Life) -> FieldOrModel:
-        """Return the name that a field or model has at this operation."""
+        """Return the name that a field or model has at this operation.
+
+        ``life`` identifies it across renames, and comes from :meth:`find_life`.
+        """
         return self.judged.new_release.lineage.get_name(life, at=self._recorded_info)
 
     @property
     def _recorded_info(self) -> OperationInfo:
-        # The lineage doesn't record operations nested in a custom operation, so use the
-        # outer one in that case.
+        # The history of renames doesn't include operations nested in a custom
+        # operation. For those, look names up at the outer operation instead.
         outer = self.judged.operations[self.position].info
         return self.info if outer.is_separate else outer
 
@@ -130,7 +134,10 @@ class LintedOperation:
         return self.runs_python_or_sql and self.model is None
 
     def may_backfill(self, life: Life) -> bool:
-        """Return whether the operation may fill in a field for every row."""
+        """Return whether the operation may fill in a field for every row.
+
+        ``life`` identifies the field across renames.
+        """
         field = self.get_name(life)
         if isinstance(self.operation, Backfill):
             return is_backfill_of(self.info, field)
@@ -146,8 +153,9 @@ def get_subjects(
 ) -> list[LintedOperation]:
     """Return a ``LintedOperation`` for each operation in a deployment, in order.
 
-    ``scheduled`` holds the migrations' verdicts after scheduling. If a
-    ``SeparateDatabaseAndState`` has database operations, those take its place.
+    ``scheduled`` gives each migration's stage once dependencies are taken into account.
+    A ``SeparateDatabaseAndState`` is replaced by its database operations, if it has
+    any.
     """
     subjects: list[LintedOperation] = []
     for judged in rollout:
@@ -179,8 +187,8 @@ def _get_stage(
         return Stage.PRE_DEPLOY if is_first else Stage.POST_DEPLOY
     verdict = scheduled.get(judged.key, judged.verdict)
     if not judged.verdict.safe:
-        # The migration is rejected, so use the stage the operation would have after a
-        # split.
+        # The migration is rejected and has no stage, so use the one this operation
+        # would have if the migration were split into separate files.
         verdict = judged.operations[position].verdict
     return verdict.stage or Stage.PRE_DEPLOY
 

@@ -22,7 +22,8 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 
-# Overriding the stage doesn't accept this error, since the migration can't run at all.
+# Unlike other errors, this one isn't downgraded by an entry in
+# MIGRATION_STAGES_OVERRIDE, since the migration can't run at all.
 ATOMIC_BACKFILL = "atomic-backfill"
 
 

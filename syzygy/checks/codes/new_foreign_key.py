@@ -40,7 +40,10 @@ NEW_FOREIGN_KEY = "new-foreign-key"
 
 
 def diagnose_failing_deletions(tables: set[str]) -> Diagnostic:
-    """Return a warning about the tables found by :func:`find_referenced_tables`."""
+    """Return a warning that new foreign keys can block the old release's deletes.
+
+    ``tables`` are the tables they point to, from :func:`find_referenced_tables`.
+    """
     names = format_names(sorted(tables))
     headline = (
         f"The old release can't delete rows in {names} that a new foreign key points "
@@ -61,7 +64,7 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
             if schedule.is_backward:
                 is_reported = not is_running
             elif is_ignored(NEW_FOREIGN_KEY, judged.migration, position):
-                break  # The comment also covers later foreign keys in the same file.
+                break  # Ignoring one also ignores the file's later foreign keys.
             else:
                 is_reported = is_running
             if is_reported:

@@ -141,7 +141,8 @@ def _find_additions(
         if life.removal or subject.get_name(life).model != drop.model:
             continue
         name = lineage.get_name(life).name
-        # The "replace-field" rule already rejects reusing the old name or column.
+        # Reusing the old name or column is already reported, as a "replace-field"
+        # error.
         is_same_column = get_column(name, addition.field) == get_column(drop.name, old)
         if name == drop.name or is_same_column:
             continue

@@ -136,7 +136,10 @@ def _get_unique_declarations(subject: LintedOperation) -> list[Declaration]:
 
 
 def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, object]:
-    """Return {name: value} for new fields that have the same value in all old rows."""
+    """Return {name: value} for new fields that have the same value in all old rows.
+
+    Old rows are those that already exist and those that the old release inserts.
+    """
     model_life = subject.find_life(FieldOrModel(model))
     values: dict[Life, object] = {}
     for other in subject.earlier:
@@ -176,7 +179,8 @@ def _fills_nulls(operation: AlterField, value: object) -> bool:
 def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) -> bool:
     """Return whether the old release may insert rows between the two operations.
 
-    A conversion doesn't count, because its sync triggers fill in those rows too.
+    It doesn't count if ``earlier`` is a ``ConvertFields``, whose triggers fill in the
+    new fields in those rows too.
     """
     if earlier.info.conversion:
         return False
@@ -219,8 +223,9 @@ def _may_select_rows(
 ) -> bool:
     """Return whether one term of a constraint's condition may match the old rows.
 
-    It may if it only involves old fields, or if it's clearly true for ``values``.
-    Assume that any other term excludes these rows.
+    Old rows are those written without the new fields, and ``values`` holds what they
+    get in those fields. The term may match if it only involves old fields, or if it's
+    clearly true for ``values``. Assume that any other term excludes these rows.
     """
     names = Q(term).referenced_base_fields
     # A foreign key can also be referred to by its column name, such as "brand_id".

@@ -49,7 +49,10 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def _find_similar(subject: LintedOperation) -> list[Verdict]:
-    """Return the verdicts in this migration that are reported under the same code."""
+    """Return the verdicts on this migration's unsafe operations with the same code.
+
+    That's the error code of ``subject``. Operations that ignore it are left out.
+    """
     code = subject.verdict.code
     similar = []
     for position, item in enumerate(subject.judged.operations):
@@ -66,10 +69,13 @@ def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
     for column in subject.altered_columns:
         old, new = column.old, column.new
         if subject.verdict.is_declared and "text" in {get_kind(old), get_kind(new)}:
-            continue  # By using Syzygy's AlterField, the author vouches that text fits.
+            # Declaring a stage on the operation itself, with Syzygy's AlterField, is
+            # the author's promise that the text fits.
+            continue
         if subject.stage is Stage.POST_DEPLOY:
             release = "new"
-            # If one type can hold both releases' values, a temporary change applies it.
+            # If some column type can hold both releases' values, nothing is rounded,
+            # because Syzygy temporarily uses that type during the rollout.
             is_rounded = may_round(old, new) and find_common(old, new) is None
         else:
             release = "old"

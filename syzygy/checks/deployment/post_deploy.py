@@ -13,7 +13,7 @@ class PostDeployChecks(Checks):
     def find_late_warnings(self) -> Iterable[Diagnostic]:
         """Return warnings about rows that a data migration missed.
 
-        This is the time to look for them: the old release has stopped, and the
-        temporary defaults are still in place.
+        This is the time to look for them: the old release has stopped inserting rows,
+        and the temporary database defaults that those rows got are still in place.
         """
         return diagnose_missed_rows(self.planner)

@@ -48,7 +48,8 @@ def make_planner(
 class PreDeployChecks(Checks):
     """The checks for ``migrate --pre-deploy``.
 
-    ``rehearse`` and ``--check`` pass ``refuses_errors=False`` to get only the warnings.
+    ``rehearse`` and ``migrate --pre-deploy --check`` pass ``refuses_errors=False`` to
+    get only the warnings.
     """
 
     planner: PreDeployPlanner
@@ -78,11 +79,11 @@ class PreDeployChecks(Checks):
 
 
 def _find_errors(results: RolloutFindings) -> list[Finding]:
-    """Return the check errors that stop the command.
+    """Return the errors from the checks that stop ``migrate --pre-deploy``.
 
-    The caller adds the schedule's problems, which stop it too. This leaves out warnings
-    and any errors that the planner's guards raise anyway. It also leaves out errors
-    overruled by a declared stage, which :func:`_find_warnings` reports as risks.
+    Errors found while scheduling also stop the command, but the caller adds those.
+    Leave out warnings, and errors that the planner raises by itself anyway. Also leave
+    out errors that a declared stage downgrades, which :func:`_find_warnings` reports.
     """
     errors = [
         finding
@@ -130,7 +131,7 @@ def find_refusal(connection: BaseDatabaseWrapper) -> list[Finding] | Exception:
 
 
 def _find_all_errors(planner: PreDeployPlanner) -> list[Finding]:
-    """Return the check errors, followed by the schedule's problems."""
+    """Return the errors from the checks, followed by those found while scheduling."""
     schedule = planner.schedule
     if planner.request.is_fake or schedule.is_backward or not schedule.judged:
         return []
@@ -169,8 +170,9 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         reason = f"{type(error).__name__}: {error}"
         yield (Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason))
     else:
-        # Skip migrations that have to be split anyway. Avoiding a lock may take a
-        # different split, which will show up when the new files are checked.
+        # Don't report long locks in migrations that have to be split by stage anyway.
+        # Avoiding a lock may take a different split, and that will be reported when the
+        # new files are checked.
         mixed = {item.key for item in planner.schedule.judged if item.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
         yield from diagnose_refused_locks(steps)

@@ -9,8 +9,8 @@ from syzygy.diagnostics import Paragraph, Prose
 from syzygy.diagnostics.parts import get_paragraphs, introduce
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
-# Verdicts with these codes assume that the field or model is already deployed. The
-# value says which of the two the operation changes.
+# Errors with these codes only matter if the field or model is already deployed. Each
+# code maps to the word that the advice uses for what the operation changes.
 _CHANGED_BY_CODE = {
     "alter-generated": "field",
     "alter-join-table": "field",
@@ -44,16 +44,17 @@ def advise_on_file(
     """Return the fix for an unsafe operation in an existing migration file.
 
     Most rules word their advice for ``makemigrations``, before any file exists, so add
-    the steps for replacing the file. These include the edits for any ``similar``
-    verdicts in the same file. ``options`` is appended to suggested commands to select
-    the database.
+    the steps for replacing the file. ``similar`` holds the verdicts on other operations
+    in the file with the same error code, whose edits are included in those steps.
+    ``options`` is appended to suggested commands to select the database.
     """
     app_label = migration.app_label
     if conf.is_third_party(app_label):
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
-        # This advice lists alternatives rather than steps, and the removal may be in an
-        # earlier file. Don't suggest downtime, since the data would be lost anyway.
+        # The operation reuses the name of something that was removed, possibly in an
+        # earlier file, and its advice lists alternatives rather than steps. Don't
+        # suggest deploying with downtime, since the data would be lost anyway.
         return verdict.advice, _REPLACE_FILES
     fix = verdict.advice
     if Trait.FIXED_IN_FILE not in verdict.traits:

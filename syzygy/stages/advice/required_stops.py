@@ -35,7 +35,11 @@ def refuse_postponed_stop(migration: Migration) -> Verdict:
 def make_stop_error(
     stop: Migration, awaited: Migration, *, is_backward: bool
 ) -> AmbiguousPlan:
-    """Return the error for running a stop and its post-deploy dependency together."""
+    """Return the error for a ``RequiredStop`` that can't be applied or unapplied yet.
+
+    ``stop`` is the migration that contains it, and ``awaited`` is a post-deploy
+    dependency that's being applied or unapplied in the same deployment.
+    """
     if is_backward:
         reason = (
             f"{stop} is a required stop, so it can't be unapplied together with "

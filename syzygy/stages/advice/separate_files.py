@@ -59,10 +59,11 @@ def separate(
     *,
     apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
-    """Group operations into files so that none prevents another from running online.
+    """Group operations into files so that none forces a long table lock on another.
 
     ``apart`` names additional operation classes that can't share a file with a slow
-    operation. A constraint's removal and its replacement always stay in the same file.
+    operation, such as building an index. A constraint's removal and its replacement
+    always stay in the same file.
     """
     groups = [[position] for position in positions[:1]]
     for index, position in enumerate(positions[1:], start=1):
@@ -106,7 +107,10 @@ def _needs_new_file(
 
 
 def _may_be_slow(operation: Operation) -> bool:
-    """Return whether an operation may do slow work that could be done online."""
+    """Return whether an operation may do slow work, such as building an index.
+
+    This only covers work that could be done online, without blocking writes.
+    """
     if isinstance(operation, ops.AddField):
         field = operation.field
         is_key = isinstance(field, ForeignKey)

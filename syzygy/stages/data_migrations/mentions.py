@@ -88,7 +88,11 @@ class Mentions(CodeText):
         return self._has_word(*names) and self.has_model(drop.model, models)
 
     def has_source(self, drop: Drop, models: Models, old_release: OldRelease) -> bool:
-        """Like ``has_drop()``, but also follow relations that have been removed."""
+        """Return whether the code mentions a dropped field or model it could copy from.
+
+        Unlike ``has_drop()``, this also follows relations that the old release has but
+        that have since been removed from ``models``.
+        """
         old_models = {**models, **old_release.shrinking_models}
         return self.has_drop(drop, models) or self.has_drop(drop, old_models)
 
@@ -139,8 +143,8 @@ class Mentions(CodeText):
         """Yield the models through which the code could reach this model's rows.
 
         These are its subclasses, its base if it's a proxy, and the other end of any
-        relation the code mentions. A many-to-many field also leads to its ``through``
-        model.
+        relation the code mentions. If ``model`` is the ``through`` model of a
+        many-to-many field that the code mentions, that field counts as such a relation.
         """
         is_proxy = get_options(model, models).get("proxy")
         proxied = models[model].bases if is_proxy else ()
@@ -178,7 +182,12 @@ class Mentions(CodeText):
 
 
 def _find_assigned(function: FunctionType) -> Iterator[str]:
-    """Yield attributes, keyword arguments, and dict keys that may be copied into."""
+    """Yield the names that a function may be copying values into.
+
+    These are assigned attributes, dict keys, and keyword arguments, like ``code`` in
+    ``update(code=F("sku"))``. Keyword arguments that filter or are constant don't
+    count.
+    """
     for node in read_nodes(function):
         match node:
             case ast.Attribute(ctx=ast.Store()):
@@ -256,7 +265,10 @@ class _Reader(CodeReader):
         super().__init__(self.mentions, reads_objects=reads_objects)
 
     def explain_unreadable(self, judged: JudgedMigration) -> Explanation:
-        """Explain why the code read so far may use more than it mentions, if it may."""
+        """Explain why the code read so far may use models or fields it doesn't name.
+
+        The explanation's reason is empty if the code could be fully analyzed.
+        """
         seen = [value for value in self._seen.values() if type(value) is FunctionType]
         functions = [function for function in seen if self._is_own(function.__module__)]
         for name in self._find_all_unread(judged.models, get_names(functions)):
@@ -265,7 +277,7 @@ class _Reader(CodeReader):
         return dynamic_code.explain_python(functions, self._is_own, field_names)
 
     def _find_all_unread(self, models: Models, used_names: set[str]) -> Iterator[str]:
-        """Yield the names of project code that's used but wasn't read.
+        """Yield the names of project code that the migration uses but wasn't inspected.
 
         This includes custom manager methods on the models the code mentions.
         """

@@ -78,18 +78,27 @@ class Replacement:
 
     @property
     def is_continuous(self) -> bool:
-        """Whether Django's own order leaves no gap, given transactional DDL."""
+        """Whether the table always has one of the constraints, in Django's own order.
+
+        That's so if the addition comes first, or if both operations are in one atomic
+        migration. The latter assumes that the database has transactional DDL.
+        """
         if self.adds_first:
             return True
         return self.is_in_one_file and self.removal.migration.atomic
 
     @property
     def is_reordered(self) -> bool:
-        """Whether :func:`put_additions_first` swaps the two files to avoid a gap."""
+        """Whether the migration with the addition is run ahead of the removal's.
+
+        :func:`put_additions_first` does this so that the table always has one of the
+        two constraints.
+        """
         removing, adding = self.migrations
         if list(adding.dependencies) != [get_graph_key(removing)]:
             return False
-        # The file must only add constraints. Any removal in it would run too early.
+        # The migration that moves ahead must only add constraints. Any removal in it
+        # would run too early.
         if not all(type(op) is ops.AddConstraint for op in adding.operations):
             return False
         return may_overtake(adding, removing)
@@ -100,7 +109,7 @@ class Replacement:
         return self.is_equal or find_declared(self.removal.migration) is not None
 
     def has_gap(self, removal_stage: Stage, addition_stage: Stage) -> bool:
-        """Return whether running the operations in these stages leaves a gap.
+        """Return whether these stages leave the table with neither constraint.
 
         The answer is the same for a rollout and for its rollback.
         """
@@ -111,7 +120,7 @@ class Replacement:
         return not (self.is_continuous and self.keeps_old)
 
     def describe_gap(self) -> str:
-        """Describe the gap and its consequences, for use in messages."""
+        """Return a message saying that the table will have neither constraint."""
         constraints = f"neither the old constraint {self.old} nor the new {self.new}"
         if str(self.old) == str(self.new):
             constraints = f"neither the old nor the new constraint {self.old}"
@@ -121,7 +130,10 @@ class Replacement:
         )
 
     def diagnose_gap(self, cause: Prose = ()) -> Diagnostic:
-        """Return ``migrate``'s warning about the gap, including its cause if known."""
+        """Return ``migrate``'s warning that the table will have neither constraint.
+
+        ``cause`` explains why, if that's known.
+        """
         return Diagnostic(
             Level.WARNING,
             code=CONSTRAINT_GAP,
@@ -159,7 +171,10 @@ def find_replacements(
 def _pair_changes(
     migrations: Iterable[Migration], state: ProjectState
 ) -> Iterator[Replacement]:
-    """Yield every overlapping pair of a removal and an addition, mutating ``state``."""
+    """Pair each removed constraint with each added one that shares a column or name.
+
+    The migrations' operations are applied to ``state`` along the way.
+    """
     removals: list[ConstraintChange] = []
     additions: list[ConstraintChange] = []
     for migration in migrations:
@@ -190,7 +205,11 @@ def _pair_changes(
 def _matters(
     replacement: Replacement, others: list[Replacement], existing: list[Constraint]
 ) -> bool:
-    """Return whether a gap would let in rows the ``existing`` constraints reject."""
+    """Return whether it matters if the table has neither constraint for a while.
+
+    It matters if that would let in rows that the ``existing`` constraints, the ones
+    from before the deployment, reject. ``others`` holds all the replacements found.
+    """
     if not any(constraint.overlaps(replacement.old) for constraint in existing):
         return False
     for other in others:
@@ -204,10 +223,10 @@ def _matters(
 
 
 def _is_indirect(replacement: Replacement, others: list[Replacement]) -> bool:
-    """Return whether a pair that spans two files is redundant.
+    """Return whether a removal and an addition in different files shouldn't be paired.
 
-    It is if the removal and the addition each have a counterpart in their own file.
-    Those pairs take precedence.
+    They shouldn't if each is already paired with an operation in its own file, since
+    pairs within one file take precedence.
     """
     if replacement.is_in_one_file:
         return False

@@ -104,7 +104,11 @@ def skip(
 def restore_skipped(
     graph: MigrationGraph, applied: Container[MigrationKey]
 ) -> MigrationGraph:
-    """Return a graph that skips adding any constraint whose removal has already run."""
+    """Return a graph that skips adding any constraint whose removal has already run.
+
+    This comes up when ``migrate --pre-deploy`` has applied the migration that removes a
+    constraint, but postponed the earlier one that adds it.
+    """
     for key in graph.nodes:
         if key in applied:
             continue

@@ -66,13 +66,13 @@ def split(
 
 
 def get_first_part_key(key: MigrationKey) -> MigrationKey:
-    """Return the graph key for a migration's first part."""
+    """Return the graph key for the pre-deploy part of a migration that's split."""
     app_label, name = key
     return app_label, f"{_PREFIX}{name}"
 
 
 def get_whole_key(key: MigrationKey) -> MigrationKey:
-    """Return the key of the migration that a first part belongs to.
+    """Return the original migration's key, given the key of its pre-deploy part.
 
     Any other key is returned unchanged.
     """
@@ -81,21 +81,26 @@ def get_whole_key(key: MigrationKey) -> MigrationKey:
 
 
 def get_key(migration: Migration) -> MigrationKey:
-    """Return a migration's journal key, which is the same for both of its parts."""
+    """Return the key that a migration is recorded under in the journal.
+
+    If a migration is split in two, both parts use the original migration's key.
+    """
     return get_whole_key((migration.app_label, migration.name))
 
 
 def is_applied(key: MigrationKey, applied: Container[MigrationKey]) -> bool:
     """Return whether a migration is applied.
 
-    A first part also counts as applied if the whole migration is.
+    The pre-deploy part of a split migration also counts as applied if the whole
+    migration is.
     """
     return key in applied or get_whole_key(key) in applied
 
 
 def get_graph_key(migration: Migration) -> MigrationKey:
-    """Return a migration's graph key, which is different for each of its parts.
+    """Return the key of a migration's node in the graph.
 
-    Compare ``get_key()``, which returns the key that both parts share in the journal.
+    If a migration is split in two, each part has its own node and key. Compare
+    ``get_key()``, which returns the key that both parts share in the journal.
     """
     return migration.app_label, migration.name

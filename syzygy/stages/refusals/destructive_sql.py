@@ -20,7 +20,7 @@ from syzygy.stages.schedule import Problem, Schedule
 
 
 def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
-    """Yield a problem for each migration that might destroy data that's still in use.
+    """Yield an error for each migration that might destroy data that's still in use.
 
     Look in the project's own apps for a ``RunSQL`` that contains DROP, RENAME, or
     TRUNCATE, or a custom operation whose ``category`` is ``REMOVAL``. Report it if it

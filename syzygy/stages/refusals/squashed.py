@@ -27,7 +27,7 @@ def find_early_squashes(
     files: Mapping[MigrationKey, Migration],
     get_state: Callable[[], ProjectState],
 ) -> Iterator[Problem]:
-    """Yield a problem for each squashed migration that runs an operation too early.
+    """Yield an error for each squashed migration that runs an operation too early.
 
     An operation is too early if the original migrations would have postponed it.
     ``files`` holds the migrations on disk, and ``get_state`` returns a fresh copy of
@@ -88,8 +88,8 @@ def _find_error(
 
     ``later`` holds the migrations that come after ``original``.
     """
-    # Check required stops against the original, since the optimizer may have removed
-    # the operation that a stop waits for.
+    # A RequiredStop waits for earlier post-deploy operations. Look for those in the
+    # original migration, since squashing may have optimized them away.
     stops = [migration for migration in later if has_stop(migration)]
     if stops and original.verdict.required_stage is Stage.POST_DEPLOY:
         return make_stop_error(stops[0], original.migration, is_backward=False)
@@ -103,8 +103,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
     is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
     if not is_post_deploy and not original.first_part:
         return False
-    # A stage that was declared, came from the fallback, or was inferred for a data
-    # clean-up can't be recovered from the squashed migration's operations.
+    # The squashed migration's operations don't show that the original was post-deploy
+    # if that stage was declared, came from the fallback setting, or was inferred for a
+    # data migration that cleans up rows for a constraint.
     if is_post_deploy and original.has_chosen_stage:
         return True
     for item in original.operations:
@@ -112,7 +113,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
     if conf.is_third_party(squashed.migration.app_label):
-        return False  # Users can't edit it, so the fallback applies, with a warning.
+        # Users can't edit it, so it runs in the fallback setting's stage with a
+        # warning.
+        return False
     # Any other post-deploy operation is still recognized in the squashed migration,
     # unless the optimizer removed it.
     positions = squashed.first_part or range(len(squashed.operations))
