@@ -25,5 +25,5 @@ def diagnose_unsafe(
 
 def refuse_changes(errors: Iterable[Diagnostic]) -> Refused:
     """Return the exception that aborts ``makemigrations`` with the given errors."""
-    summary = "No migrations were written. Fix the error and rerun makemigrations."
-    return Refused(summary, errors)
+    outcome = "No migrations were written. Fix the error and rerun makemigrations."
+    return Refused("These changes aren't safe to deploy.", errors, outcome)

@@ -26,9 +26,9 @@ _ROLES = {
     "help": "SUCCESS",
     "note": "MIGRATE_HEADING",
 }
-# Matches text that shouldn't be broken across lines: a word, a short quoted string such
-# as a command, an assignment like "atomic = False", or "-v 2".
-_WORD = re.compile(r'(?:"[^"]{0,65}"| = |-v \d|\S)+')
+# Matches text that shouldn't be broken across lines: a word, a short quoted string, a
+# "migrate" command, an assignment like "atomic = False", or "-v 2".
+_WORD = re.compile(r'(?:"[^"]{0,65}"|"migrate [^"]*"| = |-v \d|\S)+')
 
 
 @dataclass(frozen=True)

@@ -98,21 +98,24 @@ def _diagnose(
     fields = _find_fields(info)
     if counted.outcome is Outcome.ROUNDS:
         level = Level.WARNING
-        headline = f"{migration} will round existing values."
+        headline = "The post-deploy stage will round some existing values."
     elif not _validates_rows(migration, info):
-        headline = f"Existing rows may violate a constraint of {migration}."
+        headline = "Existing rows may violate a new constraint."
     elif counted.outcome is not Outcome.FAILS:
-        headline = f"Existing rows may stop {migration}."
+        headline = "The post-deploy stage may fail because of existing rows."
     elif any(_may_correct(other, fields) for other in earlier):
-        headline = (
-            f"Existing rows will stop {migration}, unless an operation before it "
-            "corrects them."
-        )
+        headline = "This will fail unless an earlier operation fixes the rows."
     else:
         level = Level.WARNING
-        headline = f"Existing rows will stop {migration}."
-        advice = 'Correct these rows before you run "migrate".'
-    return Diagnostic(level, headline, reason=counted.paragraph, advice=advice)
+        headline = "The post-deploy stage will fail because of existing rows."
+        advice = 'Fix the data before you run "migrate".'
+    return Diagnostic(
+        level,
+        headline,
+        location=str(migration),
+        reason=counted.paragraph,
+        advice=advice,
+    )
 
 
 def _validates_rows(migration: Migration, info: OperationInfo) -> bool:

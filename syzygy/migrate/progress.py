@@ -62,7 +62,7 @@ class _ProgressWatcher:
             # Ignore errors that arrive after the step is over. A connection pool may
             # not respond until the step has released its own connection.
             if not self.has_ended.is_set():
-                message = "The step continues, but its progress can't be read"
+                message = "Can't show this step's progress, but it's still running"
                 say_once("progress", f"{message}: {get_reason(error)}")
 
     def _poll(self, observer: Backend) -> None:
@@ -72,7 +72,7 @@ class _ProgressWatcher:
         blocker_id = progress.blocker_id
         if blocker_id and blocker_id not in self.reported_blocker_ids:
             self.reported_blocker_ids.add(blocker_id)
-            say(f"Waiting for an older transaction to end. {progress.blocker}")
+            say(f"Waiting for an older transaction to finish. {progress.blocker}")
         show_progress(self._describe(progress), progress.fraction)
 
     def _describe(self, progress: StatementProgress) -> str:

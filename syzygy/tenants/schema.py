@@ -59,11 +59,11 @@ class Command(migrate.Command):
                 reason = str(error)
             else:
                 reason = "".join(traceback.format_exception(error))
-            self.stderr.write(f'Error in the schema "{schema_name}": {reason}')
+            self.stderr.write(f'Error in schema "{schema_name}": {reason}')
             if not connection.in_atomic_block:
                 # The connection may be broken, so don't let the next tenant reuse it.
                 connection.close()
-            message = f'The migrations of "{schema_name}" have failed.'
+            message = f'Migrating schema "{schema_name}" failed.'
             raise SchemaFailed(message) from None
 
     def get_deployment_class(self) -> type[Deployment]:
@@ -94,9 +94,9 @@ class _SchemaDeployment(Deployment):
             except (CommandError, Error) as failure:
                 # Don't let this failure hide the original error.
                 error.add_note(
-                    f"The journal can't be updated: {get_reason(failure)}\n"
-                    'If "migrate --status" calls this schema up to date, it still '
-                    "needs a run with --schema, which sends post_migrate."
+                    f"Couldn't update the journal: {get_reason(failure)}\n"
+                    'Even if "migrate --status" says this schema is up to date, rerun '
+                    "the command with --schema so that post_migrate is sent."
                 )
             raise
 

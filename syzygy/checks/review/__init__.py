@@ -164,8 +164,8 @@ def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
     """
     if conflicts := loader.detect_conflicts():
         raise CommandError(
-            f"Conflicting migrations in {', '.join(conflicts)}: there are several leaf "
-            'nodes, so "migrate" refuses to run. Run "makemigrations --merge".'
+            f'Conflicting migrations in {", ".join(conflicts)}: "migrate" won\'t run '
+            'with multiple leaf nodes. To fix them, run "makemigrations --merge".'
         )
     graph = loader.graph
     own_keys = {key for key in _get_own_migrations(loader) if key in graph.nodes}
@@ -304,8 +304,8 @@ class _Review:
                 if table not in locked_tables:
                     self._shadowed_columns.append(f"{table}.{column}")
                     lock_lines.append(
-                        f"a large {table} gets a shadow column for {column}, with a "
-                        "sync trigger and a backfill"
+                        f"if {table} is large, {column} gets a shadow column, a sync "
+                        "trigger and a backfill"
                     )
         self.report.findings.extend(_merge_by_fix(findings))
         summary = MigrationSummary(

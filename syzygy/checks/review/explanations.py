@@ -10,11 +10,11 @@ from django.core.checks.registry import registry
 from syzygy.diagnostics.codes import CHECK_CODES
 
 REHEARSAL = """\
-In the scratch database of ``rehearse``, a query of a release has failed, or ``migrate``
-itself has. The real deployment would probably fail in the same way.
+One of the releases ran a query that failed in ``rehearse``'s scratch database, or
+``migrate`` itself failed there. The real deployment would probably fail the same way.
 
-Correct the migration. The finding has the error, and names the operation if the error
-shows it.
+Fix the migration. The report shows the error, along with the operation that caused it
+if the error reveals that.
 
 Bad, because the old release still selects the column::
 
@@ -26,9 +26,9 @@ Good::
     stage = Stage.POST_DEPLOY
     operations = [migrations.RemoveField("product", "sku")]
 
-The rows are generated, so a data migration can also fail on values that no real row
-has. In that case, add ``# syzygy: ignore[rehearsal]`` to the migration, or supply other
-values with ``syzygy.rehearsal.values.register_values()``."""
+Because the rows are generated, a data migration can also fail on values that never
+occur in your real data. If so, add ``# syzygy: ignore[rehearsal]`` to the migration or
+supply your own values with ``syzygy.rehearsal.values.register_values()``."""
 
 
 def get_explanations() -> dict[str, str]:

@@ -21,11 +21,13 @@ def as_text(report: Report, layout: Layout) -> str:
     diagnostics = _diagnose(report)
     count = len(report.summaries) + len(report.third_party_migrations)
     migrations = pluralize(count, "migration")
-    errors = pluralize(count_diagnostics(diagnostics, Level.ERROR), "error")
-    warnings = pluralize(count_diagnostics(diagnostics, Level.WARNING), "warning")
-    totals = f"{migrations} checked. {errors}, {warnings}."
-    ending = "\n".join([*render(_explain_silencing(report.warnings), layout), totals])
-    return "\n\n".join([*render(diagnostics, layout), ending])
+    totals = []
+    for level in (Level.ERROR, Level.WARNING):
+        number = count_diagnostics(diagnostics, level)
+        totals.append(pluralize(number, level) if number else f"no {level}s")
+    outcome = ", ".join(totals).replace("no errors, no", "no errors or")
+    texts = render([*diagnostics, *_explain_silencing(report.warnings)], layout)
+    return "\n\n".join([*texts, f"Checked {migrations}: {outcome}."])
 
 
 def as_json(report: Report) -> str:

@@ -70,7 +70,7 @@ def _find_affected_tables(steps: Sequence[PlannedStep]) -> Iterator[str]:
 def _make_finding(lock: LongLock) -> Finding:
     reason = lock.sentence
     if lock.is_refused:
-        reason += ' At its current size, migrate requires "--allow-long-locks".'
+        reason += ' At its current size, "migrate" will need --allow-long-locks.'
     return Finding(reason, lock.remedy, locked_table=lock.tables[0], code="long-lock")
 
 
@@ -127,7 +127,7 @@ def describe_estimated_locks(
             lines.append(f"{table}, briefly")
         if table and info.conversion:
             lines.append(
-                f"the rows of {table}, in batches: a million rows may take minutes"
+                f"rows in {table}, in batches (a million rows may take minutes)"
             )
     return _without_duplicates(lines)
 

@@ -33,5 +33,5 @@ def _get_orphans(field: Any) -> Violation:
     targets = field.related_model._base_manager.filter(**same_key)
     referring = field.model._base_manager.exclude(**{field.attname: None})
     orphans = referring.filter(~Exists(targets))
-    description = f"Rows whose {field.column} refers to a deleted row"
+    description = f"refer to a deleted row through {field.column}"
     return Violation(description, orphans.values("pk"))

@@ -109,7 +109,7 @@ class Builder:
         """Return the step that adds a constraint as NOT VALID."""
         name = _strip_quotes(build.name)
         table = _strip_quotes(build.table)
-        description = f"Add the constraint {name} to {table}, for new rows only"
+        description = f"Add constraint {name} to {table} for new rows only"
         step = self._make_step(description, [sql], build.table)
         return replace(step, caveats=self.caveats)
 
@@ -117,7 +117,7 @@ class Builder:
         """Return the step that validates an inherited constraint on one partition."""
         name = _strip_quotes(build.name)
         table = _strip_quotes(partition)
-        description = f"Validate the constraint {name} on {table}"
+        description = f"Validate constraint {name} on {table}"
         sql = online.get_validation_sql(partition, build.temporary_name)
         step = self._make_step(description, [sql], partition)
         partition_build = replace(build, validation=sql)
@@ -132,12 +132,12 @@ class Builder:
         name = _strip_quotes(build.name)
         table = _strip_quotes(build.table)
         if build.is_index:
-            description = f"Build the index {name} on {table} concurrently"
+            description = f"Build index {name} on {table} concurrently"
             if build.is_deferrable:
-                description += " (until the migration ends, its check isn't deferred)"
+                description += " (not deferrable until the migration finishes)"
             statements = [leftover.drop_sql for leftover in existing]
         else:
-            description = f"Validate the constraint {name} on {table}"
+            description = f"Validate constraint {name} on {table}"
             statements = []
         statements.append(build.validation)
         step = self._make_step(description, statements, build.table)
@@ -215,10 +215,10 @@ class Builder:
             self.backend, shadow.function, shadow.table
         )
         size = self.backend.catalog.read_size(self.forecast.get_current_name(table))
-        disk_space = format_bytes(size.total_bytes or 0) if size else "as much"
+        disk_space = f"{format_bytes(size.total_bytes or 0)} of" if size else "extra"
         description = (
             f"Add a shadow column for the new type of {table}.{column} "
-            f"(this may need {disk_space} of disk for a while)"
+            f"(may temporarily need {disk_space} disk space)"
         )
         return self._make_step(description, statements, shadow.table)
 
@@ -257,7 +257,7 @@ class Builder:
                 self.backend.execute_all(statements)
                 self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))
 
-        description = f"Add {table}.{column}"
+        description = f"Add column {table}.{column}"
         step = self._make_step(description, statements, addition.quoted_table)
         run = partial(timeouts.retry_atomic, self.connection, attempt)
         return replace(step, run=run)

@@ -215,7 +215,7 @@ def drop_prebuilt(database: Database, entries: Sequence[Entry]) -> Steps:
         if statements:
             kind, table, name = entry.key
             yield database.make_sql_step(
-                description=f"Drop the {kind.value} {table}.{name}",
+                description=f"Remove the {kind.value} {table}.{name}",
                 statements=statements,
                 owner=entry.owner,
                 table=table,

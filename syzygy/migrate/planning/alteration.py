@@ -293,8 +293,7 @@ class AlterationPlanner:
         )
         return Step(
             kind=StepKind.MIGRATION if alteration.migration_run else StepKind.SCHEMA,
-            description="; ".join(alteration.clauses),
-            clauses=alteration.clauses,
+            description=alteration.description,
             run=run,
             draft=partial(self._draft, collected.statements),
             owner=alteration.owner,

@@ -105,7 +105,7 @@ def _drop_in_table(
     names = describe_names(ColumnOrTable(table, column) for column in columns)
     yield Step(
         kind=StepKind.SCHEMA,
-        description=f"Drop the temporary {noun} of {names}",
+        description=f"Remove the temporary {noun} from {names}",
         run=partial(retry, database.connection, run),
         owner=owner,
         table=table,

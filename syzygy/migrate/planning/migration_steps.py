@@ -34,7 +34,7 @@ def make_alteration(
     first, *others = [op.describe() for op in migration.operations] or [""]
     run_and_record: Callable[..., ProjectState]
     if is_backward:
-        first = f"Revert: {first}"
+        first = f"Unapply: {first}"
         run_and_record = history.unapply_migration
     else:
         first = first or "No operations"
@@ -45,7 +45,7 @@ def make_alteration(
     # Another release may have added columns since this migration was applied.
     has_other_release = is_backward and bool(loader.get_unknown(migration.app_label))
     return Alteration(
-        clauses=[first, *others],
+        description="; ".join([first, *others]),
         migration=migration,
         state=state,
         owner=key,
@@ -71,10 +71,10 @@ def make_fake_step(
         if point := find_point(history.loader.journal, ResumeTarget.of(migration_run)):
             point.forget()
 
-    outcome = "reverted" if is_backward else "applied"
+    outcome = "unapplied" if is_backward else "applied"
     return Step(
         kind=StepKind.MIGRATION,
-        description=f"Record it as {outcome}, without running it",
+        description=f"Mark {migration} as {outcome} without running it",
         run=run,
         owner=get_key(migration),
         migration_run=migration_run,

@@ -108,7 +108,7 @@ class PostDeployPlanner(Planner):
             may_exist = database.forecast.triggers.get(trigger_name, True)
             if may_exist and backend.triggers.exist(trigger_name):
                 yield database.make_sql_step(
-                    description=f"Drop the sync triggers of {table}",
+                    description=f"Remove the sync triggers from {table}",
                     statements=backend.triggers.get_drop_sql(trigger_name),
                     owner=entry.owner,
                     table=table,

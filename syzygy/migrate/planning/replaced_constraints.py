@@ -232,7 +232,7 @@ def _check_constraint(
             raise IntegrityError(f"Some rows violate {old}. To find them:\n  {query}")
 
     database.forecast.add_caveat(temporary.NOT_RESTORED)
-    description = f"Check that the rows of {old.table} satisfy {old}"
+    description = f"Check that the rows in {old.table} satisfy {old}"
     owner = get_key(replacement.removal.migration)
     yield make_check_step(description, run, owner, old.table)
 

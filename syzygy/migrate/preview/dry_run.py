@@ -11,12 +11,11 @@ from textwrap import shorten
 from django.core.management import CommandError
 from django.db import DatabaseError, connections
 from django.db.backends.signals import connection_created
-from django.db.migrations import Migration
 from django.db.migrations.exceptions import IrreversibleError
 from django.db.migrations.state import ProjectState
 
 from syzygy import conf
-from syzygy.analysis.operation_info import analyze
+from syzygy.analysis.operation_info import OperationInfo, analyze
 from syzygy.analysis.sql.locks import NO_LOCK, Blocks, Lock, Work
 from syzygy.analysis.sql.text import parse
 from syzygy.analysis.table_changes import TableChange
@@ -309,7 +308,7 @@ def _execute_unless_write(
 
 def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
     """Yield a step without SQL for each migration that the preview hasn't reached."""
-    caveats = [f"it can't be planned before the earlier steps have run: {reason}"]
+    caveats = [f"it can't be planned until the earlier steps have run: {reason}"]
     state = planner.history.get_state()
     for migration, is_backward in planner.schedule.migration_plan:
         key = migration.app_label, migration.name
@@ -321,27 +320,26 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
         yield Step(
             kind=StepKind.MIGRATION,
             description="; ".join(descriptions),
-            clauses=descriptions,
             run=lambda: None,
             owner=get_key(migration),
             destructive_operations=find_destructive_operations(
-                planner, migration, state
+                planner, analyze(migration.operations, migration.app_label), state
             ),
             caveats=caveats,
             migration_run=MigrationRun(migration, is_backward),
         )
     yield Step(
         kind=StepKind.SCHEMA,
-        description="Create or remove the temporary changes",
+        description="Add or remove temporary changes",
         run=lambda: None,
         caveats=caveats,
     )
 
 
 def find_destructive_operations(
-    planner: Planner, migration: Migration, state: ProjectState
+    planner: Planner, infos: Sequence[OperationInfo], state: ProjectState
 ) -> list[str]:
-    """Describe the operations that destroy data in a migration that isn't planned yet.
+    """Describe those of an unplanned migration's operations that destroy data.
 
     ``state`` is the project state without the migration applied.
     """
@@ -354,7 +352,7 @@ def find_destructive_operations(
     )
     return [
         nested.operation.describe()
-        for info in analyze(migration.operations, migration.app_label)
+        for info in infos
         for nested in info.running_operations
         if destroys_data(nested, context, is_backward=planner.schedule.is_backward)
     ]
@@ -519,9 +517,9 @@ def _find_caveats(
     forecast = database.forecast
     caveats = [*step.caveats, *forecast.caveats]
     if forecast.is_resumed:
-        caveats.append("it depends on how far the interrupted run has come")
+        caveats.append("it depends on how far the interrupted run got")
     caveats += [
-        f"the catalog doesn't have {effect.table} under that name yet"
+        f"the table hasn't been renamed to {effect.table} yet"
         for effect in effects
         if effect.table in forecast.renamed_tables
     ]

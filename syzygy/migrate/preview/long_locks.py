@@ -20,15 +20,13 @@ from syzygy.migrate.steps.step import Step
 from syzygy.stages.ordering.split import get_key
 from syzygy.utils.output import report
 
-_WILL_REFUSE = '"migrate" will refuse the lock without --allow-long-locks.'
+_WILL_REFUSE = '"migrate" will refuse to run it without --allow-long-locks.'
 _ACCEPTING = Diagnostic(
     Level.NOTE,
-    "If you accept a lock, the queries that it blocks wait until its step has "
-    "finished.",
+    "You can accept a lock, but blocked queries will wait until its step finishes.",
     reason=(
-        'To accept the lock, run the command with "--allow-long-locks" while few '
-        "clients use the table. In a migration of your own, you can add "
-        '"allow_long_locks = True" to the class instead.'
+        'To do that, run the command with "--allow-long-locks" at a quiet time. If the '
+        'migration is your own, you can set "allow_long_locks = True" on it instead.'
     ),
 )
 
@@ -63,16 +61,13 @@ class LongLockGuard:
 
         An earlier step can cause this even though :meth:`check_plan` passed.
         """
-        self._raise_if_refused([planned], outcome="The steps before this one have run.")
+        self._raise_if_refused([planned], outcome="The earlier steps have already run.")
         self._warn([planned])
 
     def _raise_if_refused(self, plan: Sequence[PlannedStep], outcome: str) -> None:
         locks = diagnose_refused_locks(plan)
         if locks:
-            summary = (
-                "A step would block a table that is larger than "
-                "MIGRATION_LONG_LOCK_LIMIT."
-            )
+            summary = "A step would lock a table larger than MIGRATION_LONG_LOCK_LIMIT."
             raise DiagnosedError(summary, locks, outcome)
 
     def _warn(self, plan: Sequence[PlannedStep]) -> None:

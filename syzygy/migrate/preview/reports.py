@@ -1,11 +1,10 @@
 """Format the output of ``migrate --plan`` as text or JSON."""
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from django.db.migrations import Migration
-from django.utils.text import capfirst
 
 from syzygy.analysis.dynamic_code import explain_sql
 from syzygy.analysis.operation_info import analyze, analyze_migration
@@ -24,9 +23,7 @@ _BLOCKS = {
     Blocks.READS_AND_WRITES: "reads and writes",
 }
 _WORK = {Work.SCAN: "scans the table", Work.REWRITE: "rewrites the table"}
-# How many operations a shortened list shows, in addition to any that destroy data.
-_FIRST_OPERATIONS = 2
-_DESTROYS_DATA = "DESTROYS DATA"
+DESTROYS_DATA = "DESTROYS DATA"
 
 
 def as_text(
@@ -45,14 +42,16 @@ def as_text(
     shown_remedies: dict[Prose, int] = {}
     for number, planned in enumerate(plan, start=1):
         step = planned.step
-        label = f"  {number:{number_width}}."
+        line = f"  {number:{number_width}}. {_get_title(step)}"
         if not (is_complete or planned.concerns_large_table or step.warnings):
-            line = f"{label} {_get_short_title(step)}"
-            yield layout.colorize("warning", line) if step.is_destructive else line
+            if step.is_destructive:
+                line = layout.colorize("warning", f"{line} ({DESTROYS_DATA})")
+            yield line
             for caveat in planned.caveats:
                 numbers_by_caveat[caveat].append(number)
             continue
-        yield f"{label} {_get_title(step, step.description)}"
+        names_owner = step.migration and not step.migration_run
+        yield f"{line} (for {step.migration})" if names_owner else line
         yield from _format_details(planned, shown_remedies, layout, indent)
         for lock in planned.long_locks:
             shown_remedies.setdefault(lock.remedy, number)
@@ -60,37 +59,15 @@ def as_text(
             for line in _format_statements(step):
                 yield indent + line
     for caveat, numbers in numbers_by_caveat.items():
-        yield f"  The SQL may differ, because {caveat} ({_name_steps(numbers)})."
+        yield f"  The SQL may differ because {caveat} ({_name_steps(numbers)})."
 
 
-def _get_title(step: Step, description: str) -> str:
-    if step.migration and description:
-        return f"{step.migration}: {description}"
-    return step.migration or description
-
-
-def _get_short_title(step: Step) -> str:
-    clauses = shorten(step.clauses or [step.description], step.destructive_operations)
-    title = _get_title(step, "; ".join(clauses))
-    if step.is_destructive:
-        return f"{title} ({_DESTROYS_DATA})"
-    return title
-
-
-def shorten(operations: Sequence[str], destructive: Container[str]) -> list[str]:
-    """Shorten a list of operations to the first few, followed by "and N more".
-
-    Operations in ``destructive`` are always kept.
-    """
-    kept = [
-        operation
-        for position, operation in enumerate(operations)
-        if position < _FIRST_OPERATIONS or operation in destructive
-    ]
-    omitted_count = len(operations) - len(kept)
-    if omitted_count <= 1:
-        return list(operations)
-    return [*kept, f"and {omitted_count} more"]
+def _get_title(step: Step) -> str:
+    """Return a step's title. Django has already listed each migration's operations."""
+    run = step.migration_run
+    if run is None or run.is_fake:
+        return step.description
+    return f"{'Unapply' if run.is_backward else 'Apply'} {run.migration}"
 
 
 def _name_steps(numbers: Sequence[int]) -> str:
@@ -102,45 +79,45 @@ def _name_steps(numbers: Sequence[int]) -> str:
 def format_totals(
     plan: Sequence[PlannedStep],
     postponed: Mapping[Migration, Sequence[str]],
-    postponed_locks: Sequence[PlannedStep],
+    postponed_locks: Sequence[PlannedStep] | None,
+    warning_count: int,
     when: str,
-    *,
-    is_backward: bool,
 ) -> Iterator[str]:
-    """Yield a plan's closing summary: the number of steps, data loss, and long locks.
+    """Yield a plan's closing summary: the totals, data loss, and long locks.
 
     ``postponed`` maps each postponed migration to its destructive operations, and
-    ``postponed_locks`` lists the postponed steps that take long locks. ``when`` says
-    when those migrations run, such as "after the rollout", and ``is_backward`` says
-    whether they'll be unapplied.
+    ``postponed_locks`` lists the postponed steps that take long locks, or is ``None``
+    if they can't be planned yet. ``when`` says when those migrations run, such as
+    "after the rollout".
     """
-    counts = f"{pluralize(len(plan), 'step')} now"
-    if when:
-        counts += f", and {pluralize(len(postponed), 'migration')} {when}"
+    counts = pluralize(len(plan), "step")
+    if postponed:
+        counts += f" now, {pluralize(len(postponed), 'migration')} postponed"
+    if warning_count:
+        counts += f", {pluralize(warning_count, 'warning')}"
     yield f"Summary: {counts}."
     losses = [*_describe_losses(plan)]
-    for migration, destructive in postponed.items():
-        if destructive:
-            operations = _name_operations(destructive, is_backward=is_backward)
-            losses.append(f"{capfirst(when)}, {migration}: {operations}")
-    yield from _format_section("Destroys data", losses)
+    losses += [f"{text} ({when})" for texts in postponed.values() for text in texts]
     runs_python = any(planned.step.runs_python for planned in plan)
     if runs_python or any(map(_runs_python, postponed)):
-        yield "    (Syzygy can't tell what Python code does.)"
+        losses.append("unknown for Python code, which Syzygy can't analyze")
+    yield _format_section("Destroys data", losses or ["no"])
     locks = [*_describe_locked_tables(plan)]
     locks += [
-        f"{table} ({when}, {planned.step.migration})"
-        for planned in postponed_locks
+        f"{table} ({when}, in {planned.step.migration})"
+        for planned in postponed_locks or ()
         for lock in planned.long_locks
         for table in lock.tables
     ]
     runs = [planned.step.migration_run for planned in plan]
     migrations = [run.migration for run in runs if run]
     if any(map(_may_hide_locks, [*migrations, *postponed])):
-        locks.append("unknown for Python code or SQL that Syzygy can't judge")
-    yield from _format_section("Long locks on large tables", locks)
+        locks.append("unknown for Python code or SQL that Syzygy can't analyze")
+    if postponed_locks is None:
+        locks.append(f"not yet known for the steps {when}")
+    yield _format_section("Long locks on large tables", locks or ["none"])
     if any(planned.is_refused for planned in plan):
-        yield "  migrate refuses this plan without --allow-long-locks."
+        yield "  This plan will be refused without --allow-long-locks."
 
 
 def count_warnings(plan: Sequence[PlannedStep]) -> int:
@@ -161,20 +138,14 @@ def _may_hide_locks(migration: Migration) -> bool:
 def _describe_losses(plan: Sequence[PlannedStep]) -> Iterator[str]:
     for number, planned in enumerate(plan, start=1):
         step = planned.step
-        if not step.is_destructive:
-            continue
         is_backward = bool(step.migration_run and step.migration_run.is_backward)
-        operations = _name_operations(
-            step.destructive_operations, is_backward=is_backward
-        )
-        yield f"Step {number}, {step.migration}: {operations}"
+        for text in step.destructive_operations:
+            yield f"{add_direction(text, is_backward=is_backward)} (step {number})"
 
 
-def _name_operations(descriptions: Iterable[str], *, is_backward: bool) -> str:
-    operations = "; ".join(descriptions)
-    if is_backward:
-        return f'Reverting "{operations}"'
-    return operations
+def add_direction(description: str, *, is_backward: bool) -> str:
+    """Return an operation's description, adjusted if it's going to run in reverse."""
+    return f'Reverse "{description}"' if is_backward else description
 
 
 def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:
@@ -187,13 +158,9 @@ def _describe_locked_tables(plan: Sequence[PlannedStep]) -> Iterator[str]:
         yield f"{table} ({_name_steps(numbers)})"
 
 
-def _format_section(heading: str, items: Sequence[str]) -> Iterator[str]:
-    if not items:
-        yield f"  {heading}: no"
-        return
-    yield f"  {heading}:"
-    for item in items:
-        yield f"    {item}"
+def _format_section(heading: str, items: Sequence[str]) -> str:
+    separator = " " if len(items) == 1 else "\n    "
+    return separator.join([f"  {heading}:", *items])
 
 
 def _format_details(
@@ -209,13 +176,13 @@ def _format_details(
     for warning in _diagnose_step(planned, shown_remedies):
         yield from render([warning], layout, margin=len(indent))
     if step.is_destructive:
-        yield layout.colorize("warning", indent + _DESTROYS_DATA)
+        yield layout.colorize("warning", indent + DESTROYS_DATA)
     for effect in planned.effects:
         if cause := effect.assumption:
-            yield f"{indent}Assumes the worst for {effect.table}, because {cause}."
+            yield f"{indent}Assuming the worst for {effect.table} because {cause}."
     if planned.caveats:
         reasons = ", and ".join(planned.caveats)
-        yield f"{indent}The SQL may differ, because {reasons}."
+        yield f"{indent}The SQL may differ because {reasons}."
 
 
 def _diagnose_step(
@@ -232,9 +199,9 @@ def _diagnose_long_lock(
 ) -> Diagnostic:
     advice = lock.remedy
     if lock.remedy in shown_remedies:
-        advice = f"See step {shown_remedies[lock.remedy]} for the remedy."
+        advice = f"See step {shown_remedies[lock.remedy]} for how to avoid this."
     if lock.is_refused:
-        advice = advice, "migrate refuses this step without --allow-long-locks."
+        advice = advice, "This step will be refused without --allow-long-locks."
     return replace(lock.diagnose(), advice=advice)
 
 
@@ -265,11 +232,11 @@ def _describe_lock(effect: TableEffect) -> str:
     if lock == NO_LOCK:
         return "blocks nothing"
     if effect.size is None:
-        return "no client uses it yet"
+        return "not in use yet"
     blocked = _BLOCKS[lock.blocks]
     blocks_whole_table = lock.blocks >= Blocks.WRITES
     if blocks_whole_table and not effect.long_lock:
-        return f"blocks {blocked} for a moment ({lock.name})"
+        return f"briefly blocks {blocked} ({lock.name})"
     return f"blocks {blocked} ({lock.name})"
 
 

@@ -77,4 +77,4 @@ def _name_stage(stage: Stage | None, *, is_backward: bool) -> str:
     if not is_backward:
         return str(stage)
     when = "before" if stage is Stage.PRE_DEPLOY else "after"
-    return f"reverted {when} the rollback"
+    return f"reversed {when} the rollback"

@@ -25,8 +25,7 @@ class Alteration:
     ``migrate/planning/alteration.py`` plans its steps, and ``running.py`` runs it.
     """
 
-    # The parts of the step's description, typically one per operation.
-    clauses: Sequence[str]
+    description: str
     migration: Migration
     # The state of the database when the migration isn't applied.
     state: ProjectState

@@ -38,6 +38,7 @@ class Step:
     """A unit of work in a plan, which the executor performs by calling ``run``."""
 
     kind: StepKind
+    # Starts with a verb such as "Add", which format_running() turns into "Adding".
     description: str
     run: Callable[[], object]
     # The migration that this step belongs to.
@@ -59,8 +60,6 @@ class Step:
     allow_long_locks: bool = False
     # Whether the step's migration touches, or might touch, a large table.
     may_concern_large_table: bool = False
-    # If the description is a list of operations, its items, so a plan can shorten it.
-    clauses: Sequence[str] = ()
     # Reasons why the SQL that actually runs may differ from ``statements``.
     caveats: Sequence[str] = ()
     # Warnings to show in the plan, even if the table is small.

@@ -42,12 +42,12 @@ def describe_files(migration: Migration, files: Sequence[SuggestedFile]) -> Para
     """Return advice on splitting a migration, listing the operations for each file."""
     lines = []
     for number, file in enumerate(files, start=1):
-        lines.append(f"File {number}, {file.advice}:")
+        lines.append(f"{number}. {file.advice}")
         for position in file.positions:
             name = name_operation(migration.operations[position])
-            lines.append(f"  operation {position + 1}: {name}")
+            lines.append(f"     {name} (operation {position + 1})")
     return Paragraph(
-        "Split the migration into these files, each depending on the one before:",
+        "Split the migration into these files, each depending on the previous one:",
         code="\n".join(lines),
     )
 
@@ -78,7 +78,7 @@ def separate(
         if not migration.atomic and runs_as_written(migration, group):
             attributes.append("atomic = False")
         advice = " and ".join(attributes) or "atomic = True"
-        files.append(SuggestedFile(group, f"with {advice}"))
+        files.append(SuggestedFile(group, advice))
     return files
 
 

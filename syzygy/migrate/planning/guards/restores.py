@@ -190,7 +190,7 @@ def find_mismatch(loader: Loader, schema: TransitionalSchema) -> CommandError | 
     problems = [part.describe() for part in parts]
     for entry, reason in stale:
         owner = format_migration(entry.owner)
-        problems.append(f"{entry.describe()} is recorded for {owner}, but {reason}")
+        problems.append(f"The {entry.describe()} is recorded for {owner}, but {reason}")
     for part in parts:
         if part.existing:
             return _make_mismatch_error(problems, _advise_on_partial(part))
