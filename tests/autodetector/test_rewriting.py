@@ -380,7 +380,7 @@ def test_deployed_migrations_are_squashed_as_the_manual_says(
     migrate()
     squash("0002", "0004")
     check()
-    assert "0 errors, 0 warnings" in check_migrations()
+    assert "no errors or warnings" in check_migrations()
     roll_out()
 
     remove(books, 2, 3, 4)

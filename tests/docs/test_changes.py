@@ -60,7 +60,7 @@ class Releases:
         """Follow a recipe in the new release, and run the first stage."""
         follow_story(self.new, recipe)
         succeed(self.new, "check")
-        assert "0 errors" in succeed(self.new, "check_migrations")
+        assert "no errors" in succeed(self.new, "check_migrations")
         succeed(self.new, "migrate --pre-deploy")
 
 
@@ -101,7 +101,7 @@ def test_old_release_deletes_rows_that_new_fields_refer_to(releases: Releases) -
     new.write(path, cleanup.replace("(DELETE_ORPHANS", f"({queries}"))
     new.write("shop/models.py", PRODUCT_WITH_KEYS.replace(", db_constraint=False", ""))
     succeed(new, "makemigrations")
-    assert "0 errors, 0 warnings" in succeed(new, "check_migrations")
+    assert "no errors or warnings" in succeed(new, "check_migrations")
     assert not find_warnings(succeed(new, "migrate --pre-deploy"))
     evaluate(new, "[Product.objects.create(price=1, buyer_id=pk) for pk in (1, 2)]")
     evaluate(new, "[product.fans.add(1, 2) for product in Product.objects.all()]")

@@ -269,7 +269,7 @@ def test_clean_up_before_the_rollout_misses_rows(books: Books) -> None:
     early = CLEAN_UP.edited("POST_DEPLOY", "PRE_DEPLOY")
     deployment = RecipeDeployment(books, clean_up(early), turns=2)
     deployment.develop(early)
-    with pytest.raises(CommandError, match="Rows violating positive"):
+    with pytest.raises(CommandError, match=r"violates? positive"):
         deployment.roll_out()
 
 

@@ -20,7 +20,7 @@ from tests.enumeration.results import Kind, Objections
 from tests.enumeration.rows import FIRST_ROWS, NEW_ROWS, Row, is_in_rows
 from tests.simulator.commands import Status
 
-NOT_RESTORED = "Not restored"
+NOT_RESTORED = "Couldn't restore part of the schema"
 # The columns that a case can drop although it keeps its field.
 OTHER_COLUMNS = {"id", "derived", "_order"}
 

@@ -53,7 +53,7 @@ note: You can deploy without a fix, but there are risks:
       # syzygy: ignore[rename-field] Your reason.
       stage = Stage.PRE_DEPLOY  # from syzygy import Stage
 
-1 migration checked. 1 error, 0 warnings.
+Checked 1 migration: 1 error, no warnings.
 """
 
 
@@ -128,7 +128,7 @@ def test_warning_of_a_deployment_is_found_and_counted(
     """So an assertion that an output has no warning can fail."""
     write(shop, 2, operation)
     plan = migrate("--pre-deploy", "--plan")
-    assert "Warnings: 1." in plan
+    assert ", 1 warning.\n" in plan
     [warning] = find_warnings(plan)
     assert find_warnings(migrate("--pre-deploy")) == [warning]
 
@@ -143,7 +143,7 @@ def test_warning_is_silenced_as_the_review_says(shop: Books) -> None:
 @pytest.mark.parametrize("choice", [0, 1])
 def test_advised_stage_answers_the_finding(shop: Books, choice: int) -> None:
     write(shop, 2, UPDATE)
-    lines = re.findall(r"stage = \S+", check_migrations())
+    lines = re.findall(r"stage = Stage\.\w+", check_migrations())
     write(shop, 2, UPDATE, lines[choice])
     assert not find_diagnostics(check_migrations() + migrate("--pre-deploy"))
 

@@ -48,7 +48,7 @@ def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
         call_command("migrate", verbosity=0)
     notes = get_notes(caught.value)
     assert notes.count("shop.0002_step: Alter field title on Book") == 1
-    assert notes.count("To find them") == 1
+    assert notes.count("To find ") == 1
 
 
 def go_on_after_an_error(apps: Any, editor: Any) -> None:
@@ -170,7 +170,7 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
     books.add(m.RemoveField("Book", "code"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('new')")
-    assert "existing rows violate the models" in migrate(
+    assert "because existing rows violate it" in migrate(
         "shop", "0001", "--verbosity=0"
     )
 

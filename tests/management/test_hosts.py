@@ -148,7 +148,7 @@ def test_progress_without_a_connection_is_mentioned_once(shop: Books) -> None:
     shop.add(ADD_INDEX)
     shop.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
     output = io.StringIO()
-    message = "its progress can't be read"
+    message = "Can't show this step's progress"
 
     def wait_for_message() -> None:
         wait_until(lambda: message in output.getvalue())
@@ -585,7 +585,7 @@ def test_status_works_if_sessions_are_hidden(shop: Books) -> None:
     with as_role(shop, "SELECT ON pg_locks"):
         status = migrate("--status")
     assert "Migration lock: unknown (permission denied" in status
-    assert "Next: Nothing." in status
+    assert "database is up to date" in status
 
 
 @only_postgresql
@@ -644,7 +644,7 @@ def run_composed_sql(apps: Any, editor: Any) -> None:
 def test_count_finds_nothing_to_report(shop: Books, operation: Any) -> None:
     shop.add(operation)
     output = migrate(PRE)
-    assert "will apply" in output
+    assert "Postponed until" in output
     assert "counted" not in output
 
 

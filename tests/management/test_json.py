@@ -83,7 +83,7 @@ def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
         ("shop.0003_step", True, False),
         ("shop.0004_step", False, True),
     ]
-    assert "can't tell what Python code does" in migrate(PRE, "--plan")
+    assert "unknown for Python code, which" in migrate(PRE, "--plan")
 
 
 def test_review_that_fails_is_json(shop: Books) -> None:

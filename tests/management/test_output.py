@@ -44,8 +44,9 @@ def add_fields(count: int) -> list[Any]:
 
 
 def find_commands(text: str) -> list[list[str]]:
-    """Return the arguments of each command that has a line of its own."""
-    return [shlex.split(line) for line in re.findall(r"(?m)^  migrate(.*)$", text)]
+    """Return the arguments of each command that is advised as the next step."""
+    commands = re.findall(r'(?m)^(?:Next: .*?"|  )migrate([^"\n]*)', text)
+    return [shlex.split(command) for command in commands]
 
 
 def run_next_command(text: str) -> str:
@@ -66,18 +67,11 @@ def test_step_on_a_small_table_takes_one_line(books: Books) -> None:
     _, _, plan = migrate("--plan").partition("Steps:\n")
     lines = plan.splitlines()
     assert [line[:4] for line in lines[: len(steps)]] == ["  1.", "  2.", "  3."]
-    assert lines[1] == (
-        "  2. shop.0002_step: Add field n0 to Book; Add field n1 to Book; "
-        "Remove field code from Book; and 4 more (DESTROYS DATA)"
-    )
+    assert lines[1] == "  2. Apply shop.0002_step (DESTROYS DATA)"
     assert "-v 2" in plan
-    assert (
-        "Summary: 3 steps now.\n"
-        "  Destroys data:\n"
-        "    Step 2, shop.0002_step: Remove field code from Book\n"
-    ) in plan
+    assert "Summary: 3 steps.\n" in plan
+    assert "  Destroys data: Remove field code from Book (step 2)\n" in plan
     _, _, complete = migrate("--plan", "-v", "2").partition("Steps:\n")
-    assert steps[1]["description"] in complete
     assert "shop_book (" in complete
     assert "-v 2" not in complete
 
@@ -93,13 +87,18 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
     rounded = DecimalField(max_digits=8, decimal_places=1)
     books.add(*constraints, m.AlterField("Book", "price", rounded), REMOVE_CODE)
     plan = migrate(PRE, "--plan")
-    assert "now, and 1 migration after the rollout." in plan
+    assert "now, 1 migration postponed" in plan
     assert (
-        "After the rollout, shop.0002_step: "
-        "Alter field price on Book; Remove field code from Book\n"
+        "  Destroys data:\n"
+        "    Alter field price on Book (after the rollout)\n"
+        "    Remove field code from Book (after the rollout)\n"
     ) in plan
     text = migrate(PRE)
-    assert "price on Book\n    Remove field code from Book\n    and 3 more" in text
+    assert (
+        "    Alter field price on Book (DESTROYS DATA)\n"
+        "    Remove field code from Book (DESTROYS DATA)\n"
+        "    and 3 more"
+    ) in text
     assert "-v 2" in text
     assert "constraint c4" in migrate(PRE, "-v", "2")
 
@@ -110,16 +109,26 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
     books.count_as_large()
     books.add(*add_fields(6), m.RunSQL("CLUSTER shop_book USING shop_book_pkey"))
     _, _, plan = migrate("--plan").partition("Steps:\n")
-    assert "Add field n5" in plan
     assert "shop_book is locked" in read_warnings(plan)
-    assert plan.endswith(
-        "  Long locks on large tables:\n"
-        "    shop_book (step 2)\n"
-        "  Warnings: 1. Read them above.\n"
-    )
+    assert ", 1 warning.\n" in plan
+    assert "  Long locks on large tables: shop_book (step 2)\n" in plan
+
+
+def test_only_the_operation_that_destroys_data_is_marked(books: Books) -> None:
+    books.deploy(code=char())
+    drop = m.RunSQL("ALTER TABLE shop_book DROP COLUMN code")
+    books.add(m.RunSQL("SELECT 1"), drop, stage="post_deploy")
+    listing = "    Raw SQL operation\n    Raw SQL operation (DESTROYS DATA)\n"
+    assert listing in migrate(PRE, "--plan")
+    assert "DESTROYS DATA" not in migrate(PRE, "--fake")
 
 
 # Progress.
+
+
+def test_each_clause_of_a_running_step_is_in_progress() -> None:
+    running = output.format_running("Allow NULL in a.b; remove constraint a.c")
+    assert running == "Allowing NULL in a.b; removing constraint a.c..."
 
 
 def test_log_keeps_the_lines_of_django(
@@ -197,6 +206,18 @@ def test_printed_commands_finish_a_rollout_and_its_rollback(
     assert is_undeployed(read_status()["next"])
 
 
+def test_next_step_names_the_releases(books: Books, settings: Any) -> None:
+    settings.MIGRATION_RELEASE = "v2"
+    books.deploy()
+    settings.MIGRATION_RELEASE = "v3"
+    books.add(ADD_SIZE)
+    assert migrate(PRE).endswith('\n\nNext: Roll out release v3, then run "migrate".\n')
+    text = migrate(PRE, "--rollback-to", "v2")
+    assert "Postponed until v2 is live again:" in text
+    assert "Next: Switch back to v2." in text
+    assert text.endswith('run "migrate --rollback-to v2" from v3\'s code.\n')
+
+
 def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:
     books.deploy(code=char())
     books.add(ADD_SIZE)
@@ -222,9 +243,9 @@ def test_next_command_finishes_migrating_backwards(books: Books) -> None:
     before = snapshot()
     books.add(REMOVE_CODE)
     migrate()
-    assert "finish the rollback" in migrate(PRE, "shop", "0001")
+    assert "Switch back to the old release" in migrate(PRE, "shop", "0001")
     text = migrate(PRE, "shop", "0001")
-    assert "finish the rollback" in text
+    assert "Switch back to the old release" in text
     run_next_command(text)
     assert snapshot() == before
 

@@ -23,7 +23,7 @@ def _deployed(books: Books) -> None:
 
 
 def read_labels(*arguments: str) -> list[str]:
-    operations, _, _ = migrate("--plan", *arguments).partition("Steps:")
+    operations, _, _ = migrate("--plan", *arguments).partition("\nSteps:")
     return re.findall(r"^ {8}(\S.*)", operations, re.MULTILINE)
 
 
@@ -38,8 +38,8 @@ def test_reasons_follow_their_operations_backwards(books: Books) -> None:
     books.add(REMOVE, CHECK)
     migrate()
     removal, check = read_labels("shop", "0001", "--pre-deploy")
-    assert re.match(r"reverted before the rollback: .*violate", check)
-    assert re.match(r"reverted before the rollback: .* uses \w+ column", removal)
+    assert re.match(r"reversed before the rollback: .*violate", check)
+    assert re.match(r"reversed before the rollback: .* uses \w+ column", removal)
 
 
 def test_flexible_operation_shows_when_it_really_runs(books: Books) -> None:

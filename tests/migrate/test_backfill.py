@@ -56,9 +56,9 @@ def test_backfill_operation_runs_only_once_it_is_postponed(large: Books) -> None
     migrate("--pre-deploy")
     assert backfill().splitlines()[:5] == [
         "shop.0002_step:",
-        "  Backfill field n on Book... OK",
+        "  Backfilling field n on Book... OK",
         "shop.0003_step:",
-        "  Backfill field n on Book... OK",
+        "  Backfilling field n on Book... OK",
         'Leaving the rest to "migrate". shop.0003_step '
         'uses "where", so it may be unsafe to repeat.',
     ]

@@ -21,7 +21,7 @@ from tests.support.processes import MANAGE, wait_until
 from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
-PASSES = "Not waiting any longer"
+PASSES = "No need to keep waiting"
 # A command that looks at the journal at once, and exits with 9 if it keeps waiting.
 IMPATIENT = """
 import os, runpy

@@ -31,8 +31,8 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     with pytest.raises(CommandError) as error:
         migrate("--pre-deploy")
     message = str(error.value)
-    assert "Another release has applied shop.0002_step" in message
-    assert "only the files that it has applied, delete shop.0002_again and" in message
+    assert "Another release applied shop.0002_step" in message
+    assert "just the migrations it applied, delete shop.0002_again and" in message
     assert "--fake" not in message
 
     write(books, 2, ADD)
@@ -41,4 +41,4 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     roll_out()
     books.assert_same_as_django()
     assert column("pages") == [1]
-    assert "Next: Nothing." in migrate("--status")
+    assert "database is up to date" in migrate("--status")

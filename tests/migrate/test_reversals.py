@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -20,7 +21,7 @@ from tests.support.books import (
     read_status,
 )
 from tests.support.diagnostics import find_warnings, refused_with
-from tests.support.rollbacks import old_release
+from tests.support.rollbacks import old_release, read_next_command
 from tests.support.schema import schema
 
 ADD = m.AddField("book", "total", IntegerField(null=True))
@@ -41,11 +42,12 @@ def test_status_names_the_same_command_as_the_first_stage(
     for operation in operations:
         books.add(operation)
     migrate(*deployment)
-    command = migrate("--pre-deploy", *get_target(by_release)).splitlines()[-1].strip()
+    arguments = read_next_command(migrate("--pre-deploy", *get_target(by_release)))
     advice = read_status()["next"]
-    assert advice.startswith("When only the old release is running")
-    assert advice.endswith(f": {command}")
-    migrate(*command.split()[1:])
+    assert advice.startswith("Once only the old release is running")
+    assert arguments
+    assert read_next_command(advice) == arguments
+    migrate(*arguments)
     assert applied() == ["0001"]
     assert schema() == schema("other")
     assert is_undeployed(read_status()["next"])
@@ -58,7 +60,7 @@ def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
     migrate("--pre-deploy", "--fake", "shop", "0001")
     books.project.path("shop", "0002_step").unlink()
     migrate()
-    assert read_status()["next"].endswith("migrate shop 0001_step --fake")
+    assert '"migrate shop 0001_step --fake"' in read_status()["next"]
     books.project.add("shop", "0002_step", [ADD])
     migrate("--pre-deploy")
     assert read_status()["next"] == "Nothing."
@@ -79,14 +81,14 @@ def test_status_says_to_repeat_a_failed_first_stage(
     books: Books, by_release: bool
 ) -> None:
     fail_first_stage(books, by_release)
-    for moment in ("Before the rollback", "When only the old release is running"):
+    for moment in ("Before you switch back", "Once only the old release is running"):
         status = read_status()
         assert [rollout["status"] for rollout in status["rollouts"]] == ["rolling_back"]
         assert status["next"].startswith(moment)
-        migrate(*status["next"].partition(": migrate")[2].split())
+        migrate(*read_next_command(status["next"]) or [])
         assert column("pages") == [0]
     assert is_undeployed(read_status()["next"])
-    assert "complete" not in migrate("--status")
+    assert re.search("rolled back|aren't currently applied", migrate("--status"))
 
 
 @pytest.mark.parametrize("by_release", [False, True])
@@ -95,7 +97,7 @@ def test_failed_first_stage_is_called_off(books: Books, by_release: bool) -> Non
     migrate("--pre-deploy")
     migrate()
     assert read_status()["next"] == "Nothing."
-    assert ": complete." in migrate("--status")
+    assert "deployment finished" in migrate("--status")
 
 
 def test_release_without_the_files_does_not_finish_the_first_stage(
@@ -107,7 +109,7 @@ def test_release_without_the_files_does_not_finish_the_first_stage(
         books.project.path("shop", name).unlink()
     with suppress(CommandError):
         migrate("--pre-deploy", "--rollback-to", old)
-    assert read_status()["next"].endswith(f"migrate --pre-deploy --rollback-to {old}")
+    assert f'"migrate --pre-deploy --rollback-to {old}"' in read_status()["next"]
 
 
 @pytest.mark.parametrize("way_out", ["reverse", "--fake"])

@@ -28,6 +28,7 @@ from tests.support.books import (
     roll_out,
 )
 from tests.support.fields import char
+from tests.support.rollbacks import read_next_command
 from tests.support.schema import schema
 from tests.support.sources import write
 
@@ -183,11 +184,12 @@ def read_advice(books: Books, reader: str) -> Advice | None:
     text = read_status()["next"]
     if text == "Nothing." or is_undeployed(text):
         return None
-    conditions, _, arguments = text.partition(": migrate")
-    if "with the same code" in conditions:
-        return Advice(arguments.split(), reader)
-    assert re.search("new release's code|new release is running, with its code", text)
-    return Advice(arguments.split(), "new")
+    arguments = read_next_command(text)
+    assert arguments is not None, text
+    if "from this same code" in text:
+        return Advice(arguments, reader)
+    assert re.search("from the new release's code|from the release that's live", text)
+    return Advice(arguments, "new")
 
 
 def follow_advice(books: Books, state: State, reader: str) -> None:
@@ -257,7 +259,9 @@ def test_journal_is_shown_if_a_dependency_is_missing(shop: Books) -> None:
 
 def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> None:
     withdraw(shop, RELEASE)
-    assert "which has shop.0004_step: migrate --rollback-to v1" in read_status()["next"]
+    advice = read_status()["next"]
+    assert read_next_command(advice) == ["--rollback-to", "v1"]
+    assert "the one with shop.0004_step" in advice
 
 
 def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> None:
@@ -269,7 +273,7 @@ def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> 
     assert '"migrate shop 0001_step"' in migrate("press")
     check_out(shop, "new")
     output = migrate("press")
-    assert "Still relaxed" in output
+    assert "kept for a newer release" in output
     assert "migrate shop" not in output
 
 
@@ -279,7 +283,7 @@ def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
     migrate(PRE)
     with pytest.raises(CommandError):
         migrate()
-    assert 'waiting for "migrate" to succeed.' in migrate("--status")
+    assert "Only its pre-deploy stage has finished." in migrate("--status")
 
 
 @pytest.mark.parametrize(
@@ -297,4 +301,4 @@ def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
 def test_broken_file_does_not_hide_the_status(books: Books, source: str) -> None:
     books.deploy()
     books.project.write("shop", "0002_step", source)
-    assert read_status()["next"].startswith("Repair the migration files.")
+    assert read_status()["next"].startswith("Fix the migration files.")

@@ -484,7 +484,7 @@ def test_unique_index_that_the_old_release_obeys_is_not_postponed(
         ),
         (
             [ADD_STOCK, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)")],
-            "has to run after the rollout",
+            "has to run after",
         ),
     ],
 )
@@ -520,7 +520,7 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
         CONDITIONAL,
     )
     if is_created:
-        assert_refused("has to run after the rollout")
+        assert_refused("has to run after")
         return
     migrate_as_planned(PRE)
     assert applied() == ["0001", "0002"]
@@ -556,7 +556,7 @@ def test_split_is_demanded_if_the_server_may_get_other_sql(
 ) -> None:
     books.deploy(n=IntegerField(null=True))
     books.add(ADD_NOTE, operation)
-    assert_refused("has to run after the rollout")
+    assert_refused("has to run after")
 
 
 @with_omitted_constraint

@@ -213,7 +213,7 @@ class RecipeDeployment:
         self.write_files(files)
         self.old, self.new = self.new, RecipeClient(release, self.alias)
         report = check_migrations()
-        assert "0 errors, 0 warnings" in report, report
+        assert "no errors or warnings" in report, report
 
     def check_out(self, bodies: Sequence[str]) -> None:
         """Replace every migration after the first with ``bodies``."""

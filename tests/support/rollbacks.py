@@ -29,6 +29,12 @@ def old_release(rollout: int | None = None, alias: str = "default") -> str:
     return max(candidates, key=lambda release: len(release.migrations)).fingerprint
 
 
+def read_next_command(next_step: str) -> list[str] | None:
+    """Return the arguments of the command that has to be run to finish a job."""
+    match = re.search(r'run "migrate([^"]*)" (from|and then) ', next_step)
+    return shlex.split(match[1]) if match else None
+
+
 def find_commands(text: str) -> list[list[str]]:
     """Return the arguments of each ``--rollback-to`` command that some text advises."""
     commands = re.findall(r'\bmigrate ([^"\n]*--rollback-to [^"\n]+)', text)

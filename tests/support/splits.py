@@ -34,9 +34,10 @@ def read_files(message: str) -> list[tuple[list[str], list[int]]]:
     and the indexes of its operations in the original migration.
     """
     files = []
-    pattern = r"File \d+, (.*):((?:\s+operation .*)+)"
+    pattern = r"\d+\. (\w+ = .*)((?:\n.* \(operation \d+\))+)"
     for remark, lines in re.findall(pattern, message):
-        positions = [int(each) - 1 for each in re.findall(r"operation (\d+):", lines)]
+        numbers = re.findall(r"\(operation (\d+)\)", lines)
+        positions = [int(number) - 1 for number in numbers]
         files.append((re.findall(r"\w+ = [\w.]+", remark), positions))
     return files
 

@@ -532,7 +532,7 @@ def test_unrelated_data_migration_is_not_refused(
 ) -> None:
     write(shop, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
     write(shop, 3, DROP)
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 

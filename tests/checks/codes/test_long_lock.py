@@ -382,7 +382,7 @@ def compare_with_step(finding: str, step: Step | None) -> str:
     *_, lock = step["locks"]
     warning = lock["reason"]
     advice = [lock["help"], *lock["notes"]]
-    remedy = "\n".join(each for each in advice if "refuses this step" not in each)
+    remedy = "\n".join(each for each in advice if "will be refused" not in each)
     _, _, cause = warning.partition(": ")
     if is_mysql_9() and any("longtext DEFAULT ('')" in sql for sql in step["sql"]):
         # No other server copies for this, so it takes the plan to report it.

@@ -117,7 +117,7 @@ def test_plan_shows_the_warning_and_the_help_ends_it(shop: Books) -> None:
     pre_deploy(shop, ADD, FILL)
     plan = migrate("--plan")
     assert find_missed(plan) == ["late"]
-    assert "Warnings: 1." in plan
+    assert ", 1 warning.\n" in plan
     assert json.loads(migrate("--plan", "--format=json"))["steps"]
     assert CODE not in migrate(PRE, "--plan") + migrate(PRE, "--check")
     assert "temporary default" in check_migrations("--explain", CODE)
@@ -143,7 +143,7 @@ def test_split_file_of_a_third_party_and_the_advised_setting(
     shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
     unique = 'm.AlterUniqueTogether("book", {("title",)})'
     pre_deploy(shop, f"{ADD}, {PYTHON}, {unique}")
-    assert "0002_step" in migrate(PRE).partition("will apply")[2]
+    assert "0002_step" in migrate(PRE).partition("Postponed until")[2]
     plan = migrate("--plan")
     assert find_missed(plan) == ["late"]
     assert "--> shop.0002_step" in plan

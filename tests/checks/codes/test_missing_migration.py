@@ -131,7 +131,7 @@ NOTE = "class Note(models.Model):\n    class Meta: {}"
 def test_change_that_needs_no_stage_is_reported(shop: Shop, old: str, new: str) -> None:
     shop.write("shop/models.py", old)
     shop.run("python manage.py makemigrations")
-    assert "0 errors" in shop.run("python manage.py check_migrations --all")[0]
+    assert "no errors" in shop.run("python manage.py check_migrations --all")[0]
     shop.write("shop/models.py", new)
     output, _ = shop.run("python manage.py check_migrations --all")
     assert find_diagnostics(output, "error", "missing-migration")

@@ -51,7 +51,7 @@ def write_rollout(books: Books, files: Files) -> None:
 def test_one_line_names_both(books: Books, files: Files) -> None:
     write_rollout(books, files)
     report = check_migrations()
-    assert "0 errors" in report
+    assert "no errors" in report
     assert not find_warnings(report, "copy-then-drop")
     [note] = find_diagnostics(report, "note", "copy-then-drop")
     _, line, *_ = note.splitlines()

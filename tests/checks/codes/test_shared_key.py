@@ -168,7 +168,7 @@ def test_advised_files_deploy(
     addition = add_field("UUIDField(null=True)")
     write_files(shop, [addition, f"{backfill}; atomic = False", *last_files])
     new = get_current_books()
-    assert "0 errors, 0 warnings" in check_migrations()
+    assert "no errors or warnings" in check_migrations()
 
     assert not find_warnings(migrate("--pre-deploy"))
     old.create(title="c")

@@ -149,7 +149,7 @@ def test_ignored_check_loses_only_the_writes_during_the_rollout(
     write_upgrade(shop, layout)
     paste("MIGRATION_IGNORED_CHECKS", refusal(), settings)
     assert "no issues" in check()
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     execute(OLD_INSERT)
     assert not find_warnings(migrate("--pre-deploy"))
     execute(OLD_INSERT)
@@ -342,7 +342,7 @@ def write_swap(shop: Books) -> None:
 def test_write_between_a_copy_and_its_drop_is_lost_as_warned(shop: Books) -> None:
     write_swap(shop)
     review = check_migrations()
-    assert "0 errors" in review
+    assert "no errors" in review
     with before_statement("ALTER.*DROP COLUMN", lambda: execute(OLD_INSERT)):
         output = migrate("--pre-deploy")
     for text in (review, output):
@@ -462,7 +462,7 @@ def test_summary_of_the_plan_counts_the_warnings(wide_shop: Books) -> None:
     write(wide_shop, 3, for_each('m.AlterField("book", "X", models.IntegerField())'))
     write(wide_shop, 4, 'm.CreateModel("A", []), m.AlterModelTable("book", "books")')
     before, _, summary = migrate("--pre-deploy", "--plan").partition("Summary:")
-    assert f"Warnings: {len(find_warnings(before))}." in summary
+    assert f", {len(find_warnings(before))} warning" in summary
 
 
 def test_required_fields_get_one_warning_with_their_queries(wide_shop: Books) -> None:

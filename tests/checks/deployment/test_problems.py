@@ -84,7 +84,7 @@ def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> No
     message = refusal()
     assert "keep the database name with db_column" in message
     assert re.search(r"operation 3 .* may depend on operation 2", message)
-    assert "File 1" not in message
+    assert "(operation 1)" not in message
     write(shop, 2, f"{ADD}, {DROP}")
     split_as_advised(shop, refusal(), operations)
     migrate("--pre-deploy")

@@ -58,7 +58,7 @@ def test_removal_that_keeps_its_column_blocks_nothing(
         2,
         template.format("ALTER TABLE shop_book ALTER title SET DEFAULT ''", DROP),
     )
-    assert "will apply:\n  shop.0002_step" in migrate(PRE, "--plan")
+    assert "after the rollout:\n  shop.0002_step" in migrate(PRE, "--plan")
     write(shop, 2, template.format(f"ALTER TABLE shop_book {change}", DROP))
     write(shop, 3, ADD)
     for arguments in ([PRE], []):

@@ -306,17 +306,17 @@ def test_pending_migrations_are_checked_by_default(
     assert codes() == set()
     call_command("migrate", "auth", verbosity=0)
     call_command("migrate", "shop", "0002", verbosity=0)
-    assert "1 migration checked." in run_review(status=1)
+    assert "Checked 1 migration:" in run_review(status=1)
     call_command("migrate", "shop", verbosity=0)
-    assert "0 migrations checked." in run_review()
+    assert "Checked 0 migrations:" in run_review()
 
 
 def test_since_checks_uncommitted_files_unless_git_ignores_them(shop: Project) -> None:
     """Files that aren't committed are new, unless git ignores them."""
     write_bodies(shop, "operations = []", "operations = []")
-    assert "2 migrations checked." in run_review("--since", "HEAD")
+    assert "Checked 2 migrations:" in run_review("--since", "HEAD")
     Path(".gitignore").write_text("0003*")
-    assert "1 migration checked." in run_review("--since", "HEAD")
+    assert "Checked 1 migration:" in run_review("--since", "HEAD")
 
 
 DEPLOYED = """\
@@ -370,7 +370,7 @@ def check_edit(project: Project, old: str, new: str) -> str:
 def test_edit_that_keeps_the_operations_is_not_reported(
     shop: Project, old: str, new: str
 ) -> None:
-    assert "0 errors, 0 warnings." in check_edit(shop, old, new)
+    assert "no errors or warnings." in check_edit(shop, old, new)
 
 
 @pytest.mark.parametrize(
@@ -513,7 +513,7 @@ def test_migrations_up_to_the_baseline_are_not_checked(
 ) -> None:
     write_bodies(shop, RENAME, "operations = []")
     settings.MIGRATION_STAGES_BASELINE = {"shop": "0002_change"}
-    assert "1 migration checked." in run_review("--all")
+    assert "Checked 1 migration:" in run_review("--all")
 
 
 UPDATE = 'migrations.RunSQL("UPDATE shop_product SET name = 1", "")'
@@ -647,7 +647,7 @@ def test_markdown_report_has_the_stage_and_the_locks_of_each_migration(
         "| depends on its Python code or SQL |",
         "| shop.0005_change | pre-deploy |  | none |",
     ]
-    assert text.endswith("4 migrations checked. 1 error, 1 warning.\n```\n")
+    assert text.endswith("Checked 4 migrations: 1 error, 1 warning.\n```\n")
 
 
 def test_conversion_is_reported_as_split_and_batched(
@@ -666,7 +666,7 @@ def test_conversion_is_reported_as_split_and_batched(
     assert codes("--all") == set()
     report = run_review("--since", "HEAD", "--format", "markdown")
     assert "| split: pre-deploy and post-deploy |" in report
-    assert "the rows of shop_product, in batches" in report
+    assert "rows in shop_product, in batches" in report
     # It looks at the whole file.
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)
 
@@ -948,7 +948,7 @@ def test_reviewer_learns_of_a_shadow_column(
         return
     [note] = find_diagnostics(report, "note")
     assert "shop_product.stock, shop_product.sku" in note
-    assert "a large shop_product gets a shadow column for stock" in report
+    assert "if shop_product is large, stock gets a shadow column" in report
     assert run_review(*arguments, "--format", "github").startswith("::notice::")
 
 

@@ -7,9 +7,10 @@ import re
 from typing import Any
 
 import pytest
+from django.core.management import CommandError
 from django.db.models import IntegerField
 
-from tests.support.books import Books
+from tests.support.books import Books, migrate, read_status
 from tests.support.diagnostics import find_diagnostics, find_places, read_offer
 from tests.support.sources import check_migrations, refusal, write
 
@@ -96,6 +97,36 @@ def test_migrations_with_the_same_dependency_share_the_advice(shop: Books) -> No
         assert len(find_places(error, "error", "ambiguous-plan")) == 3
         assert error.count("Deploy shop.0002_step in an earlier release") == 1
     assert "1 error," in check_migrations()
+
+
+@pytest.mark.parametrize(
+    ("operation", "attributes"),
+    [
+        ("m.RunPython(lambda apps, editor: apps.get_model('shop', 'Book').X)", ""),
+        (DROP, "stage = Stage.PRE_DEPLOY"),
+    ],
+    ids=["python", "drops"],
+)
+def test_operations_in_one_migration_share_their_advice(
+    shop: Books, operation: str, attributes: str
+) -> None:
+    operations = [operation.replace("X", name) for name in NAMES]
+    write(shop, 2, ",\n".join(operations), attributes)
+    for text in (check_migrations(), migrate("--pre-deploy", "--plan")):
+        assert find_diagnostics(text)
+        advice = re.findall(r"(?m)^ *((?:warning|error|help|note)\b.*)", text)
+        assert len(advice) == len(set(advice))
+
+
+def test_forgotten_migrate_is_mentioned_once(shop: Books) -> None:
+    for number, name in [(2, "e"), (3, "f")]:
+        write(shop, number, add_integer(name))
+        migrate("--pre-deploy")
+    write(shop, 4, 'm.RenameField("book", "a", "a2")')
+    assert [each["status"] for each in read_status()["rollouts"]] == ["expanded"] * 2
+    with pytest.raises(CommandError) as raised:
+        migrate("--pre-deploy")
+    assert str(raised.value).count("An earlier deployment hasn't finished") == 1
 
 
 def test_errors_come_last(shop: Books) -> None:

@@ -82,7 +82,7 @@ def test_declared_stage_decides(shop: Books, operations: str, code: str) -> None
     comment = f"# syzygy: ignore[{code}]"
     write(shop, 2, operations, f"stage = Stage.PRE_DEPLOY  {comment}")
     assert "no issues" in check()
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     assert code not in migrate("--pre-deploy", "--plan")
 
     write(shop, 2, operations, "stage = Stage.PRE_DEPLOY")
@@ -103,7 +103,7 @@ def test_unsafe_migration_of_a_dependency_is_announced(
     write(shop, 3, operation)
     report = check_migrations()
     assert "0003_step" in read_warnings(report, "third-party")
-    assert "0 errors, 1 warning." in report
+    assert "no errors, 1 warning." in report
     output = migrate("--pre-deploy")
     assert "shop.0003_step" in read_warnings(output[: output.index("Applying")])
 

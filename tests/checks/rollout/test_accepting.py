@@ -64,7 +64,7 @@ def test_one_message_has_all_that_accepts_the_break(
     for number, lines in edits.items():
         write(shop, number, files[number], lines)
     check()
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     migrate()
     shop.assert_same_as_django()
@@ -83,10 +83,10 @@ def test_override_accepts_the_break_only_if_it_names_the_migration(
 ) -> None:
     write(shop, 2, operations)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop": stage}
-    assert "0 errors" not in check_migrations()
+    assert "no errors" not in check_migrations()
     assert warning in migrate("--pre-deploy", "--plan")
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": stage}
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     assert warning in migrate("--pre-deploy")
     migrate()
     shop.assert_same_as_django()
@@ -100,7 +100,7 @@ def test_comment_for_a_copy_is_offered_once(shop: Books) -> None:
     assert re.findall(pattern, check_migrations()) == [comment]
     write(shop, 3, f"\n{comment}\n{DROP}\n")
     check()
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     migrate()
     shop.assert_same_as_django()
@@ -129,7 +129,7 @@ def test_check_passes_after_a_maintenance_window(shop: Books) -> None:
     _, edits = read_offer(check_migrations("--all"))
     write(shop, 2, RENAME, edits[2])
     check()
-    assert "0 errors" in check_migrations("--all")
+    assert "no errors" in check_migrations("--all")
 
 
 SEED = "m.RunSQL(\"INSERT INTO shop_book (title) VALUES ('gift')\", '')"
@@ -190,7 +190,7 @@ def test_stage_that_resolves_several_errors_is_offered_once(shop: Books) -> None
 
     write(shop, 2, REQUIRE, code.strip())
     check()
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     assert column("title") == ["b"]
     shop.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")

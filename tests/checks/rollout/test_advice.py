@@ -122,7 +122,7 @@ def test_status_says_who_can_revert_a_withdrawn_migration(shop: Books) -> None:
     roll_out()
     advice = read_status()["next"]
     assert "shop_book.stars" in advice
-    assert "another release has applied shop.0002_step" in advice
+    assert "Another release applied shop.0002_step" in advice
     shop.project.path("shop", "0002_next").unlink()
     write(shop, 2, required)
     migrate("shop", "0001_step")
@@ -134,7 +134,7 @@ def test_rollback_says_why_each_part_is_reverted_then(shop: Books) -> None:
     write(shop, 2, f"{ADD}, {CONVERT.replace('10', '1')}, {DROP}")
     roll_out()
     plan = migrate(PRE, "--rollback-to", old_release(), "--plan")
-    assert "reverted before the rollback: The old release uses" in plan
+    assert "reversed before the rollback: The old release uses" in plan
 
 
 def test_missing_stage_gets_one_menu(shop: Books) -> None:
@@ -147,7 +147,7 @@ def test_missing_stage_gets_one_menu(shop: Books) -> None:
     [warning] = find_diagnostics(check_migrations(), code="undeclared-stage")
     assert warning.startswith("warning")
     write(shop, 3, require)
-    [stage] = re.findall(r"for a constraint\. Add to its class: (.*)", error)
+    [stage] = re.findall(r"for a constraint, set (.*)\.", error)
     write(shop, 2, FILL, stage)
     assert not find_diagnostics(check_migrations())
     roll_out()
@@ -211,7 +211,7 @@ class Migration(m.Migration):
 def test_migrations_of_a_third_party_app_are_counted(shop: Books) -> None:
     count_as_third_party(shop, "shop")
     write(shop, 2, RENAME)
-    assert check_migrations().endswith("1 migration checked. 0 errors, 1 warning.\n")
+    assert check_migrations().endswith("Checked 1 migration: no errors, 1 warning.\n")
 
 
 def test_explain_alone_lists_the_codes() -> None:

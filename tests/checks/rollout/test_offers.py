@@ -161,7 +161,7 @@ def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
         printed_price, edits = read_offer(errors)
     assert find_diagnostics(errors, "error", offer.code)
     write_with_offer(shop, offer.files, edits)
-    assert "0 errors" in check_migrations()
+    assert "no errors" in check_migrations()
     new = PageWriter(ledger, offer.model, offer.field)
 
     migrate("--pre-deploy")

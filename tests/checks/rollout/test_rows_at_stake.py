@@ -21,6 +21,7 @@ PRE = "--pre-deploy"
 CODE = "[undeclared-stage]"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 FILL = 'm.RunSQL("UPDATE shop_book SET pages = id", "")'
+WILL_FAIL = "will fail because of existing rows."
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
 UNIQUE = 'm.AlterUniqueTogether("book", {("title",)})'
 CREATE = 'm.CreateModel("Shelf", [("id", models.IntegerField(primary_key=True))])'
@@ -42,11 +43,11 @@ def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
     write(shop, 2, FILL)
     write(shop, 3, CREATE)
     write(shop, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
-    assert "starts on uncorrected rows" in check_migrations()
+    assert "start on unfixed rows" in check_migrations()
     for output in plan_and_run():
         assert output.count(CODE) == 1
         assert re.search(r"shop.0002_step: .*\n.* writes later", read_warnings(output))
-        assert re.search(r"shop.0004_step: .*\n.* uncorrected", read_warnings(output))
+        assert re.search(r"shop.0004_step: .*\n.* unfixed", read_warnings(output))
     assert CODE not in migrate()
 
 
@@ -80,7 +81,7 @@ def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
         call_command("makemigrations", "shop", interactive=False, stdout=written)
     for output in [written.getvalue(), *plan_and_run()]:
         assert output.count("permanently broken") == 1
-    assert re.search(r"When they run:\n  either +shop\.0002", written.getvalue())
+    assert re.search(r"Stages:\n  either +shop\.0002", written.getvalue())
 
 
 @pytest.mark.parametrize("is_dropped", [True, False])
@@ -115,7 +116,7 @@ def test_rows_that_will_stop_migrate_are_announced(
     write(shop, 3, 'Backfill("book", "total", 1)', "atomic = False")
     write(shop, 4, restriction)
     for output in plan_and_run():
-        assert "Existing rows will stop shop.0004_step." in read_warnings(output)
+        assert f"{WILL_FAIL}\n  --> shop.0004_step" in read_warnings(output)
         [sql] = find_queries(output)
         assert len(query(sql)) == 1
     with pytest.raises(CommandError):
@@ -137,8 +138,8 @@ def test_rows_that_are_corrected_first_get_no_warning(
     write(shop, 2, correction, attributes)
     write(shop, 3, REQUIRE, POST)
     for output in plan_and_run():
-        assert re.findall(r"(\w+): Existing rows", output) == notes
-        assert ("Rows with NULL" in output) == bool(notes)
+        assert re.findall(r"(\w+): .* will fail", output) == notes
+        assert ("NULL in pages" in output) == bool(notes)
     migrate()
 
 
@@ -149,9 +150,11 @@ def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
     write(shop, 2, 'Backfill("book", "pages", models.F("id"))', "atomic = False")
     write(shop, 3, REQUIRE.replace("()", "(unique=True)"), POST)
     for output in plan_and_run():
-        assert "Existing rows will stop shop.0003_step" in output
-        assert "Duplicates of pages in shop_book: 1." in output
-        assert "Rows with NULL" not in output
+        assert re.search(r"will fail.*\n  --> shop.0003_step", output)
+        assert (
+            "1 duplicate value in shop_book violates the uniqueness of pages" in output
+        )
+        assert "NULL in pages" not in output
     with pytest.raises(CommandError):
         migrate()
 
@@ -162,7 +165,7 @@ def test_backfill_of_a_foreign_key_counts_for_its_column(shop: Books) -> None:
     write(shop, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
     check = CHECK.replace("pages__gt=1", "first_id__isnull=False")
     write(shop, 4, f'm.AddConstraint("book", {check})')
-    assert "Existing rows" not in migrate(PRE)
+    assert "To find" not in migrate(PRE)
     migrate()
 
 
@@ -190,6 +193,6 @@ def test_rounded_values_are_not_said_to_stop_migrate(books: Books) -> None:
     field = "models.DecimalField(max_digits=4, decimal_places=1)"
     write(books, 2, f'm.AlterField("book", "price", {field})')
     output = migrate(PRE)
-    assert "will round existing values" in output
-    assert "will stop" not in output
+    assert "will round some existing values" in output
+    assert WILL_FAIL not in output
     migrate()

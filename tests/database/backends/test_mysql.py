@@ -442,7 +442,7 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
     for path in paths:
         output = path.read_text()
         assert ("to change the type of n" in output) != copies_online()
-        assert "Assumes the worst" not in output
+        assert "Assuming the worst" not in output
     assert COPY not in connection.introspection.table_names()
 
 

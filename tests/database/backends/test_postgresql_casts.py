@@ -121,7 +121,7 @@ def test_text_is_still_parsed_as_an_array(books: Books) -> None:
 def test_announced_stop_happens(books: Books) -> None:
     books.deploy("'', 'too long'", a=TextField())
     books.add(m.AlterField("Book", "a", char(5)))
-    assert "Existing rows will stop" in migrate(PRE)
+    assert "will fail because of existing rows" in migrate(PRE)
     with pytest.raises(CommandError, match="too long"):
         migrate()
     migrate_with_django()
@@ -141,7 +141,9 @@ def test_rollback_keeps_a_longer_text(
     execute("UPDATE shop_book SET a = 'too long'")
     migrate(PRE, "--rollback-to", old_release())
     assert "Destroys data: no" in migrate("--rollback-to", old_release(), "--plan")
-    assert "Not restored" in migrate("--rollback-to", old_release())
+    assert "Couldn't restore part of the schema" in migrate(
+        "--rollback-to", old_release()
+    )
     assert column("a") == ["too long"]
 
 
@@ -182,7 +184,7 @@ def test_rollback_rounds_no_item_of_an_array(books: Books, is_rounded: bool) -> 
 def test_rounding_of_an_array_is_announced(books: Books) -> None:
     books.deploy("'', '{1.25}'", "'', '{1.5}'", a=array(money(9, 2)))
     books.add(m.AlterField("Book", "a", array(money(8, 1))))
-    assert "more than 1 decimal places in shop_book: 1." in migrate(PRE)
+    assert "1 row in shop_book has more than 1 decimal place" in migrate(PRE)
     assert "DESTROYS DATA" in migrate("--plan")
     migrate()
     books.assert_same_as_django()

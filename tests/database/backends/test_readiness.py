@@ -86,7 +86,7 @@ def deploy_conversion(books: Books) -> None:
         step["assumption"] for step in plan if "0002" in str(step["migration"])
     )
     output = migrate("--pre-deploy") + migrate("--wait", "0.1")
-    assert "Wait until no client relies on" in output
+    assert "for clients to stop relying on" in output
     assert "can't" not in output
 
 

@@ -37,7 +37,7 @@ from tests.support.servers import (
 pytestmark = only_servers
 
 ADD_PAGES = m.AddField("Book", "pages", IntegerField(null=True))
-WAITING = 'Wait for the replica "replica" to catch up'
+WAITING = 'for the replica "replica" to catch up'
 SETTINGS = """
 from syzygy.database.backends import replicas
 from tests.settings import *
@@ -135,7 +135,7 @@ def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]
 def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -> None:
     site.project.add("shop", "0002_pages", [ADD_PAGES])
     site.replication.pause()
-    assert f"{WAITING}\nAdd -v 2" in site.run("migrate", "--pre-deploy", "--plan")
+    assert f"{WAITING}\n\nSummary:" in site.run("migrate", "--pre-deploy", "--plan")
 
     process = site.start("migrate", "--pre-deploy")
     wait_until(lambda: WAITING in site.log.read_text() or process.is_over())

@@ -59,7 +59,7 @@ from tests.support.sources import check_migrations
 PRE = "--pre-deploy"
 WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
 WIDEN_KEY = m.AlterField("Book", "id", BigAutoField(primary_key=True))
-USES_SHADOW_COLUMN = "Add a shadow column for the new type of shop_book.n"
+USES_SHADOW_COLUMN = "a shadow column for the new type of shop_book.n"
 CHANGED_EARLIER = "its migration first changes the column in another way"
 
 # SQL that gives the table something that Django doesn't know of, and how the output
@@ -275,7 +275,7 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
     )
     before = query(find_privileges)
     books.add(WIDEN_KEY)
-    assert "Add a shadow column for the new type" in migrate(PRE)
+    assert "Adding a shadow column for the new type" in migrate(PRE)
     assert query(find_privileges) == before
 
 
@@ -297,7 +297,7 @@ def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
     books.count_as_large()
     books.add(WIDEN_KEY)
     with before_statement("LOCK TABLE", insert):
-        assert "Add a shadow column for the new type" in migrate(PRE)
+        assert "Adding a shadow column for the new type" in migrate(PRE)
     insert()
     assert column("id") == [1, 2, 3]
     books.assert_same_as_django()

@@ -98,7 +98,7 @@ def test_status_tells_a_held_lock_from_a_file_that_is_left(books: Books) -> None
     with migration_lock(connection, print):
         assert "Migration lock: held by" in migrate("--status")
     Path(f"{connection.settings_dict['NAME']}-migrate-lock").touch()
-    assert "Migration lock: free" in migrate("--status")
+    assert "Migration lock: not held" in migrate("--status")
 
 
 def test_lock_that_was_lost_does_not_come_back(books: Books) -> None:

@@ -151,7 +151,7 @@ def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> 
     status = migrate("--status")
     assert problem in status
     assert "shop.000" in status
-    assert "Next: With a newer version of Syzygy" in status
+    assert "with a newer version of Syzygy." in status
 
 
 def test_nothing_is_pruned_beside_a_newer_journal(shop: Books) -> None:
@@ -540,7 +540,7 @@ def test_journal_with_rollouts_stays_if_the_history_is_empty(shop: Books) -> Non
     shop.add(ADD_SIZE)
     roll_out()
     execute("DELETE FROM django_migrations")
-    assert "Drop the journal" not in migrate("--fake", "--plan", "--format", "json")
+    assert "empty journal" not in migrate("--fake", "--plan", "--format", "json")
 
 
 def test_undo_reverts_a_squashed_migration(shop: Books) -> None:
@@ -609,7 +609,7 @@ def test_rollback_warns_of_orphaned_rows(shop: Books, removal: Any, table: str) 
     migrate(PRE)
     assert not find_warnings(migrate(PRE, "--rollback-to", old_release(), "--plan"))
     execute("DELETE FROM shop_book")
-    warning = rf"refers to a deleted row in {table}: 1. To find them:\s+(.*)"
+    warning = rf"1 row in {table} refers to a deleted row .* To find it:\s+(.*)"
     for arguments in (["--plan"], []):
         [sql] = re.findall(warning, migrate(PRE, "--undo", *arguments))
         assert query(sql) == [(1,)]

@@ -101,7 +101,9 @@ def test_migration_that_another_process_has_applied_does_not_run_again(
     assert column("n") == [None, None]
 
 
-@pytest.mark.parametrize("last_step", ["Create the journal", "Add field", "Backfill"])
+@pytest.mark.parametrize(
+    "last_step", ["Create Syzygy's journal", "Add field", "Backfill"]
+)
 def test_nothing_changes_after_the_step_that_loses_the_lock(
     books: Books, last_step: str
 ) -> None:

@@ -333,7 +333,7 @@ def test_failed_migration_is_replaced(books: Books) -> None:
     fail_before_the_rollout(books)
     add_nullable(books, "size")
     roll_out()
-    assert "Next: Nothing." in migrate("--status")
+    assert "database is up to date" in migrate("--status")
 
 
 def test_rollback_is_called_off(books: Books) -> None:
@@ -354,9 +354,9 @@ def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
     books.project.add("press", "0001_step", [create])
     migrate(PRE)
     migrate("press")
-    assert 'waiting for "migrate"' in migrate("--status")
+    assert "Only its pre-deploy stage has finished" in migrate("--status")
     migrate("shop")
-    assert "Next: Nothing." in migrate("--status")
+    assert "database is up to date" in migrate("--status")
 
 
 @only_postgresql

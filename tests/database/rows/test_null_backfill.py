@@ -183,7 +183,7 @@ def test_constraint_may_need_the_backfill(books: Books) -> None:
     books.add(
         *add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known"))
     )
-    assert "Replace the NULLs in shop_book.n... OK" in migrate()
+    assert "Replacing the NULLs in shop_book.n... OK" in migrate()
     books.assert_same_as_django()
 
 
@@ -206,7 +206,7 @@ def test_default_that_needs_the_altered_column_is_written_afterwards(
     books.deploy(*ROWS, n=old)
     books.count_as_large()
     books.add(m.AlterField("Book", "n", new))
-    assert "Replace the NULLs" not in migrate()
+    assert "Replacing the NULLs" not in migrate()
     books.assert_same_as_django()
 
 

@@ -606,7 +606,7 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     call_command("migrate")
     assert "left temporary objects on shop_order. To finish" in capsys.readouterr().out
     call_command("migrate", "shop", "0001")
-    assert "Drop the shadow column of a type change" in capsys.readouterr().out
+    assert "Removing the shadow column of a type change" in capsys.readouterr().out
     assert schema() == before
 
 

@@ -59,7 +59,7 @@ def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) 
     books.deploy("'a', '2020-01-01 12:00Z'", at=DateTimeField(null=True))
     books.count_as_large()
     books.add(m.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
-    assert "Validate the constraint at IS NOT NULL" in migrate()
+    assert "Validating constraint at IS NOT NULL" in migrate()
     books.assert_same_as_django()
 
 

@@ -49,7 +49,7 @@ def test_build_says_that_it_defers_nothing(books: Books, deferrable: Any) -> Non
 
     with before_statement("ALTER TABLE .* UNIQUE USING INDEX", fail_to_exchange):
         output = migrate()
-    assert ("its check isn't deferred" in output) == bool(deferrable)
+    assert ("not deferrable until" in output) == bool(deferrable)
     books.assert_same_as_django()
     if deferrable:
         execute(exchange)

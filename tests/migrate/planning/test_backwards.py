@@ -146,7 +146,7 @@ def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
     books.add(m.AddField("book", "n", models.IntegerField(null=True)))
     MigrationExecutor(connection).migrate([("shop", "0002_step")])
     execute("INSERT INTO shop_book (title) VALUES ('a')")
-    assert "Drop the journal, which is empty... OK" in migrate("shop", "0001")
+    assert "Removing Syzygy's empty journal... OK" in migrate("shop", "0001")
     assert "syzygy_" not in str(connection.introspection.table_names())
 
 
@@ -155,7 +155,7 @@ def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
     books.add(alter_n(models.IntegerField()))
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 1)")
-    assert migrate("shop", "0001").count("Restore UNIQUE on shop_book.n") == 1
+    assert migrate("shop", "0001").count("Restoring UNIQUE on shop_book.n") == 1
 
 
 def insert_as_old_release(apps: Any, schema_editor: Any) -> None:

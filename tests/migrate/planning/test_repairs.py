@@ -112,7 +112,7 @@ def test_clean_up_may_precede_an_overtaken_constraint(
     for option in ("--pre-deploy", "--plan", "--wait=0", "--check"):
         migrate(option)
     assert column("title") == ["a", "c"]
-    assert "Next: Nothing." in migrate("--status")
+    assert "database is up to date" in migrate("--status")
     books.assert_same_as_django()
 
 
@@ -140,7 +140,7 @@ def test_release_with_a_clean_up_is_rolled_back_by_itself(
     migrate("--pre-deploy")
     migrate("--wait=0")
 
-    assert "0009_clean stays applied" in migrate(
+    assert "0009_clean because the old release needs it" in migrate(
         "--pre-deploy", "--rollback-to", old_release(2)
     )
     execute("INSERT INTO shop_book (title, n, old, size) VALUES ('d', 4, 0, 8)")
@@ -299,7 +299,7 @@ def test_djangos_migrate_leaves_the_temporary_changes(books: Books) -> None:
     migrate_with_django()
     assert schema() != schema("other")
     migrate("--wait=0")
-    assert "Next: Nothing." in migrate("--status")
+    assert "database is up to date" in migrate("--status")
     books.assert_same_as_django()
 
 

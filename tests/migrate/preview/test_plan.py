@@ -59,13 +59,13 @@ def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
     books.add(ADD_STOCK)
     books.add(m.RemoveField("Book", "code"))
     assert describe_steps(migrate_as_planned(PRE, verbosity=0)) == [
-        "Give shop_book.code a temporary default",
+        "Add a temporary default to shop_book.code",
         "Add field stock to Book",
     ]
     removal, default = migrate_as_planned(verbosity=0)
     assert (removal["migration"], removal["table"]) == ("shop.0003_step", "shop_book")
     assert (removal["destructive"], default["destructive"]) == (True, False)
-    assert default["description"] == "Drop the temporary default of shop_book.stock"
+    assert default["description"] == "Remove the temporary default from shop_book.stock"
     assert not removal["unknown"]
     target = "--rollback-to", old_release()
     assert not any(
@@ -86,7 +86,7 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
     migrate(PRE)
     books.add(m.AlterField("Book", "note", char(db_column="remark")))
     *_, default = migrate_as_planned(verbosity=0)
-    assert default["description"] == "Drop the temporary default of shop_book.stock"
+    assert default["description"] == "Remove the temporary default from shop_book.stock"
     assert not any('"code"' in sql or '"note"' in sql for sql in default["sql"])
 
 
@@ -97,7 +97,7 @@ def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> N
     migrate_as_planned(PRE, verbosity=0)
     assert not has_pending_changes(PRE)
     assert has_pending_changes()
-    assert "shop.0002_step: Drop the temporary default of" in migrate("--plan")
+    assert "1. Remove the temporary default from" in migrate("--plan")
     migrate_as_planned(verbosity=0)
     assert not has_pending_changes()
 
@@ -290,10 +290,12 @@ def test_steps_are_printed_logged_and_signalled(
 
     signals.pre_step.connect(receive)
     signals.post_step.connect(receive)
-    description = "Drop the temporary default of shop_book.stock"
+    description = "Remove the temporary default from shop_book.stock"
     try:
         with caplog.at_level(logging.INFO, "syzygy"):
-            assert f"  {description}... OK\n" in migrate()
+            assert (
+                "  Removing the temporary default from shop_book.stock..." in migrate()
+            )
     finally:
         signals.pre_step.disconnect(receive)
         signals.post_step.disconnect(receive)

@@ -110,7 +110,7 @@ def test_advice_on_a_removal_and_an_addition_keeps_the_values(
     message = refusal()
     assert message.index("If you renamed place") < message.index("lose the data in")
     assert "delete the migrations that remove and add the field" in message
-    assert "File 1" not in message
+    assert "(operation 1)" not in message
 
     for number in range(2, len(files) + 2):
         books.project.path("shop", f"{number:04}_step").unlink()

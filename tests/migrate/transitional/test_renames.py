@@ -176,7 +176,7 @@ def test_temporary_default_follows_a_rename(
     migrate(PRE)
     execute(f"INSERT INTO {table} (title) VALUES ('b')")
     [change] = Journal(connection).get_entries()
-    assert change.describe() == f"{table}.{name}: temporary default"
+    assert change.describe() == f"temporary default on {table}.{name}"
 
     # The first rollout is still open, and needs its default.
     migrate("--rollback-to", old_release())

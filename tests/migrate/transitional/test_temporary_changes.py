@@ -376,11 +376,11 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
 
 def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     books.deploy()
-    assert migrate("--status").endswith("\nMigration lock: free\nNext: Nothing.\n")
+    assert migrate("--status").endswith("\nMigration lock: not held\n")
     with migration_lock(connection, print):
         output = books.project.run("migrate", "--status").stdout
     assert "Migration lock: held by " in output
-    assert "Next: Wait for the process that is migrating." in output
+    assert "Next: Wait for the process that holds the migration lock" in output
 
 
 def test_format_needs_status(books: Books) -> None:

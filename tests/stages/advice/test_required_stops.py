@@ -74,7 +74,7 @@ def test_stop_waits_for_both_commands_of_the_earlier_release(
 
     write(shop, 3, STOP)
     call_command("check", tags=["syzygy"], fail_level="WARNING")
-    assert check_migrations() == "1 migration checked. 0 errors, 0 warnings.\n"
+    assert check_migrations() == "Checked 1 migration: no errors or warnings.\n"
     assert not find_warnings(migrate("--pre-deploy"))
     assert applied() == ["0001", "0002", "0003"]
     migrate()
@@ -284,7 +284,7 @@ def test_status_does_not_lead_around_a_stop(shop: Books) -> None:
     write(shop, 2, BACKFILL, "atomic = False")
     migrate("--pre-deploy")
     write(shop, 3, STOP)
-    assert "Apply them with the code of the release that is live" in migrate("--status")
+    assert "from the release that's live" in migrate("--status")
 
 
 def write_third_party_app(books: Books, *last_operations: Operation) -> None:

@@ -27,7 +27,7 @@ def test_later_migration_may_remove_the_old_field(books: Books) -> None:
     books.deploy("'Emma'")
     write(books, 2, f"{ADD}, {CONVERT}")
     write(books, 3, 'm.RemoveField("book", "title")')
-    assert "0 errors" in check_migrations("--all")
+    assert "no errors" in check_migrations("--all")
     migrate("shop", "0002")
     migrate()
     assert column("label") == ["Emma"]
