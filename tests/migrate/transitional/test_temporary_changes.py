@@ -214,7 +214,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     migrate(PRE)
     withdraw(books, 2, 3)
     migrate()
-    assert "shop_book.positive: dropped constraint" in migrate("--status")
+    assert "Dropped constraint shop_book.positive" in migrate("--status")
 
 
 def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
@@ -312,10 +312,10 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books.add(m.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    assert "Rows violating positive in shop_book: 1" in migrate(
+    assert "1 row in shop_book violates positive" in migrate(
         "--rollback-to", old_release()
     )
-    assert "shop_book.positive: dropped constraint" in migrate("--status")
+    assert "Dropped constraint shop_book.positive" in migrate("--status")
     execute("DELETE FROM shop_book")
     migrate("--rollback-to", old_release())
     assert read_status()["temporary"] == []
