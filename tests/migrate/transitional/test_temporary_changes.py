@@ -214,7 +214,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     migrate(PRE)
     withdraw(books, 2, 3)
     migrate()
-    assert "shop_book.positive: dropped constraint" in migrate("--status")
+    assert "Dropped constraint shop_book.positive" in migrate("--status")
 
 
 def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
@@ -312,10 +312,10 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books.add(m.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
-    assert "Rows violating positive in shop_book: 1" in migrate(
+    assert "1 row in shop_book violates positive" in migrate(
         "--rollback-to", old_release()
     )
-    assert "shop_book.positive: dropped constraint" in migrate("--status")
+    assert "Dropped constraint shop_book.positive" in migrate("--status")
     execute("DELETE FROM shop_book")
     migrate("--rollback-to", old_release())
     assert read_status()["temporary"] == []
@@ -376,11 +376,11 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
 
 def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     books.deploy()
-    assert migrate("--status").endswith("\nMigration lock: free\nNext: Nothing.\n")
+    assert migrate("--status").endswith("\nMigration lock: not held\n")
     with migration_lock(connection, print):
         output = books.project.run("migrate", "--status").stdout
     assert "Migration lock: held by " in output
-    assert "Next: Wait for the process that is migrating." in output
+    assert "Next: Wait for the process that holds the migration lock" in output
 
 
 def test_format_needs_status(books: Books) -> None:
