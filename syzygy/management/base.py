@@ -55,8 +55,8 @@ class _Screen(OutputWrapper):
         style_func: Callable[[str], str] | None = None,
         ending: str | None = None,
     ) -> None:
-        # Don't wrap indented messages. They're part of a step's output and may contain
-        # arbitrary SQL.
+        # Don't wrap indented messages. They're the details of a running migration or
+        # other step, and may contain arbitrary SQL.
         if style_func is None and ending is None and not msg.startswith(" "):
             first, *others = msg.split("\n")
             headline = self.style_func(self._wrap(first, self._hanging))
@@ -201,8 +201,8 @@ class DropInCommand(ValidatingCommand):
     def check(self, *args: Any, **options: Any) -> None:
         """Run the system checks, except for the check on migration stages.
 
-        The command checks the migrations it applies or writes by itself, and a problem
-        in some old migration shouldn't block it.
+        The command does its own check of the migrations that it applies or writes, and
+        shouldn't be blocked because some older migration has no clear stage.
         """
         with without_stages():
             super().check(*args, **options)
@@ -221,7 +221,7 @@ class OptionalCommand(BaseCommand):
         if own_app == "syzygy":  # A project's own subclass is always used as is.
             installed = find_apps_with_command(name)
             # Skip the apps listed before Syzygy. They already take precedence, and one
-            # of them may be what's calling us.
+            # of their commands may be delegating to this one.
             for app in dropwhile(lambda app: app != own_app, installed):
                 other = import_module(f"{app}.management.commands.{name}").Command
                 if other is not cls:

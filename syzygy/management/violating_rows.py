@@ -54,7 +54,8 @@ def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diag
     for migration in schedule.postponed:
         for info in analyze_migration(migration):
             for counted in _count_rows(info, earlier, state, planner.connection):
-                # In a preview, the new fields don't exist yet.
+                # In a preview, the new fields don't exist yet, so it's normal that some
+                # rows can't be queried. Don't report that.
                 if has_run or counted.outcome is not Outcome.NO_QUERY:
                     yield _diagnose(migration, info, counted, earlier)
             earlier.append(info)
@@ -65,8 +66,9 @@ def diagnose_empty_keys(
 ) -> Iterator[Diagnostic]:
     """Warn about NULLs in the old release's required foreign keys during a rollback.
 
-    A dropped key comes back as NULL. Call this after the rollback's first command has
-    run, because a conversion or a data migration may have filled the column again.
+    Restoring a dropped foreign key brings its column back full of NULLs. Call this
+    after the rollback's ``--pre-deploy`` command has run, because a ``ConvertFields``
+    operation or a data migration may have filled the column again.
     """
     for entry in planner.journal.get_entries():
         key = find_element(old_release, entry.key)
@@ -155,7 +157,8 @@ def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
     """Return whether the existing rows are checked when an operation is applied."""
     if info.is_instance("AddConstraintNotValid"):
         return False
-    # A state-only operation doesn't run, and the SQL that replaces it may do anything.
+    # Look for the operation among those that really run. One in state_operations
+    # doesn't, and the SQL that runs in its place may do anything.
     return any(
         running.operation is info.operation
         for outer in analyze(migration.operations, migration.app_label)
@@ -165,7 +168,8 @@ def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
 
 def _may_correct(info: OperationInfo, fields: Sequence[FieldOrModel]) -> bool:
     operation = info.operation
-    if isinstance(operation, AlterField) and info.model:  # It may replace NULLs.
+    # An AlterField may replace NULLs with the field's default.
+    if isinstance(operation, AlterField) and info.model:
         return FieldOrModel(info.model, operation.name) in fields
     if isinstance(operation, Backfill):
         return any(is_backfill_of(info, field) for field in fields)

@@ -54,7 +54,7 @@ class Job:
     migration: Migration
     position: int
     operation: Backfill
-    # The pending backfills that come before this one. It may read the values they set.
+    # The pending backfills that come before this one, whose values this one may read.
     earlier: "tuple[Job, ...]"
 
     @property
@@ -120,10 +120,11 @@ class Job:
 
 
 def find_jobs(planner: Planner) -> tuple[list[Job], str]:
-    """Return the backfills that can run now, and why the next data migration can't.
+    """Return the backfills that can run now, and the reason the list stops there.
 
-    The reason is "" if there are no other pending data migrations. ``planner`` must be
-    for a plain ``migrate``. This may raise ``InconsistentMigrationHistory``.
+    The reason explains why the next pending data migration can't run yet, or is "" if
+    there isn't one. ``planner`` must be for a plain ``migrate``. This may raise
+    ``InconsistentMigrationHistory``.
     """
     loader = planner.loader
     loader.check_consistent_history(planner.connection)

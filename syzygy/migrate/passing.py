@@ -92,6 +92,7 @@ class LockWatcher:
 def _is_newer_pre_deploy(rollout: Rollout, known: set[MigrationKey]) -> bool:
     """Return whether a deployment is running a newer release's pre-deploy stage.
 
-    It counts as newer if none of its migrations are ``known`` to this release.
+    It counts as newer if none of its migrations are in ``known``, the migrations that
+    this release has.
     """
     return rollout.status is Status.EXPANDING and known.isdisjoint(rollout.migrations)

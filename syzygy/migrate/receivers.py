@@ -36,7 +36,8 @@ class ReceiverWatcher:
             yield
         except BaseException:
             # With transactional DDL, a failed migration is rerun from the start and
-            # reconnects its receivers. Without it, it resumes where it stopped.
+            # reconnects its receivers. Otherwise, the migration resumes where it
+            # stopped, so they may be lost.
             if not self.connection.features.can_rollback_ddl:
                 origin = f"{step.migration}, unless the next run repeats that code"
                 self._note(known, origin)

@@ -4,7 +4,10 @@ from django.apps import AppConfig
 
 
 class TenantsConfig(AppConfig):
-    """Uses a custom label, since many projects already have an app called "tenants"."""
+    """The app config for ``syzygy.tenants``.
+
+    It has a custom label, since many projects already have an app called "tenants".
+    """
 
     name = "syzygy.tenants"
     label = "syzygy_tenants"

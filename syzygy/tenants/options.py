@@ -48,7 +48,10 @@ def _list_options(command: BaseCommand, is_command_line: bool) -> list[Action]:
 
 
 def as_arguments(options: Mapping[str, Any]) -> list[str]:
-    """Return the command-line arguments that ``--executor=subprocess`` would omit."""
+    """Convert the target and Syzygy's options back to command-line arguments.
+
+    ``--executor=subprocess`` wouldn't otherwise pass them on to each schema's process.
+    """
     targets = options["app_label"], options["migration_name"]
     arguments = [target for target in targets if target]
     for option in find_own_options(is_command_line=True):

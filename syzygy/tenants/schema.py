@@ -101,7 +101,10 @@ class _SchemaDeployment(Deployment):
             raise
 
     def _reopen_rollout(self) -> None:
-        """Keep the next run from skipping a tenant whose ``post_migrate`` failed."""
+        """Mark this run's deployment as unfinished if it was recorded as complete.
+
+        Otherwise, the next run would skip a tenant whose ``post_migrate`` failed.
+        """
         if not hasattr(self, "executor"):
             # The command failed before it could change anything.
             return
@@ -118,7 +121,11 @@ class _SchemaDeployment(Deployment):
 
 
 class _NoChanges(MigrationAutodetector):
-    """An autodetector that skips its work, since the public schema already does it."""
+    """An autodetector for tenant schemas that never reports any changes.
+
+    ``migrate`` looks for model changes that have no migration. That's already done for
+    the public schema, so there's no need to repeat it for every tenant.
+    """
 
     def changes(self, *args: Any, **options: Any) -> dict[str, list[Migration]]:
         return {}

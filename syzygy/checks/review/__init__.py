@@ -74,8 +74,8 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     if has_old_release:
         checked |= _find_pending_squashes(loader, applied)
     else:
-        # The checks assume that squashed migrations are already deployed, so the same
-        # has to go for everything they depend on.
+        # The checks assume that squashed migrations are already deployed, so don't
+        # check the migrations they depend on either.
         squashes = loader.replacements.keys() & loader.graph.nodes.keys()
         checked.difference_update(get_ancestry(loader.graph, squashes))
     review = _Review(connection, loader, has_old_release=has_old_release)
@@ -97,8 +97,9 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
             if conf.is_third_party(judged.migration.app_label)
         )
     report = review.run(checked, each_alone=False)
-    # Skip this check in the middle of a deployment. "migrate --pre-deploy" has already
-    # added a conversion's new fields by then, so they'd look like the old release's.
+    # Check that each ConvertFields writes to fields that the old release doesn't have.
+    # Skip this in the middle of a deployment, when "migrate --pre-deploy" has already
+    # added the new fields and they'd look like the old release's.
     if has_old_release and not report.errors and not Journal(connection).get_open():
         review.add_deployed_targets(checked)
     if not has_old_release:
@@ -148,7 +149,7 @@ def review_since(connection: BaseDatabaseWrapper, ref: str) -> Report:
 
 
 def review_all(connection: BaseDatabaseWrapper) -> Report:
-    """Check every migration after the baseline as if it were deployed on its own.
+    """Check each migration after ``MIGRATION_STAGES_BASELINE`` as its own deployment.
 
     This doesn't query the database.
     """
@@ -167,7 +168,7 @@ def _get_own_migrations(loader: MigrationLoader) -> dict[MigrationKey, Migration
 
 
 def _select_migrations(loader: MigrationLoader) -> set[MigrationKey]:
-    """Return the project's own migrations that come after the baseline.
+    """Return the project's own migrations after ``MIGRATION_STAGES_BASELINE``.
 
     Raises ``CommandError`` if an app has conflicting migrations.
     """
@@ -198,7 +199,7 @@ def _find_pending_squashes(
 
 
 class _Review:
-    """Builds a report by collecting the findings and a summary for each migration."""
+    """Builds a report with the errors, warnings and summary for each migration."""
 
     def __init__(
         self,
@@ -233,11 +234,12 @@ class _Review:
         self.report.findings.extend(report_deployed_targets(rollout))
 
     def _add_rollout(self, rollout: Sequence[JudgedMigration]) -> None:
-        """Add the findings for the project's own migrations in one deployment.
+        """Report the errors and warnings for the project's migrations in a deployment.
 
-        Any error fails the command, even one that a declared stage overrules. Locks on
-        small tables are left out, and so are ordering problems if there's no old
-        release. :func:`_review_third_party` covers third-party apps.
+        Any error fails the command, even one that the migration overrules by declaring
+        a stage. Locks on small tables are left out, and so are errors about the order
+        of migrations if there's no old release. :func:`_review_third_party` covers
+        third-party apps.
         """
         schedule = make_schedule(self.graph, rollout)
         problems = [*schedule.problems, *find_destructive_sql(schedule)]
@@ -307,8 +309,9 @@ class _Review:
             # Don't report locks yet, since fixing the migration may change them.
             findings = [finding for finding in findings if not finding.locked_table]
         else:
-            # Skip tables with a long lock. The plan may have found that they can't use
-            # a shadow column, for example because of their triggers.
+            # Mention the columns that would be changed online through a shadow column.
+            # Skip tables with a long lock, since planning may have found that they
+            # can't use one, for example because of their triggers.
             locked_tables = {finding.locked_table for finding in findings}
             for table, column in shadowed:
                 if table not in locked_tables:

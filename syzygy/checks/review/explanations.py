@@ -41,7 +41,10 @@ def get_explanations() -> dict[str, str]:
 
 
 def read_rules() -> dict[str, str]:
-    """Map each rule's code to its documentation, in reStructuredText."""
+    """Map each stage rule's code, such as "add-unique-field", to its documentation.
+
+    The text is in reStructuredText.
+    """
     text = files(__package__).joinpath("rules.rst").read_text(encoding="utf-8")
     return _split_sections(text, r"^(.+)\n~+$")
 

@@ -56,7 +56,10 @@ def _explain_silencing(warnings: Sequence[Finding]) -> Iterator[Diagnostic]:
 
 
 def _get_notes(report: Report) -> list[Diagnostic]:
-    """Return the notes, which aren't tied to an operation or counted as findings."""
+    """Return the notes on the deployment as a whole.
+
+    They aren't tied to an operation, and don't count as errors or warnings.
+    """
     notes = list(report.notes)
     if report.referenced_tables:
         notes.append(diagnose_failing_deletions(report.referenced_tables))

@@ -44,7 +44,11 @@ def read_steps(planner: PreDeployPlanner) -> dict[MigrationKey, list[PlannedStep
 def revise_findings(
     judged: JudgedMigration, findings: Sequence[Finding], steps: Sequence[PlannedStep]
 ) -> Iterator[Finding]:
-    """Yield a migration's findings, replacing estimated long locks with the plan's."""
+    """Yield a migration's errors and warnings, with more accurate long locks.
+
+    The long locks in ``findings`` were estimated from the operations. Where possible,
+    replace them with those in ``steps``, which were planned against the database.
+    """
     long_locks = [lock for planned in steps for lock in planned.long_locks]
     locked_tables = {table for lock in long_locks for table in lock.tables}
     # The tables for which the plan is more reliable than the estimate.
@@ -55,7 +59,8 @@ def revise_findings(
 
     for finding in findings:
         # The plan doesn't report long locks on small tables, but slow Python code can
-        # keep those locked too. Keep such an estimate unless the plan reports the lock.
+        # keep those locked too. So keep a warning about Python code unless the plan
+        # reports a long lock on the same table.
         known_tables = locked_tables if finding.runs_python else planned_tables
         if finding.locked_table not in known_tables:
             yield finding
@@ -84,10 +89,10 @@ def _find_position(
 ) -> int | None:
     """Return the index of the operation that takes a lock.
 
-    The plan can't identify the operation if it's SQL or Python code. In that case, fall
-    back to one with an estimated lock on the table, then to the first operation on the
-    table, and finally to the migration's first operation. Return ``None`` if the
-    migration is empty.
+    A planned lock can't be matched to an operation that runs SQL or Python code. In
+    that case, fall back to an operation for which ``estimates`` has a lock on the same
+    table, then to the first operation on that table, and finally to the migration's
+    first operation. Return ``None`` if the migration is empty.
     """
     if not judged.operations:
         return None
@@ -118,7 +123,10 @@ def describe_planned_locks(steps: Sequence[PlannedStep]) -> list[str]:
 def describe_estimated_locks(
     judged: JudgedMigration, findings: Sequence[Finding]
 ) -> list[str]:
-    """Return lines that describe a migration's likely locks when there's no plan."""
+    """Return lines that describe a migration's likely locks, judging by its operations.
+
+    This is used when the migration hasn't been planned against a database.
+    """
     long_locks = [finding for finding in findings if finding.locked_table]
     locked_tables = {finding.locked_table for finding in long_locks}
     lines = [finding.reason for finding in long_locks]

@@ -23,7 +23,8 @@ class Report:
 
     findings: list[Finding]
     summaries: list[MigrationSummary]
-    # The edits that the user would have to make to accept the errors.
+    # The edits, such as ignore comments, that would let the migrations pass despite
+    # their errors.
     acceptances: list[Acceptance] = field(default_factory=list)
     # Notes suggesting a stage to declare, where that would resolve several errors.
     stage_offers: list[Diagnostic] = field(default_factory=list)

@@ -78,8 +78,9 @@ class Command(InterruptibleCommand, ValidatingCommand):
                 except NotPostponed as reason:
                     self.stdout.write(f"\n{reason}")
                     return
-                # Stop if any rows are still NULL. "migrate" will rerun this backfill on
-                # them, and it mustn't see values that a later Backfill has written.
+                # Don't start the next backfill if this one left any NULLs. "migrate"
+                # will rerun this one on those rows, and when it does, they mustn't
+                # already contain values from a later Backfill.
                 if job is not jobs[-1] and job.find_rows() is not None:
                     why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break

@@ -18,7 +18,10 @@ class Command(DropInCommand, optimizemigration.Command):
     """
 
     def handle(self, *args: Any, **options: Any) -> None:
-        """Rewrite the migration, or exit with status 3 if that would lose something."""
+        """Rewrite the migration with its operations optimized.
+
+        Exit with status 3 if that would lose something, such as an ignore comment.
+        """
         self._original: Migration | None = None
         with internals.using_writer(optimizemigration, self._make_writer):
             super().handle(*args, **options)

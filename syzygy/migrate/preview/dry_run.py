@@ -84,7 +84,7 @@ class LongLock:
     """
 
     tables: tuple[str, ...]
-    # The table being scanned or rewritten, or "" if that's the locked tables.
+    # The table being scanned or rewritten, or "" if it's the same as ``tables``.
     other_table: str
     work: Work
     cause: str
@@ -150,7 +150,7 @@ class PlannedStep:
 
     @property
     def slowest_effect(self) -> TableEffect | None:
-        """The effect on the largest table (by rows) that's scanned or rewritten."""
+        """The effect on the table with the most rows, of those scanned or rewritten."""
         rows_by_effect = {}
         for effect in self.effects:
             if effect.work and effect.size:
@@ -186,7 +186,8 @@ def make_plan(planner: Planner, *, validates: bool = True, waits: bool = True) -
 def plan_post_deploy(pre_deploy: Planner) -> list[PlannedStep]:
     """Return the steps of the ``migrate`` that follows ``migrate --pre-deploy``.
 
-    ``pre_deploy`` must either have run its steps or be a :class:`Plan`'s ``preview``.
+    ``pre_deploy`` is that command's planner. It must either have run its steps or be
+    the ``preview`` of a :class:`Plan`, which behaves as if it had.
     """
     request = replace(pre_deploy.request, wait=0)
     post_deploy = PostDeployPlanner(pre_deploy.connection, request)
@@ -230,7 +231,10 @@ def has_pending_changes(planner: Planner) -> bool:
 
 
 def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None]:
-    """Yield a planner's steps, letting it carry on as if each one had run."""
+    """Yield a planner's steps without running them.
+
+    The planner carries on as if each step had run.
+    """
     forecast = planner.database.forecast
     has_skipped_changes = False
     with _refusing_writes():
@@ -265,7 +269,8 @@ def _preview(planner: Planner, *, validates: bool) -> Generator[Step, None, None
 def _add_to_forecast(forecast: Forecast, step: Step) -> None:
     for statement in step.statements:
         forecast.add(statement)
-    # CHECK steps don't report caveats, so carry them over to the next step.
+    # The caveats (reasons why the SQL may differ) apply to one step, so clear them. A
+    # CHECK step doesn't report any, so in that case, keep them for the next step.
     if step.kind is not StepKind.CHECK:
         forecast.caveats.clear()
 
@@ -339,9 +344,10 @@ def _list_remaining_migrations(planner: Planner, reason: str) -> Iterator[Step]:
 def find_destructive_operations(
     planner: Planner, infos: Sequence[OperationInfo], state: ProjectState
 ) -> list[str]:
-    """Describe those of an unplanned migration's operations that destroy data.
+    """Return a description of each operation in ``infos`` that destroys data.
 
-    ``state`` is the project state without the migration applied.
+    This is for a migration whose steps haven't been planned, such as a postponed one.
+    ``state`` is the project state without that migration applied.
     """
     context = StrategyContext(
         connection=planner.connection,
@@ -364,7 +370,8 @@ def find_destructive_operations(
 def assess(database: Database, step: Step) -> PlannedStep:
     """Work out a step's effects on tables, and return it as a ``PlannedStep``.
 
-    In a preview, ``database.forecast`` must contain the steps before this one.
+    In a preview, the earlier steps haven't really run, so their statements must have
+    been added to ``database.forecast``.
     """
     effects = _find_effects(database, step)
     effects.sort(key=lambda effect: _get_importance(effect, step), reverse=True)
@@ -376,7 +383,8 @@ def assess(database: Database, step: Step) -> PlannedStep:
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
-    # Include the step's own statements in the forecast, since they may rename a table.
+    # The forecast lists the statements planned so far. Add this step's own to a copy,
+    # since they may rename a table that has to be looked up by its current name.
     forecast = database.forecast.copy()
     for statement in step.statements:
         forecast.add(statement)
@@ -413,7 +421,10 @@ class _EffectTracker:
     def add_access(
         self, table: str, access: Access, source: Statement | None = None
     ) -> None:
-        """Merge a statement's access into a table's effect, and mark its lock held."""
+        """Add a statement's lock and any scan or rewrite to the effect on ``table``.
+
+        The lock counts as held until :meth:`release_locks` is called.
+        """
         effect = self.effects.get(table)
         if effect is None:
             effect = self._measure(table)
@@ -447,7 +458,11 @@ class _EffectTracker:
             self.effects[table] = replace(effect, statement=statement)
 
     def assume_the_worst(self, assumption: str) -> None:
-        """Treat work of unknown duration as a scan of every table that's blocked."""
+        """Assume a scan of every table on which the step holds a blocking lock.
+
+        This is for work of unknown duration, such as Python code. ``assumption`` tells
+        the user why it was assumed.
+        """
         for table, lock in self._get_blocking_locks().items():
             scan = Access(table, lock, Work.SCAN, assumption=assumption)
             self.add_access(table, scan)
@@ -558,9 +573,10 @@ def _merge_tables(locks: Sequence[LongLock]) -> list[LongLock]:
 def _make_long_locks(
     database: Database, step: Step, *, locked: TableEffect, scanned: TableEffect
 ) -> Iterator[LongLock]:
-    """Yield a lock on the ``locked`` table for each reason ``scanned`` is scanned.
+    """Yield the long locks held on ``locked`` while ``scanned`` is being scanned.
 
-    The two may be the same table.
+    There's a ``LongLock`` for each reason why that scan or rewrite can't be done
+    online. The two arguments may refer to the same table.
     """
     is_accepted = database.allow_long_locks or step.allow_long_locks
     obstacles = scanned.obstacles or {
@@ -584,7 +600,10 @@ def _make_long_locks(
 
 
 def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Obstacle:
-    """Return a cause and a remedy for a long lock that has no recorded obstacle."""
+    """Return why a step takes a long lock, and how to avoid it.
+
+    This is the fallback for when analyzing the step's statements didn't give a reason.
+    """
     statement = scanned.statement
     # First look for a cause in the statement itself, which would make it block even in
     # a migration of its own.
@@ -613,9 +632,10 @@ def _abbreviate(statement: Statement) -> str:
 
 
 def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
-    """Return a step's statements, adding the clauses that enforce online DDL.
+    """Return a step's statements as they'll be sent to the server.
 
-    See ``Database.is_guarded``.
+    Where a long lock isn't allowed (see ``Database.is_guarded``), MySQL statements get
+    a clause such as ``ALGORITHM=INSTANT``, so that they either run online or fail.
     """
     forecast = database.forecast.copy()
     statements = []

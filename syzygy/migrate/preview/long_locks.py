@@ -59,7 +59,8 @@ class LongLockGuard:
     def check_step(self, planned: PlannedStep) -> None:
         """Raise ``CommandError`` if the next step needs a long lock that isn't allowed.
 
-        An earlier step can cause this even though :meth:`check_plan` passed.
+        An earlier step can make such a lock necessary even though :meth:`check_plan`
+        didn't find one before the command started.
         """
         self._raise_if_refused([planned], outcome="The earlier steps have already run.")
         self._warn([planned])
@@ -98,7 +99,8 @@ def find_postponed_locks(
     """Return the steps of postponed migrations that will take long locks.
 
     ``pre_deploy`` is the planner for ``migrate --pre-deploy``. If that command has only
-    been planned rather than run, also pass the plan's ``preview``.
+    been planned rather than run, also pass ``preview``, the copy of the planner that
+    :func:`make_plan` leaves in the state it would have after the steps.
 
     Raise ``CommandError``, ``Declined`` or ``IrreversibleError`` if the post-deploy
     stage can't be planned yet.
@@ -119,7 +121,7 @@ def find_postponed_locks(
 
 
 def diagnose_postponed_locks(plan: Sequence[PlannedStep]) -> Iterator[Diagnostic]:
-    """Yield a warning for each long lock that :func:`find_postponed_locks` returns."""
+    """Yield a warning for each long lock in ``plan``, a list of post-deploy steps."""
     for planned in plan:
         for lock in planned.long_locks:
             refusal = _WILL_REFUSE if lock.is_refused else ""

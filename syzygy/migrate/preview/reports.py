@@ -32,13 +32,14 @@ def as_text(
     """Yield the lines that describe a plan's steps.
 
     Unless ``is_complete`` is true, leave out the SQL, and use just one line for a step
-    that has no warnings and doesn't touch a large table. The caveats for those steps
-    are collected at the end.
+    that has no warnings and doesn't touch a large table. Any notes that those steps'
+    SQL may differ in a real run are collected at the end.
     """
     number_width = len(str(len(plan)))
     indent = " " * (number_width + 6)
     numbers_by_caveat = defaultdict(list)
-    # Maps each remedy to the first step that showed it, so later steps can refer back.
+    # Maps each piece of advice on avoiding a lock to the first step that showed it, so
+    # that later steps can refer back to it.
     shown_remedies: dict[Prose, int] = {}
     for number, planned in enumerate(plan, start=1):
         step = planned.step
@@ -63,7 +64,10 @@ def as_text(
 
 
 def _get_title(step: Step) -> str:
-    """Return a step's title. Django has already listed each migration's operations."""
+    """Return a step's title, such as "Apply shop.0002_order".
+
+    A migration's title omits its operations, since Django has already listed them.
+    """
     run = step.migration_run
     if run is None or run.is_fake:
         return step.description

@@ -55,11 +55,12 @@ class StageLabels:
 def _choose_reason(
     alone: Verdict, scheduled: Verdict, judged: JudgedMigration
 ) -> Verdict:
-    """Return the verdict that explains why an operation runs in its scheduled stage.
+    """Return the stage and the reason to show for one operation of ``judged``.
 
-    ``alone`` is the verdict on the operation by itself, and ``scheduled`` is the one on
-    its migration. A reason that concerns the whole migration, such as a declared stage
-    or a postponed dependency, applies to every operation in it.
+    ``alone`` has the stage and reason that the operation would get by itself, and
+    ``scheduled`` has those of its migration. A reason that concerns the whole
+    migration, such as a declared stage or a postponed dependency, applies to every
+    operation in it.
     """
     agrees = alone.stage is scheduled.stage
     if any(item.verdict.reason == scheduled.reason for item in judged.operations):
