@@ -55,9 +55,10 @@ _STOP_OLD_RELEASE = (
 def find_exempt_copies(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> Iterator[Diagnostic]:
-    """Warn about copy-then-drop problems that aren't errors only due to an exemption.
+    """Warn about data that's copied and then dropped in migrations the checks skip.
 
-    The checks skip squashed migrations and those up to the baseline.
+    This would normally be a copy-then-drop error, since writes made after the copy are
+    lost. But the checks skip squashed migrations and those up to the baseline.
     """
     exempt = find_exempt_migrations(loader)
     if schedule.is_backward or exempt.isdisjoint(schedule.verdicts):
@@ -95,8 +96,8 @@ def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
             yield from _find_risks_of_reversal(schedule, judged)
     verdicts = schedule.verdicts
     if schedule.is_backward:
-        # A rollback passes through the same transitional schema as the original
-        # deployment, so the same checks apply.
+        # A rollback passes through the same intermediate schema as the original
+        # deployment, only in the opposite direction, so the same checks apply.
         verdicts = {key: verdict.reverse() for key, verdict in verdicts.items()}
     subjects = get_subjects(schedule.judged, verdicts, get_backend(history.connection))
     if not schedule.is_backward:
@@ -110,7 +111,10 @@ def find_risks(schedule: Schedule, history: History) -> Iterator[Diagnostic]:
 def _find_risks_of_stage(
     schedule: Schedule, judged: JudgedMigration
 ) -> Iterator[Diagnostic]:
-    """Warn that a release may fail because of a fallback stage or a rename."""
+    """Warn if a migration may break a release whichever stage it runs in.
+
+    Either it has no safe stage and was given a fallback one, or it renames something.
+    """
     verdict = schedule.verdicts[judged.key]
     if verdict.code != FALLBACK:
         yield from _find_renames(schedule, judged)
@@ -221,9 +225,10 @@ def _find_risks_of_reversal(
 def _find_missed_rows(
     subjects: Sequence[LintedOperation], get_state: Callable[[], ProjectState]
 ) -> Iterator[Diagnostic]:
-    """Warn about pre-deploy data migrations that prepare for a third-party restriction.
+    """Warn if the old release's rows may make a third-party migration fail.
 
-    The old release can still write invalid rows after the data migration has run.
+    For example, a pre-deploy data migration fills in NULLs so that a post-deploy one
+    can add NOT NULL, but the old release can still write NULLs in between.
     ``get_state`` returns the project state that matches the tables during the rollout.
     """
     pairs: dict[tuple[Migration, Migration], dict[LintedOperation, Drop]] = {}
@@ -288,7 +293,10 @@ def _advise_on_rows(restrictions: list[LintedOperation], state: ProjectState) ->
 def _find_breaks(
     subjects: Sequence[LintedOperation], *, is_backward: bool
 ) -> Iterator[Diagnostic]:
-    """Warn about what breaks in a stage declared by a migration or by the settings."""
+    """Warn about operations that may break a release in the stage the user chose.
+
+    The stage can be declared either in the migration or in the settings.
+    """
     causes: dict[tuple[Migration, str], list[tuple[LintedOperation, Finding]]] = {}
     for subject in subjects:
         for finding in _find_accepted_errors(subject, is_backward=is_backward):
@@ -312,7 +320,7 @@ def _find_breaks(
 def _find_accepted_errors(
     subject: LintedOperation, *, is_backward: bool
 ) -> Iterator[Finding]:
-    """Yield an operation's findings that are accepted because of a declared stage."""
+    """Yield the errors that an operation is allowed because its stage is declared."""
     if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
         return
     for finding in run_checks(subject):

@@ -36,9 +36,10 @@ _COPIED_WRITES_LOST = "Writes to the copied data may be lost."
 _IMPORT_COMMENT = "# from syzygy import Stage"
 _DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
-# The errors that come with an offer. A test pastes in each offer and deploys the result
-# while both releases are writing. Accepting any other error could cost more than the
-# offer says, such as a failed command or altered values.
+# The errors for which Syzygy shows users how to accept the risk and deploy anyway. A
+# test pastes in each suggested edit and deploys the result while both releases are
+# writing. Accepting any other error could cost more than the listed risks, such as a
+# failed command or altered values.
 OFFERED_CODES = {
     "adds-and-drops",
     "ambiguous-plan",
@@ -61,7 +62,8 @@ class Acceptance:
     path: str
     # The codes to list in an ignore comment.
     codes: list[str]
-    # Whether it has to be made pre-deploy in its file or in the settings, respectively.
+    # Whether the migration has to be made pre-deploy, either with a "stage" in its file
+    # (needs_stage) or with MIGRATION_STAGES_OVERRIDE (needs_override).
     needs_stage: bool
     needs_override: bool
     # Maps each consequence to the affected fields and tables, if they're known.
@@ -71,10 +73,11 @@ class Acceptance:
 def find_acceptances(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Acceptance]:
-    """Return the stages, comments, and settings that accept all of a schedule's errors.
+    """Return the edits that would let a schedule be deployed despite all its errors.
 
-    With these edits, the affected migrations run before the rollout, as they would with
-    a plain ``migrate``. The edits also cover any errors that the new stages cause.
+    An edit declares a stage, adds an ignore comment, or changes a setting. The affected
+    migrations then run before the rollout, as they would with a plain ``migrate``. The
+    edits also cover any errors that the new stages cause.
 
     Return an empty list unless every error is in ``OFFERED_CODES``. Do the same if the
     edits would bypass a required stop or move a data-only post-deploy migration before
@@ -134,7 +137,7 @@ def _is_editable(judged: JudgedMigration, results: RolloutFindings) -> bool:
 
 
 def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
-    """Return the migrations that must be pre-deploy to resolve all the problems."""
+    """Return the migrations to declare pre-deploy so that the schedule is accepted."""
     pre_deploy = set()
     for problem in schedule.problems:
         migration = problem.migration
@@ -143,9 +146,12 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
 
 
 def _may_be_declared(judged: JudgedMigration) -> bool:
-    """Return whether an offer can state the full cost of making this pre-deploy."""
-    # Look at the verdicts directly, since the checks skip some migrations, such as
-    # those of third-party apps.
+    """Return whether Syzygy may suggest declaring a migration pre-deploy.
+
+    It only does so if it can tell the user all the risks.
+    """
+    # Look at each operation's own classification rather than at the reported errors,
+    # since the checks skip some migrations, such as those of third-party apps.
     verdicts = [change for item in judged.operations for change in item.verdict.changes]
     if any(not change.safe and change.code not in OFFERED_CODES for change in verdicts):
         return False
@@ -181,7 +187,10 @@ def _only_changes_rows_after_rollout(judged: JudgedMigration) -> bool:
 def _find_risks(
     judged: JudgedMigration, stage: Stage | None, ignored: Iterable[Finding]
 ) -> dict[str, list[str]]:
-    """Return :attr:`Acceptance.risks` for running a migration in ``stage``."""
+    """Return what may go wrong if a migration runs in ``stage``.
+
+    Each consequence is mapped to the affected fields and tables, if they're known.
+    """
     is_pre_deploy = stage is not Stage.POST_DEPLOY
     failure = _OLD_RELEASE_FAILS if is_pre_deploy else _NEW_RELEASE_FAILS
     risks: dict[str, list[str]] = {}
@@ -238,7 +247,7 @@ def _only_restricts(judged: JudgedMigration) -> bool:
 
 
 def _is_solved_by_stage(judged: JudgedMigration, results: RolloutFindings) -> bool:
-    """Return whether making a migration pre-deploy solves the problems it causes.
+    """Return whether making a migration pre-deploy resolves the conflicts it causes.
 
     Doing so mustn't cause any new errors, or move a drop or a post-deploy data
     migration to before the rollout.
@@ -300,10 +309,14 @@ def _offer_stage(judged: JudgedMigration, count: int) -> Diagnostic:
 def diagnose_offers(
     stage_offers: Sequence[Diagnostic], acceptances: Sequence[Acceptance]
 ) -> Iterator[Diagnostic]:
-    """Yield a note for each offer, leaving out the acceptances if they're redundant."""
+    """Yield the notes that tell the user how to deploy despite the errors.
+
+    ``stage_offers`` each suggest declaring one stage. A final note lists the edits in
+    ``acceptances``, unless it would only repeat advice that's already been given.
+    """
     yield from stage_offers
     if all(map(_only_ignores_copy, acceptances)):
-        return  # The error itself suggests this comment and says when it's harmless.
+        return  # The copy-then-drop error explains when to add this ignore comment.
     offered = {offer.location for offer in stage_offers}
     if any(item.codes or item.migration not in offered for item in acceptances):
         yield _offer_acceptances(acceptances)

@@ -46,8 +46,8 @@ class RolloutFindings:
     """Everything the checks have to say about a schedule, computed on first access.
 
     ``checked`` holds the migrations that the user is expected to fix: the project's own
-    migrations after the baseline. Only the checks for third-party copies query the
-    database.
+    migrations after ``MIGRATION_STAGES_BASELINE``. The only checks that query the
+    database are those for data that's copied and then dropped in third-party apps.
     """
 
     loader: MigrationLoader
@@ -59,7 +59,11 @@ class RolloutFindings:
 
     @cached_property
     def of_operations(self) -> list[Finding]:
-        """The findings from the per-operation checks and from copy-then-drop."""
+        """The errors and warnings about individual operations.
+
+        This includes the copy-then-drop check, which reports dropping data that a data
+        migration copies.
+        """
         return list(lint(self.checked, self.schedule.verdicts, self.connection))
 
     @cached_property
@@ -79,7 +83,11 @@ class RolloutFindings:
 
     @cached_property
     def of_guards(self) -> list[Finding]:
-        """The errors that ``migrate``'s own guards would raise, in either stage."""
+        """The errors that ``migrate`` itself would raise, in either stage.
+
+        These are about a ``ConvertFields`` whose old field is never removed, or a
+        ``Backfill`` that can't match any rows.
+        """
         graph = self.loader.graph
         kept_fields = report_kept_fields(graph, self.checked)
         return [*kept_fields, *report_empty_backfills(graph, self.checked)]
@@ -94,7 +102,7 @@ class RolloutFindings:
         return list(report_probable_renames(subjects))
 
     def is_overruled(self, finding: Finding) -> bool:
-        """Return whether a finding is overruled by its migration's declared stage."""
+        """Return whether a finding is only a warning because of a declared stage."""
         by_name = {str(judged.migration): judged for judged in self.checked}
         return is_overruled(finding, by_name[finding.migration])
 
@@ -102,13 +110,19 @@ class RolloutFindings:
 
     @cached_property
     def third_party_copies(self) -> list[Finding]:
-        """The errors about copies in third-party apps that would lose writes."""
+        """The errors about copying data and then dropping it, in third-party apps.
+
+        Anything that clients write after the copy would be lost.
+        """
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))
 
     @cached_property
     def early_drops(self) -> list[Finding]:
-        """The warnings about third-party copies whose source is dropped pre-deploy."""
+        """The warnings about data that's both copied and dropped before the rollout.
+
+        This covers the cases where either migration belongs to a third-party app.
+        """
         if self.schedule.is_backward:
             return []
         return list(report_early_drops(self.loader, self.schedule, self.connection))
@@ -130,7 +144,7 @@ class RolloutFindings:
 
     @cached_property
     def exempt_copies(self) -> list[Diagnostic]:
-        """The warnings about copy-then-drop in migrations that the checks skip."""
+        """The warnings about copying and then dropping data in unchecked migrations."""
         return list(find_exempt_copies(self.loader, self.schedule, self.connection))
 
     @cached_property

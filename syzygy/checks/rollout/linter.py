@@ -74,9 +74,10 @@ def lint(
     scheduled: Mapping[MigrationKey, Verdict],
     connection: BaseDatabaseWrapper,
 ) -> Iterator[Finding]:
-    """Yield the findings for migrations that are deployed together.
+    """Yield the errors and warnings for migrations that are deployed together.
 
-    ``scheduled`` holds their verdicts after scheduling. This doesn't run any queries.
+    ``scheduled`` says which stage each migration ends up in once they've been scheduled
+    together. This doesn't run any queries.
     """
     findings: dict[tuple[MigrationKey, int], list[Finding]] = defaultdict(list)
     subjects = get_subjects(rollout, scheduled, get_backend(connection))
@@ -99,7 +100,7 @@ def lint(
 
 
 def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
-    """Return whether a migration's declared stage overrules a finding.
+    """Return whether a migration's ``stage`` takes precedence over a check's finding.
 
     If a finding only disagrees with the author's choice of stage, the author wins.
     ``check_migrations`` still reports it as usual, but ``check`` and ``migrate`` only
@@ -120,7 +121,10 @@ def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
 
 
 def _is_accepted(finding: Finding, subject: LintedOperation) -> bool:
-    """Return whether a stage override for this migration downgrades an error."""
+    """Return whether ``MIGRATION_STAGES_OVERRIDE`` turns an error into a warning.
+
+    The setting has to name the migration itself, not just its app.
+    """
     if finding.code == ATOMIC_BACKFILL:
         return False
     return conf.is_overridden_by_name(*subject.judged.key)
@@ -141,7 +145,10 @@ def _report_conflicting_operations(
 
 
 def run_checks(subject: LintedOperation) -> Iterator[Finding]:
-    """Yield all the findings for an operation, including ignored and accepted ones."""
+    """Run every check on an operation, and yield all the errors and warnings.
+
+    This includes those that the user has ignored or accepted.
+    """
     for code, check in _CHECKS.items():
         for finding in check(subject):
             yield replace(finding, code=finding.code or code)

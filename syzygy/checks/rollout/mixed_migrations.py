@@ -70,7 +70,10 @@ def _advise_on_split(judged: JudgedMigration) -> Prose:
 
 
 def _is_data_migration(item: JudgedOperation) -> bool:
-    """Return whether the right stage for an operation depends on what it's for."""
+    """Return whether only the author can tell which stage an operation belongs in.
+
+    For an operation such as ``RunPython``, the right stage depends on its purpose.
+    """
     return item.verdict.code in {OPAQUE.code, PREPARE.code, UNKNOWN.code}
 
 

@@ -39,7 +39,11 @@ def report_kept_fields(
 
 
 def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
-    """Yield an error for each conversion to a field that ``rollout`` doesn't add."""
+    """Yield an error for each ``ConvertFields`` that converts to an existing field.
+
+    The fields it converts to must be added by ``rollout``, the migrations that are
+    being deployed together.
+    """
     added = {
         info.added for migration in rollout for info in analyze_migration(migration)
     }
@@ -67,9 +71,10 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
 def report_problems(
     problems: Iterable[Problem], findings: Sequence[Finding], alias: str
 ) -> Iterator[Finding]:
-    """Yield a finding for each of a schedule's problems that isn't in ``findings`` yet.
+    """Yield an error for each reason that ``migrate --pre-deploy`` would be refused.
 
-    These can't be ignored, since a comment can't give a migration a stage.
+    Skip any that are already in ``findings``. These errors can't be silenced with a
+    ``# syzygy: ignore`` comment, since that wouldn't give the migration a stage.
     """
     reported = {(other.code, other.migration, other.position) for other in findings}
     for problem in problems:

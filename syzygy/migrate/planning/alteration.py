@@ -56,7 +56,7 @@ class _Situation:
 
 
 class AlterationPlanner:
-    """Plans one alteration. Only call :meth:`steps` once."""
+    """Plans one migration or temporary change. Only call :meth:`steps` once."""
 
     def __init__(self, database: Database, alteration: Alteration) -> None:
         self.database = database
@@ -132,7 +132,11 @@ class AlterationPlanner:
     def _prebuild(
         self, situation: _Situation, collected: CollectedSQL
     ) -> StepsToTakeover:
-        """Yield the online steps, and return how the migration takes over from them."""
+        """Yield the steps that do slow work, such as building an index, ahead of time.
+
+        Return a ``Takeover``, which says how to change the migration's SQL so that it
+        uses the results instead of repeating the work.
+        """
         takeover = Takeover(obstacle=situation.obstacle)
         if situation.is_online:
             takeover = yield from self.online_planner.steps(
@@ -212,14 +216,18 @@ class AlterationPlanner:
         return self.alteration.owner in self.database.allow_long_locks_in
 
     def _is_declared(self, entry: Entry) -> bool:
-        """Return whether a prebuilt column is in the models before the migration."""
+        """Return whether a column that was added ahead of time is already in a model.
+
+        This looks at the models as they are before the migration runs.
+        """
         return find_element(self.alteration.state, entry.key) is not None
 
     def _is_obsolete(self, leftover: Entry) -> bool:
         """Return whether a leftover was built for an earlier version of the migration.
 
-        If a prebuilt object belongs to this migration but no step has used it, the
-        migration file must have been edited since it was built.
+        A leftover is an object, such as an index, that an earlier command built ahead
+        of time. If it belongs to this migration but no step has used it, the migration
+        file must have been edited since it was built.
         """
         alteration = self.alteration
         key = alteration.migration.app_label, alteration.migration.name
@@ -241,7 +249,8 @@ class AlterationPlanner:
             return find_obstacle_in_reverse(alteration.migration)
         if obstacle is None:
             return None
-        # The advice should refer to the operations as written, not as adapted.
+        # The advice should refer to the operations in the migration file, not to
+        # Syzygy's rewritten versions of them.
         written = alteration.written_migration
         return (
             find_obstacle(written)
@@ -251,7 +260,10 @@ class AlterationPlanner:
         )
 
     def _with_remedy(self, obstacle: Obstacle | None) -> Obstacle | None:
-        """If an obstacle has no remedy, add one that suggests splitting the file."""
+        """Fill in the advice for work that can't be done online, if it has none yet.
+
+        The advice is to split the migration into separate files.
+        """
         if obstacle is None or obstacle.remedy:
             return obstacle
         remedy = suggest_separate_files(
@@ -322,8 +334,9 @@ class AlterationPlanner:
         """Return SQL for the isolation level, if the migration starts by setting one.
 
         PostgreSQL can't change the level once Syzygy has run its first query, but it
-        does allow setting the same level again, so set it up front. Conversions keep
-        their own level. See ``migrate/steps/running.py``.
+        does allow setting the same level again, so set it up front. This doesn't apply
+        to migrations with a ``ConvertFields``, which uses its own isolation level. See
+        ``migrate/steps/running.py``.
         """
         migration = self.alteration.migration
         infos = analyze(migration.operations, migration.app_label)
@@ -336,7 +349,7 @@ class AlterationPlanner:
         return self.database.backend.ddl.get_isolation_sql(level)
 
     def _draft(self, statements: list[Statement]) -> None:
-        """Update a preview's draft journal as if the migration's step had run."""
+        """Update a preview's in-memory journal as if the migration's step had run."""
         draft_journal(self.database, self.alteration, statements)
         self.online_planner.prebuilt.forget_all()
         self.runner.resumption.point.forget()

@@ -35,10 +35,11 @@ def drop_defaults(
     elements: Elements,
     owners: Mapping[ElementKey, MigrationKey],
 ) -> Steps:
-    """Yield a step per table for the ``elements`` that only need a default dropped.
+    """Yield one step per table to drop temporary defaults.
 
-    ``owners`` maps each element to the migration its temporary change was made for.
-    ``schema`` is updated after each step.
+    ``elements`` holds fields and constraints in their final form. Only fields that need
+    nothing but their default dropped are handled here. ``owners`` maps each key to the
+    migration its temporary change was made for. ``schema`` is updated after each step.
     """
     fields_by_model: dict[ModelKey, Elements] = defaultdict(dict)
     for key, element in elements.items():
@@ -114,7 +115,8 @@ def _drop_in_table(
         allow_long_locks=allow_long_locks,
     )
     if database.is_preview:
-        # A preview doesn't run the statement, but still updates its draft journal.
+        # A preview doesn't run the statement, but it still has to update its in-memory
+        # copy of the journal.
         with recording():
             pass
     for column in columns:

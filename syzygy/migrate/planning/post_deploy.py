@@ -83,7 +83,7 @@ class PostDeployPlanner(Planner):
     def _drop_abandoned_prebuilt(
         self, schema: TransitionalSchema, owned: Ownership
     ) -> Steps:
-        """Yield the steps that drop prebuilt objects that no migration will use."""
+        """Drop anything that was built ahead of a migration but will never be used."""
 
         def is_abandoned(entry: Entry) -> bool:
             if not self.request.abandons_later_migrations:
@@ -94,9 +94,9 @@ class PostDeployPlanner(Planner):
         yield from prebuilt.clean_up(self.database, schema.models, is_abandoned)
 
     def _drop_withdrawn_triggers(self, owned: Ownership) -> Steps:
-        """Drop the sync triggers of abandoned conversions.
+        """Drop the sync triggers of any ``ConvertFields`` that won't be completed.
 
-        This is safe because the old fields still hold all the data.
+        This is safe because the fields it converts from still hold all the data.
         """
         database = self.database
         backend = database.backend

@@ -67,7 +67,10 @@ def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
 
 
 def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
-    """Return the replacements in migrations a rollback unapplies or leaves pending."""
+    """Return the constraint replacements that a rollback has to take into account.
+
+    They come from the migrations that it unapplies and those that it leaves pending.
+    """
     migrations = history.sort([*schedule.selected, *history.loader.get_unapplied()])
     reverting = [(migration, True) for migration in migrations]
     return find_replacements(migrations, lambda: history.get_state(reverting))
@@ -76,9 +79,9 @@ def find_reverted(history: History, schedule: Schedule) -> list[Replacement]:
 def diagnose_gaps(
     history: History, selection: Selection, stage: Stage
 ) -> Iterator[Diagnostic]:
-    """Yield a warning wherever a rollback leaves a table with neither constraint.
+    """Warn if a rollback leaves a table with neither the old nor the new constraint.
 
-    This covers the gaps that occur no matter what's in the table. :func:`check_rows`
+    This covers the cases that occur no matter what's in the table. :func:`check_rows`
     warns about the ones caused by existing rows.
     """
     schedule = selection.schedule
@@ -103,7 +106,10 @@ def diagnose_gaps(
 
 
 def _diagnose_converted(history: History, schedule: Schedule) -> Iterator[Diagnostic]:
-    """Warn about constraints that are dropped before their field is converted back."""
+    """Warn if a rollback drops a constraint before reversing a ``ConvertFields``.
+
+    This only applies to constraints that cover one of the converted fields.
+    """
     infos = [info for node in schedule.running for info in analyze_migration(node)]
     converted = {field for info in infos for field in info.converted_fields}
     for info, field in product(infos, sorted(converted)):
@@ -148,9 +154,10 @@ def check_rows(
 ) -> Generator[Step, None, list[Constraint]]:
     """Check the rows, and return the old constraints that can be restored right away.
 
-    The rest are restored last so that they don't make the rollback fail. The exception
-    is when the rollback's second command finds duplicates. It raises ``CommandError``
-    so that the table keeps the new constraint.
+    If rows may violate an old constraint, it's restored last so that it doesn't make
+    the rollback fail. The exception is when the rollback's second command (the one
+    without ``--pre-deploy``) finds duplicates. In that case, raise ``CommandError`` so
+    that the table keeps the new constraint.
     """
     satisfied = []
     for replacement in exchanges:
@@ -188,9 +195,10 @@ def check_rows(
 def require_restored(
     database: Database, schema: TransitionalSchema, reverted: Iterable[Replacement]
 ) -> Steps:
-    """Raise ``CommandError`` if duplicates leave a table with neither constraint.
+    """Raise ``CommandError`` if duplicates prevent restoring an old unique constraint.
 
-    This can happen if the rollback's first command had to remove the new constraint.
+    The table then has neither that constraint nor its replacement. This can happen if
+    the rollback's ``--pre-deploy`` command had to remove the replacement.
     """
     for replacement in reverted:
         old = replacement.old

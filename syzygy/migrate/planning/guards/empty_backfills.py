@@ -110,9 +110,10 @@ def _find_default(
     graph: MigrationGraph,
     rollout: Collection[MigrationKey],
 ) -> _NoRows | None:
-    """Return a cause if the field is new and existing rows get a default, not NULL.
+    """Explain why a backfill has no NULLs to fill, if its new field has a default.
 
-    Older fields don't count, since clients may have written NULL despite the default.
+    Adding such a field gives existing rows the default rather than NULL. Return
+    ``None`` for older fields, since clients may have written NULL despite the default.
     """
     if backfill.where is not None:
         return None
@@ -122,8 +123,8 @@ def _find_default(
         # A squashed migration spans many releases, so its fields may be old.
         if not get_migration(graph, dependency).replaces:
             recent.add(dependency)
-    # Don't count the whole rollout as recent if it installs the app. Those migrations
-    # span many releases, and there are no rows yet.
+    # Migrations deployed together count as recent, unless they include the app's first
+    # one. Then they span many releases, and there are no rows yet.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
     # A state-only AddField counts too, since it describes a column added by SQL.

@@ -122,7 +122,8 @@ class _Catalog:
 def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_DamagedPart]:
     """Yield the partially applied migrations whose columns or tables are missing.
 
-    ``models`` is the state of the applied migrations and first parts.
+    ``models`` is the state of the applied migrations, including the operations that
+    have already run in partially applied ones.
     """
     catalog = _Catalog(loader)
     # On MySQL, an interrupted rollback may have dropped some of the columns.
@@ -151,7 +152,10 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
 
 
 def _name_tables(names: Names, first_columns: Names) -> Names:
-    """Return ``names``, replacing the columns of each new table with the table."""
+    """Return ``names``, replacing the columns of each new table with the table.
+
+    ``first_columns`` identifies the new tables by listing one column from each.
+    """
     tables = {column.table for column in first_columns}
     return {
         ColumnOrTable(name.table) if name.table in tables else name for name in names
@@ -214,9 +218,10 @@ def _make_mismatch_error(problems: Iterable[str], advice: Prose) -> CommandError
 
 
 def _advise_on_partial(part: _DamagedPart) -> str:
-    """Return advice for a migration's first part when only some of it is missing.
+    """Return advice for a partially applied migration with only some of its columns.
 
-    It can't be treated as either applied or pending, so the tables need fixing by hand.
+    The operations that are recorded as having run can't be treated as either applied or
+    pending, so the tables need fixing by hand.
     """
     return (
         f"Otherwise, the database only has some of the columns from "
