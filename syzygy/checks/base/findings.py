@@ -29,8 +29,8 @@ class Finding:
     # check leaves this empty, the linter fills in the check's own code.
     code: str = ""
     headline: str = ""  # Defaults to the standard headline for the code.
-    # Whether the finding is about values being silently rounded or truncated. Declaring
-    # a stage turns some errors into warnings, but never these.
+    # Whether the finding is about values being silently rounded or truncated. A
+    # migration's ``stage`` attribute turns some errors into warnings, but never these.
     rounds_values: bool = False
 
     # The remaining fields are set by ignore_comments.add_locations().

@@ -22,8 +22,8 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 
-# Unlike other errors, this one isn't downgraded by an entry in
-# MIGRATION_STAGES_OVERRIDE, since the migration can't run at all.
+# Naming the migration in MIGRATION_STAGES_OVERRIDE doesn't turn this error into a
+# warning, since the migration can't run at all.
 ATOMIC_BACKFILL = "atomic-backfill"
 
 

@@ -37,8 +37,8 @@ from syzygy.migrate.transitional.translation import (
     find_temporary_changes,
 )
 
-# A journal entry has one of these statuses while its temporary change is being made or
-# removed, so the SQL for that may or may not have run.
+# With these statuses, a temporary change may or may not be in the database. Either it's
+# being made or removed, or it hasn't been confirmed against the catalog yet.
 _UNCERTAIN = {EntryStatus.INTENDED, EntryStatus.ENDING}
 # The kinds of temporary change that a newly added column can have.
 _OF_NEW_COLUMNS = {
@@ -241,8 +241,8 @@ class TransitionalSchema:
             return False
         if not self._has_column(key):
             return True
-        # The models declare this field or constraint, and the database no longer
-        # differs from them in the way that the entry records, so the entry is stale.
+        # If the models declare this field or constraint, the entry is stale, since the
+        # database no longer differs from them in the way that it records.
         return self._is_declared(entry)
 
     # Inspecting and changing the state.

@@ -35,10 +35,10 @@ def refuse_postponed_stop(migration: Migration) -> Verdict:
 def make_stop_error(
     stop: Migration, awaited: Migration, *, is_backward: bool
 ) -> AmbiguousPlan:
-    """Return the error for a ``RequiredStop`` that can't be applied or unapplied yet.
+    """Return the error for a ``RequiredStop`` with a pending post-deploy dependency.
 
-    ``stop`` is the migration that contains it, and ``awaited`` is a post-deploy
-    dependency that's being applied or unapplied in the same deployment.
+    ``stop`` is the migration that contains the ``RequiredStop``, and ``awaited`` is the
+    dependency. In a rollback, the error is about unapplying the two together.
     """
     if is_backward:
         reason = (

@@ -178,7 +178,7 @@ def settle(
 def _get_outline(
     target: ResumeTarget, migration: Migration | None, loader: Loader
 ) -> Outline:
-    """Return a migration's numbered operations, or none if its file is missing."""
+    """Return an outline of a migration's operations, empty if its file is missing."""
     if migration is None and target.key and target.key in loader.graph.nodes:
         migration = loader.get_node(target.key)
     operations = migration.operations if migration else []
