@@ -160,8 +160,8 @@ class RestrictionLog:
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
         # Don't track these two as lifted. Unique fields are handled separately, in
-        # replaced_constraints.py, and removing a default again doesn't make the column
-        # reject any value.
+        # stages/ordering/replaced_constraints.py, and removing a default again doesn't
+        # make the column reject any value.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][altering] = lifted - ignored

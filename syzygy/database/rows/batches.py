@@ -313,7 +313,7 @@ def _process_batch(
 ) -> object:
     """Return the result of ``process`` for a batch, or raise :class:`_RowIsLocked`."""
     # Inside an outer transaction, row locks are held until it ends. Retrying with a
-    # smaller batch wouldn't help there, so just wait for any locked rows.
+    # smaller batch wouldn't help there, so wait for locked rows up to the lock timeout.
     if not locks_rows or connections[batch.db].in_atomic_block:
         return _run_with_lock_timeout(batch, partial(process, batch))
     if len(keys) == 1:
