@@ -79,7 +79,7 @@ def diagnose_empty_keys(
         if field.null or not isinstance(field, ForeignKey):
             continue
         rows = filter_nulls(model._base_manager.values("pk"), [field.name])
-        nulls = Violation(f"Rows without a value for {field.column}", rows)
+        nulls = Violation(f"have no value in {field.column}", rows)
         for counted in count_violation(nulls, planner.connection):
             yield Diagnostic(
                 Level.WARNING,
@@ -139,7 +139,7 @@ def _diagnose(
     elif counted.outcome is not Outcome.FAILS:
         headline = "The post-deploy stage may fail because of existing rows."
     elif any(_may_correct(other, fields) for other in earlier):
-        headline = "This will fail unless an earlier operation fixes the rows."
+        headline = "This migration will fail unless the rows are fixed first."
     else:
         level = Level.WARNING
         headline = "The post-deploy stage will fail because of existing rows."

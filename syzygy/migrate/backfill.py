@@ -111,7 +111,7 @@ class Job:
         table = self.state.apps.get_model(*self.model)._meta.db_table
         yield Step(
             kind=StepKind.BACKFILL,
-            description=self.operation.describe(),
+            description=Backfill.describe(self.operation),
             run=self.run,
             owner=get_key(self.migration),
             table=table,

@@ -43,6 +43,7 @@ HISTORIES = [
     "mixed:same_label_rolled_back",
     "remove:same_label add:rolled_back_by_label",
     "app:rolled_back",
+    "app:aborted mixed:rolled_back",
     "hotfix:rolled_back_by_label",
 ]
 # A sample is one of so many shards, and takes about ten seconds.

@@ -213,7 +213,7 @@ def test_next_step_names_the_releases(books: Books, settings: Any) -> None:
     books.add(ADD_SIZE)
     assert migrate(PRE).endswith('\n\nNext: Roll out release v3, then run "migrate".\n')
     text = migrate(PRE, "--rollback-to", "v2")
-    assert "Postponed until v2 is live again:" in text
+    assert "Postponed until only v2 is running:" in text
     assert "Next: Switch back to v2." in text
     assert text.endswith('run "migrate --rollback-to v2" from v3\'s code.\n')
 

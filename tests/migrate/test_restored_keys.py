@@ -42,6 +42,7 @@ def find_empty_keys(output: str) -> list[tuple[Any, ...]]:
     warnings = [text for text in find_warnings(output) if "DoesNotExist" in text]
     queries = [sql for warning in warnings for sql in find_queries(warning)]
     assert len(queries) == len(warnings)
+    assert all(" no value in " in warning for warning in warnings)
     rows = [query(sql) for sql in queries]
     assert all(rows)
     return [row for found in rows for row in found]
