@@ -73,9 +73,10 @@ def is_unsupported(declaration: object, connection: BaseDatabaseWrapper) -> bool
 
 
 def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigration:
-    """Recompute a migration's stage, letting ``omitted`` operations run in either one.
+    """Recompute a migration's stage, treating ``omitted`` as safe in either stage.
 
-    Those operations add or remove a constraint that the database doesn't support.
+    The operations in ``omitted`` add or remove a constraint that the database doesn't
+    support.
     """
     if judged.verdict.safe:
         # If the deployment both adds and removes a constraint, leave those operations

@@ -39,8 +39,8 @@ class Command(migrate.Command):
     def execute(self, *args: Any, **options: Any) -> Any:
         """Run the command.
 
-        If this is one of several tenants and it fails, print the error along with the
-        schema's name, and raise :class:`SchemaFailed` instead.
+        If this schema is one of several tenants being migrated, catch any error. Print
+        it along with the schema's name, and raise :class:`SchemaFailed` instead.
         """
         connection = get_connection(options["database"])
         schema_name = connection.schema_name
@@ -121,7 +121,7 @@ class _SchemaDeployment(Deployment):
 
 
 class _NoChanges(MigrationAutodetector):
-    """An autodetector for tenant schemas that never reports any changes.
+    """An autodetector that never reports any changes, used in tenant schemas.
 
     ``migrate`` looks for model changes that have no migration. That's already done for
     the public schema, so there's no need to repeat it for every tenant.

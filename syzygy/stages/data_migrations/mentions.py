@@ -109,7 +109,7 @@ class Mentions(CodeText):
         return False
 
     def has_full_name(self, model: ModelKey, models: Models) -> bool:
-        """Return whether the code names a model with its app label, or its table."""
+        """Return whether the code has a model's app label and name, or its table."""
         has_label = ".".join(model) in self.strings or self.strings.issuperset(model)
         return has_label or self._has_word(get_table(model, models))
 
@@ -173,7 +173,8 @@ class Mentions(CodeText):
         is_imported = model in models and models[model].name in self.names
         if name not in self.strings and not is_imported:
             return False
-        # Several apps may have a model of this name.
+        # Several apps may have a model of this name. Rule this model out if the code
+        # mentions one of the other apps but not this model's app.
         labels = {label for label, other_name in models if other_name == name}
         return app_label in self.strings or self.strings.isdisjoint(labels)
 
@@ -277,7 +278,7 @@ class _Reader(CodeReader):
         return dynamic_code.explain_python(functions, self._is_own, field_names)
 
     def _find_all_unread(self, models: Models, used_names: set[str]) -> Iterator[str]:
-        """Yield the names of project code that the migration uses but wasn't inspected.
+        """Yield the names of any uninspected project code that the migration uses.
 
         This includes custom manager methods on the models the code mentions.
         """
@@ -302,7 +303,8 @@ class _Reader(CodeReader):
             if self._is_own(value.__wrapped__.__module__):
                 yield value.__wrapped__.__name__
         else:
-            # Methods on models, managers, operations, and helpers' base classes.
+            # Look for methods that the code uses but that weren't read. They may be on
+            # a model, a manager, an operation, or a base class of a helper.
             cls = cast("type", value) if issubclass(kind, type) else kind
             for base in cls.__mro__:
                 for name in used_names.intersection(vars(base)):

@@ -78,9 +78,9 @@ class Replacement:
 
     @property
     def is_continuous(self) -> bool:
-        """Whether the table always has one of the constraints, in Django's own order.
+        """Whether running the operations in Django's order avoids a gap.
 
-        That's so if the addition comes first, or if both operations are in one atomic
+        It does if the addition comes first, or if both operations are in one atomic
         migration. The latter assumes that the database has transactional DDL.
         """
         if self.adds_first:
@@ -89,7 +89,7 @@ class Replacement:
 
     @property
     def is_reordered(self) -> bool:
-        """Whether the migration with the addition is run ahead of the removal's.
+        """Whether the adding migration is moved ahead of the removing migration.
 
         :func:`put_additions_first` does this so that the table always has one of the
         two constraints.
@@ -207,8 +207,9 @@ def _matters(
 ) -> bool:
     """Return whether it matters if the table has neither constraint for a while.
 
-    It matters if that would let in rows that the ``existing`` constraints, the ones
-    from before the deployment, reject. ``others`` holds all the replacements found.
+    It matters if the table would then accept rows that it rejected before the
+    deployment. ``existing`` holds the constraints from before the deployment, and
+    ``others`` holds all the replacements found.
     """
     if not any(constraint.overlaps(replacement.old) for constraint in existing):
         return False

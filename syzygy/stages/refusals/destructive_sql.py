@@ -28,7 +28,7 @@ def find_destructive_sql(schedule: Schedule) -> Iterator[Problem]:
     """
     # SQL that renames an index is normally harmless. But it runs pre-deploy, so it can
     # pull an earlier RemoveIndex into that stage too, and the old release would lose an
-    # index it still uses.
+    # index it still uses. So report index renames only if an index is removed early.
     loses_index = _removes_index_early(schedule)
     for judged in schedule.judged:
         migration = judged.migration

@@ -103,9 +103,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
     is_post_deploy = original.verdict.stage is Stage.POST_DEPLOY
     if not is_post_deploy and not original.first_part:
         return False
-    # The squashed migration's operations don't show that the original was post-deploy
-    # if that stage was declared, came from the fallback setting, or was inferred for a
-    # data migration that cleans up rows for a constraint.
+    # In three cases, the squashed migration has no record that the original was
+    # post-deploy: the stage was declared, it came from the fallback setting, or it was
+    # inferred for a data migration that cleans up rows for a constraint.
     if is_post_deploy and original.has_chosen_stage:
         return True
     for item in original.operations:
@@ -113,8 +113,8 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
     if conf.is_third_party(squashed.migration.app_label):
-        # Users can't edit it, so it runs in the fallback setting's stage with a
-        # warning.
+        # Users can't edit a third-party migration, so don't reject it. It runs in the
+        # fallback setting's stage, with a warning.
         return False
     # Any other post-deploy operation is still recognized in the squashed migration,
     # unless the optimizer removed it.
