@@ -103,7 +103,10 @@ def _list_objects(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableOb
 def _locate(
     state: ProjectState, model: ModelKey, name: str, field: Field
 ) -> ColumnOrTable:
-    """Return a field's column, or a many-to-many field's join table (possibly "")."""
+    """Return a field's column, or its join table if it's a many-to-many field.
+
+    The table name is "" for a many-to-many field with a ``through`` model.
+    """
     if field.many_to_many:
         return ColumnOrTable(get_join_table(name, field, model, state.models))
     return ColumnOrTable(get_table(model, state.models), get_column(name, field))

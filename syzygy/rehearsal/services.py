@@ -55,7 +55,8 @@ def _redirect_existing_storages(folder: str) -> Iterator[None]:
         for storage in storages:
             stack.enter_context(updating(vars(storage), methods))
             if isinstance(storage, FileSystemStorage):
-                # Overriding MEDIA_ROOT makes the storage recompute its location.
+                # Set _location too, since the storage recomputes its location from it
+                # when MEDIA_ROOT is overridden.
                 stack.enter_context(updating(vars(storage), {"_location": folder}))
         # If a field's storage is a callable, each historical model calls it again and
         # gets a new instance, so replace the callable too.
@@ -99,8 +100,8 @@ def _override_mail() -> Iterator[None]:
         with override_settings(MAILERS=dummies):
             yield
         return
-    # Django 6.1 deprecates EMAIL_BACKEND, but defining MAILERS here would hide the
-    # project's other email settings.
+    # Use EMAIL_BACKEND even though Django 6.1 deprecates it. Defining MAILERS instead
+    # would hide the project's other email settings.
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "The EMAIL_BACKEND setting is deprecated")
         with override_settings(EMAIL_BACKEND=backend):

@@ -163,7 +163,7 @@ def _make_datetime(field: DateField, number: int) -> dt.datetime:
     timezone = dt.UTC if settings.USE_TZ else None
     if field.auto_now or field.auto_now_add:
         # Django will save the current time in this field anyway. Start from now, since
-        # a constraint may compare other fields with it.
+        # a constraint may compare other fields with this one.
         start = dt.datetime.now(timezone)
     else:
         start = dt.datetime(2001, 1, 1, tzinfo=timezone)

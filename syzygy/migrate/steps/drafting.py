@@ -42,7 +42,7 @@ def _is_touched(database: Database, key: EntryKey, statements: list[Statement]) 
     for statement in statements:
         if statement.table.endswith(join_table):
             return True
-        # SQLite drops a constraint by copying the table without it.
+        # Count a table copy too, since that's how SQLite drops a constraint.
         is_copy = statement.sql.startswith("CREATE TABLE")
         if key.table in statement.table and (is_copy or column in statement.sql):
             return True

@@ -32,7 +32,7 @@ _METHODS = {"database_forwards": False, "database_backwards": True}
 
 
 def may_be_slow(migration: Migration) -> bool:
-    """Return whether a migration runs custom code, even if just a callable default."""
+    """Return whether a migration runs custom code, including a callable default."""
     if has_own_apply(migration):
         return True
     infos = analyze(migration.operations, migration.app_label)

@@ -51,8 +51,9 @@ class Step:
     is_atomic: bool = False
     # Descriptions of the step's operations that destroy data.
     destructive_operations: Sequence[str] = ()
-    # "migrate --check" stops treating an optional step as pending once its stage has
-    # succeeded. An example is backfilling rows that the old release keeps inserting.
+    # Whether "migrate --check" stops treating the step as pending once its stage has
+    # succeeded. For example, a backfill is optional if the old release keeps inserting
+    # more rows to fill.
     is_optional: bool = False
     # Whether the step calls the project's own code, which could take arbitrarily long.
     runs_python: bool = False

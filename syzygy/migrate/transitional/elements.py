@@ -89,10 +89,11 @@ def locate_constraints(
     keys: Collection[ElementKey],
     state: ProjectState,
 ) -> list[ElementKey]:
-    """Return the ``keys`` that are the source of one of ``constraints`` in ``state``.
+    """Return the items of ``keys`` whose elements declare any of ``constraints``.
 
-    For example, a unique constraint may come from a field with ``unique=True``, an item
-    of ``unique_together``, or ``Meta.constraints``.
+    The elements are looked up in ``state``. For example, a unique constraint may be
+    declared by a field with ``unique=True``, an item of ``unique_together``, or an item
+    of ``Meta.constraints``.
     """
     located = []
     for model in sorted({key.model for key in keys}):
@@ -203,7 +204,8 @@ def is_indexed_as_text(
     if has_db_index(declared):
         return True
     for index in state.models[key.model].options["indexes"]:
-        # Skip indexes that override create_sql(). They may be FULLTEXT or prefix ones.
+        # Skip indexes that override create_sql(). They may be FULLTEXT or prefix
+        # indexes, which MySQL does allow on a text column.
         if key.name in dict(index.fields_orders) and are_djangos(index, "create_sql"):
             return True
     return False

@@ -48,9 +48,9 @@ def select_staying(changes: TemporaryChanges, migration: Migration) -> Temporary
     """Return ``changes`` without those for models that a migration moves between apps.
 
     Such a migration only deletes the model from the state, so its table still has the
-    temporary changes. They're left out here because the result is compared with the
-    changes after the migration. Otherwise, they would seem to have ended, and their
-    journal entries would be deleted.
+    temporary changes. The caller compares the result with the changes after the
+    migration. If a moved model's changes were included, they would seem to have ended,
+    and their journal entries would be deleted.
     """
     moved = _find_moved_models(migration)
     return {key: change for key, change in changes.items() if change.model not in moved}

@@ -82,7 +82,7 @@ class TransitionalSchema:
         self.state = models
         self.entries: list[tuple[ElementKey, Entry]] = []
 
-    # Building the state from the journal.
+    # Methods that build the state from the journal.
 
     def read_journal(self) -> Self:
         """Apply the active temporary changes to ``state``, and return ``self``."""
@@ -148,7 +148,7 @@ class TransitionalSchema:
             return known_default
         return catalog.read_default(self.backend, entry, field)
 
-    # Comparing the journal with the catalog.
+    # Methods that compare the journal with the database's catalog.
 
     def _is_in_effect(self, entry: Entry) -> bool:
         """Return whether an entry's temporary change is actually in the database.
@@ -198,8 +198,8 @@ class TransitionalSchema:
         discrepancies = []
         for entry in entries:
             discrepancy = self._find_discrepancy(entry, classes)
-            # If restoring a backup wiped out the migration that added the column, the
-            # column isn't in any model, so look for it directly.
+            # Restoring a backup may have undone the migration that added the column. No
+            # model has the column in that case, so look it up in the database by name.
             may_be_lost = entry.owner in pending and entry.key.kind in _OF_NEW_COLUMNS
             if may_be_lost and not self._has_column(entry.key):
                 discrepancy = "the column doesn't exist"
@@ -222,8 +222,9 @@ class TransitionalSchema:
         """Delete the entries for temporary changes that went away on their own.
 
         This happens with ``--fake``, or when a table or sync trigger is dropped.
-        ``is_own`` returns whether the current command is responsible for an entry. Any
-        others are left alone, unless they're for sync triggers.
+        ``is_own`` returns whether the current command is responsible for an entry, and
+        only those entries are deleted. The exception is a missing sync trigger, whose
+        entry is always deleted.
         """
         changes = self.changes
         for entry in self._read_entries():
@@ -241,11 +242,11 @@ class TransitionalSchema:
             return False
         if not self._has_column(key):
             return True
-        # If the models declare this field or constraint, the entry is stale, since the
-        # database no longer differs from them in the way that it records.
+        # The entry's change isn't among the differences between the database and the
+        # models. If the models declare its field or constraint, the entry is stale.
         return self._is_declared(entry)
 
-    # Inspecting and changing the state.
+    # Methods that inspect and change the state.
 
     @property
     def changes(self) -> TemporaryChanges:

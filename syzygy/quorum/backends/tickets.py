@@ -78,7 +78,7 @@ class QuorumBase:
         return bool(confirmations)
 
     def _get_last_ticket(self, namespace: str, quorum: int) -> int:
-        """Return the highest ticket number in this thread's group, which is its ID.
+        """Return the ID of this thread's group: the group's highest ticket number.
 
         If this thread hasn't joined a group, use the one that any thread joined most
         recently, or else the first group.

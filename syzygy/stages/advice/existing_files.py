@@ -10,7 +10,7 @@ from syzygy.diagnostics.parts import get_paragraphs, introduce
 from syzygy.stages.rules.verdicts import Trait, Verdict
 
 # Errors with these codes only matter if the field or model is already deployed. Each
-# code maps to the word that the advice uses for what the operation changes.
+# code maps to what the operation changes, "field" or "model", for use in the advice.
 _CHANGED_BY_CODE = {
     "alter-generated": "field",
     "alter-join-table": "field",
@@ -111,8 +111,9 @@ def with_undeployed_case(
 def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
     """If the app is an installed package, lead with a fix that doesn't edit its files.
 
-    This comes up when an application is installed along with its settings module, since
-    its apps then count as the project's own rather than as third-party.
+    An installed package's apps normally count as third-party. But if the settings
+    module is installed along with them, they count as the project's own, so ``fix`` may
+    tell the user to edit installed files.
     """
     if not conf.is_installed(app_label):
         return fix

@@ -59,7 +59,7 @@ def separate(
     *,
     apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
-    """Group operations into files so that none forces a long table lock on another.
+    """Group operations into files so that sharing a file causes no long table locks.
 
     ``apart`` names additional operation classes that can't share a file with a slow
     operation, such as building an index. A constraint's removal and its replacement
@@ -130,7 +130,7 @@ def creates_target(earlier: OperationInfo, later: OperationInfo) -> bool:
 
 
 def _may_replace(migration: Migration, file: list[int], later: Sequence[int]) -> bool:
-    """Return whether ``later`` operations may replace a constraint ``file`` removes."""
+    """Return whether a constraint removed in ``file`` may be replaced in ``later``."""
     removing, adding = set(), set()
     for position, info in enumerate(analyze(migration.operations, "")):
         if position in file and isinstance(info.operation, _CONSTRAINT_REMOVALS):

@@ -24,8 +24,8 @@ _ADDS_KEY = rf"^(?:ADD CONSTRAINT|CREATE (?:\w+ )?INDEX) ({NAME})"
 _DROPS_KEY = rf"^DROP (?:INDEX|FOREIGN KEY|CHECK|CONSTRAINT(?: IF EXISTS)?) ({NAME})"
 
 _NAMED_LINE = re.compile(r"(?P<key>(\w+ )?KEY |CONSTRAINT )?(?P<name>`[^`]+`)")
-# The server adds and drops a foreign key's index as needed, and names it after the
-# constraint. This matches the names that Django gives to foreign key constraints.
+# Matches the index that the server adds and drops as needed for a foreign key. The
+# index is named after the constraint, so look for Django's constraint name format.
 _IMPLICIT_INDEX = re.compile(r"KEY `[^`]*_[0-9a-f]{7,8}_fk")
 _REFERENCES = re.compile(r" REFERENCES `.*?`\)")
 _AFTER_COLUMN_TYPE = re.compile(r" (DEFAULT|COMMENT|CHECK) .*")
@@ -50,7 +50,7 @@ def read_lines(backend: Backend, table: str) -> list[str]:
 
     Parts that depend on other tables are left out.
     """
-    # The quotes depend on the session's sql_mode.
+    # Normalize quotes to backticks, since the style depends on the session's sql_mode.
     definition = backend.catalog.read_definition(backend.quote(table)).replace('"', "`")
     lines = []
     # Skip the first line, which only contains the table name.

@@ -141,8 +141,9 @@ def settle(
     """Work out how far each interrupted step got, and finish any temporary changes.
 
     ``withdraws`` means that the command abandons any migrations it doesn't apply, as in
-    a rollback. ``only_records`` means that it doesn't actually run any migrations. If
-    the command can't go ahead, raise ``CommandError`` before changing anything.
+    a rollback. ``only_records`` means that the command records migrations without
+    running them. If the command can't go ahead, raise ``CommandError`` before changing
+    anything.
     """
     # Do nothing inside a transaction, such as a test's, since DDL would commit it.
     if database.connection.in_atomic_block:

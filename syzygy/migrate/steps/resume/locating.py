@@ -120,12 +120,13 @@ def _restores_line(point: ResumePoint) -> bool:
 
 
 def _may_be_stale(progress: Progress, outline: Outline) -> bool:
-    """Return whether a migration was interrupted after custom code but before its end.
+    """Return whether custom code has run but the migration still has work left to do.
 
-    Operations that have since been removed from the file still count as work left to
-    do. The database's catalog can't show whether the code needs to run again. Skipping
-    code that copies data would lose whatever clients have written since, while
-    repeating an update like "n = n * 10" would corrupt the data.
+    The database's catalog can't show whether that code needs to run again, so the user
+    has to decide. Skipping code that copies data would lose whatever clients have
+    written since. Repeating an update like "n = n * 10" would corrupt the data.
+
+    Operations that have since been removed from the file still count as work left.
     """
     if progress.backfill and progress.statements:
         return True
@@ -191,8 +192,9 @@ def _is_half_done(point: ResumePoint) -> bool:
     """Return whether one of Django's operations is still only partly applied."""
     progress = compare_with_catalog(point)
     if progress is None:
-        # Django only re-adds the foreign keys that it finds in the table, so one that's
-        # already been dropped would be lost for good.
+        # The tables don't show how far the operation got, but it's half done if it has
+        # dropped a foreign key and not re-added it. Running it again wouldn't restore
+        # the key, since Django only re-adds the ones that it finds in the table.
         return any(
             definitions.is_foreign_key_missing(point.backend, sql)
             for sql in point.progress.remaining

@@ -203,7 +203,10 @@ def _list_operations(operations: Sequence[Operation]) -> Iterator[Operation]:
 def _make_fingerprints(
     operations: Sequence[Operation], state_operations: list[Operation]
 ) -> Iterator[str]:
-    """Yield a digest of each operation and any state operations directly before it."""
+    """Yield one digest per operation, to detect edits to the migration file.
+
+    Each digest also covers any state operations directly before the operation.
+    """
     for operation in operations:
         if separate := _as_separate(operation):
             nested = separate.database_operations

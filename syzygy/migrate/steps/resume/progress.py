@@ -127,31 +127,34 @@ class Progress:
     # those statements have run.
     statements: list[str] = field(default_factory=list)
     done: int = 0
-    # While a statement is running, its table's SHOW CREATE TABLE lines from beforehand.
+    # The SHOW CREATE TABLE lines of the table that the running statement alters, read
+    # just before the statement was sent. None if no statement is running.
     lines: list[str] | None = None
-    # Whether custom code is what's running, and it has sent a statement or finished.
+    # Whether the current piece is custom code that has sent a statement or finished.
     has_begun_code: bool = False
 
-    # Each of these maps the tables that Django's statements have altered to a hash of
-    # the table's definition: as last seen, as it was before ``statements`` altered it,
-    # and as it was before the already finished work altered it.
+    # These map each table that Django's statements have altered to a hash of its
+    # definition at a certain point:
+    # - ``tables``: when it was last read.
+    # - ``before_piece``: before the current piece altered it.
+    # - ``before_migration``: before any of the finished pieces altered it.
     tables: dict[str, str] = field(default_factory=dict)
     before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
-    # A digest of each line that those statements have removed from a table definition.
+    # A digest of each table definition line that Django's statements have removed.
     removed: list[str] = field(default_factory=list)
 
-    # Whether the work that has finished so far had any effect, ran custom code, or
-    # dropped a column, a table or sync triggers, respectively.
+    # What the finished pieces have done. ``has_dropped`` means that they dropped a
+    # column, a table or sync triggers.
     has_effect: bool = False
     has_run_code: bool = False
     has_dropped: bool = False
-    # The position of the first finished Backfill or ConvertFields, provided that
-    # nothing after it has had an effect. Clients may have written since it ran, but
-    # it's safe to run it again.
+    # The place of the first finished Backfill or ConvertFields, provided that nothing
+    # after it has had an effect. Resuming runs it again, which is safe, since clients
+    # may have written more rows in the meantime.
     backfill: Place | None = None
-    # When tracking a temporary change, the value of read_history() when it started.
-    # It's used to detect an out-of-date journal entry.
+    # The value of read_history() when the temporary change being tracked started, used
+    # to detect an out-of-date journal entry. Empty when tracking a migration.
     history: str = ""
 
     @property

@@ -43,9 +43,9 @@ _Run: TypeAlias = Callable[[BaseDatabaseSchemaEditor], None]
 class Tracker:
     """Runs one step's operations and records their progress.
 
-    ``point`` holds the saved progress. If an interrupted operation left statements in
-    it, they must have been run first. Between operations, ``point.progress`` may be
-    ahead of what's saved in the journal.
+    ``point`` holds the saved progress. If it lists statements left over from an
+    interrupted operation, the caller must run those before using the tracker. Between
+    operations, ``point.progress`` may be ahead of what's saved in the journal.
     """
 
     def __init__(self, point: ResumePoint, outline: Outline) -> None:
@@ -202,7 +202,7 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` before a statement, and take it back if the server rejects it.
+    """Save ``progress`` before a statement, and undo the save if it's rejected.
 
     That way, a rejected statement is known not to have run, even if its table changes
     later. If the connection is lost, the outcome is unknown and ``progress`` stays.
@@ -231,10 +231,9 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
             is_expected = is_duplicate or errors.is_caused_by_rows(error)
             if point.target.key is not None or not is_expected:
                 raise
-            # These statements make a temporary change rather than run a migration, and
-            # this one failed because of existing rows or a duplicate foreign key. Skip
-            # it but run the rest, which restore anything that was dropped to make way
-            # for it.
+            # A statement in a temporary change failed because of existing rows or a
+            # duplicate foreign key. Skip it, but run the remaining statements. They
+            # restore anything that was dropped to make way for the failed one.
             point.progress = replace(progress, done=progress.done + 1)
             run_statements(point, point.progress)
             # A duplicate foreign key isn't an error, since an earlier run may have
