@@ -1,10 +1,13 @@
-"""Keep a newer release's slow ``migrate --pre-deploy`` from blocking the live one.
+"""Let the live release's ``migrate`` skip the lock during a slow pre-deploy stage.
 
-Pre-deploy work is meant to run alongside the live release, so if that release's
-``migrate`` has nothing to do, it can finish without the migration lock. If any other
-command holds the lock, wait even when no migrations are pending: it may be dropping a
-column or may not have sent ``post_migrate`` yet. The journal tells the two cases apart,
-since every command records its intent there before changing anything.
+A newer release's ``migrate --pre-deploy`` is meant to run alongside the live release.
+So if the live release's ``migrate`` has nothing to do, it can finish without waiting
+for the migration lock.
+
+If any other command holds the lock, wait even when no migrations are pending. That
+command may be dropping a column or may not have sent ``post_migrate`` yet. The journal
+tells the two cases apart, since every command records its intent there before changing
+anything.
 """
 
 import time

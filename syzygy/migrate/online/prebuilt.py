@@ -35,9 +35,9 @@ CLEANUP_SECONDS = 20
 class PrebuiltObjects:
     """Tracks the indexes, constraints and columns built ahead of one migration.
 
-    ``owner`` is that migration, and objects reused from an earlier run count too. For
-    partitioned tables, ``partitions`` holds the unquoted names of the partitions that
-    objects are built on.
+    This includes objects that are reused from an earlier run. ``owner`` is the
+    migration. For partitioned tables, ``partitions`` holds the unquoted names of the
+    partitions that objects are built on.
     """
 
     def __init__(self, database: Database, owner: MigrationKey | None) -> None:
@@ -88,9 +88,9 @@ class PrebuiltObjects:
                 # There may be hundreds of partitions and the table is still locked, so
                 # let drop_unused() delete these entries after the transaction.
                 continue
-            # When the migration uses an object, the temporary name goes away, so
-            # there's no SQL left to drop it. That test doesn't work for columns, which
-            # never had a temporary name.
+            # An object that the migration used no longer has its temporary name, so
+            # _get_drop_sql() returns nothing for it. Columns never have a temporary
+            # name, so they always count as used.
             is_column = entry.key.kind is EntryKind.PREBUILT_COLUMN
             if is_column or not _get_drop_sql(self.database, entry):
                 self.journal.delete_entry(entry)
@@ -192,10 +192,11 @@ def forget_taken_over_columns(
 ) -> Steps:
     """Stop tracking the prebuilt columns for which ``is_taken_over`` returns true.
 
-    A prebuilt column is one that was added ahead of its migration. This removes both
-    the comment that marks it as such and its journal entry. A model can gain the column
-    without that migration running, for example with ``--fake``. Releases then write to
-    the column, so it must never be dropped as a leftover.
+    A prebuilt column is one that was added ahead of its migration. A model can gain the
+    column without that migration running, for example with ``--fake``. Releases then
+    write to the column, so it must never be dropped as a leftover.
+
+    Remove the column's journal entry and the comment that marks it as prebuilt.
     """
     if not database.is_in_use:
         return

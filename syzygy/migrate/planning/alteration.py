@@ -333,10 +333,12 @@ class AlterationPlanner:
     def _get_isolation_sql(self) -> list[str]:
         """Return SQL for the isolation level, if the migration starts by setting one.
 
-        PostgreSQL can't change the level once Syzygy has run its first query, but it
-        does allow setting the same level again, so set it up front. This doesn't apply
-        to migrations with a ``ConvertFields``, which uses its own isolation level. See
-        ``migrate/steps/running.py``.
+        PostgreSQL can't change the level once Syzygy has run its first query in the
+        transaction. It does allow setting the same level again, so the migration's own
+        statement succeeds if Syzygy sets the level up front.
+
+        This doesn't apply to migrations with a ``ConvertFields``, which uses its own
+        isolation level. See ``migrate/steps/running.py``.
         """
         migration = self.alteration.migration
         infos = analyze(migration.operations, migration.app_label)
@@ -367,7 +369,9 @@ class AlterationPlanner:
                 continue
             column = key.table, key.column
             if only_table and key.table != only_table and column in defaults:
-                continue  # Skip these for speed, as a rollout can have hundreds.
+                # This default is on another table and is already known. Skip it for
+                # speed, since a rollout can have hundreds of temporary defaults.
+                continue
             defaults.pop(column, None)
             state = self.runner.resulting_state
             if key not in alteration.after:

@@ -54,7 +54,8 @@ class PostDeployPlanner(Planner):
         if self.schedule.is_backward or not self.schedule.migration_plan:
             return
         keys = self.synchronizer.find_keys_to_backfill(schema)
-        # By now, nothing is inserting rows without the new fields.
+        # The old release has stopped inserting rows without the new fields, so backfill
+        # the rows that it left behind.
         yield from temporary.backfill_unique_fields(
             self.database,
             schema,

@@ -1,7 +1,9 @@
 """Keep a table protected while one constraint is being replaced by another.
 
 Normally, a constraint is dropped as soon as its removal is postponed, and a rollback
-restores it last. If it has a replacement, that could leave the table with neither one.
+restores it last. If another constraint replaces it, that timing could leave the table
+with neither the old constraint nor the new one.
+
 ``stages/ordering/replaced_constraints.py`` finds the replacements.
 """
 

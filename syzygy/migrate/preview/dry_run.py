@@ -214,8 +214,8 @@ def has_pending_changes(planner: Planner) -> bool:
     if planner.schedule.migration_plan:
         return True
     # An optional step, such as backfilling rows that the old release keeps inserting,
-    # has to run once to cover the rows that predate the deployment. So it only counts
-    # as pending until the pre-deploy stage has succeeded.
+    # is never really finished. It only has to run once, to cover the rows that predate
+    # the deployment, so it counts as pending until the pre-deploy stage has succeeded.
     unfinished = {
         key
         for rollout in planner.journal.get_open()
@@ -383,8 +383,9 @@ def assess(database: Database, step: Step) -> PlannedStep:
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
-    # The forecast lists the statements planned so far. Add this step's own to a copy,
-    # since they may rename a table that has to be looked up by its current name.
+    # The forecast lists the statements planned so far. Copy it and add this step's
+    # statements. If they rename a table, the forecast can then supply the name that the
+    # table still has in the database.
     forecast = database.forecast.copy()
     for statement in step.statements:
         forecast.add(statement)
@@ -506,7 +507,7 @@ def _analyze_statements(
 def _split(script: Statement) -> list[Statement]:
     """Split a SQL script into individual statements.
 
-    On PostgreSQL, Django sends a whole ``RunSQL`` in one piece.
+    This is needed on PostgreSQL, where Django sends a whole ``RunSQL`` in one piece.
     """
     is_generated = script.template or script.placeholders or script.needs_no_scan
     # Don't split CREATE TRIGGER. On MySQL and SQLite, its body isn't quoted, so the

@@ -32,8 +32,8 @@ def as_text(
     """Yield the lines that describe a plan's steps.
 
     Unless ``is_complete`` is true, leave out the SQL, and use just one line for a step
-    that has no warnings and doesn't touch a large table. Any notes that those steps'
-    SQL may differ in a real run are collected at the end.
+    that has no warnings and doesn't touch a large table. If such a step's SQL may
+    differ in a real run, say so at the end of the plan.
     """
     number_width = len(str(len(plan)))
     indent = " " * (number_width + 6)

@@ -171,9 +171,9 @@ class Collector:
                 method(app_label, schema_editor, from_state, to_state)
         except (CommandError, DatabaseError, ObjectDoesNotExist, ValueError) as error:
             if self._is_interruption(error):
-                # The error is transient, such as a timeout. Don't carry on without the
-                # SQL: it's needed to plan the work online, so the operation would end
-                # up running under a long lock.
+                # The error is transient, such as a timeout, so don't carry on. Without
+                # its SQL, the operation can't be planned online and would end up
+                # running under a long lock.
                 raise
             # The operation may depend on an earlier statement that hasn't run yet. If
             # the error is real, it will come up again when the migration runs.
@@ -184,8 +184,8 @@ class Collector:
 
     def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:
         """Tag each statement from index ``start`` onward with its table's change."""
-        # Altering a key that the same table refers to produces two changes to that
-        # table. Keep the first, which causes the second.
+        # If a table has a foreign key to itself, altering the referenced key produces
+        # two changes to that table. Keep the first, which causes the second.
         changes_by_table: dict[str, TableChange] = {}
         for change in changes:
             changes_by_table.setdefault(change.table, change)

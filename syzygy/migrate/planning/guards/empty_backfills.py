@@ -123,8 +123,9 @@ def _find_default(
         # A squashed migration spans many releases, so its fields may be old.
         if not get_migration(graph, dependency).replaces:
             recent.add(dependency)
-    # Migrations deployed together count as recent, unless they include the app's first
-    # one. Then they span many releases, and there are no rows yet.
+    # Migrations that are deployed together count as recent. The exception is if they
+    # include the app's first migration, in which case they span many releases and the
+    # app's tables have no rows yet.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
     # A state-only AddField counts too, since it describes a column added by SQL.

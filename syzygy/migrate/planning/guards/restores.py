@@ -56,7 +56,7 @@ def _find_added(
     """
     names = set()
     for info in analyze(operations, app_label):
-        # A subclass may skip its work, for example on some databases.
+        # Ignore custom operations, which may skip their work on some databases.
         if info.added is None or info.is_custom:
             continue
         model, field_name = info.added
@@ -108,8 +108,9 @@ class _Catalog:
     def _migrated(self) -> Names:
         names = set()
         for model in self.models.apps.get_models(include_auto_created=True):
-            # A join table is created along with the model that has the field.
-            # django-stubs doesn't know that auto_created is that model.
+            # A join table is created along with the model that has the many-to-many
+            # field, so ask the router about that model. It's stored in auto_created,
+            # which django-stubs doesn't know, hence the Any.
             creator: Any = model._meta.auto_created or model
             if not Operation().allow_migrate_model(self.connection.alias, creator):
                 continue
