@@ -139,7 +139,8 @@ def _only_concerns_python(
 def _get_definition(field: Field, state: ProjectState) -> object:
     """Return the parts of a field that may affect the database, for comparison."""
     _, path, args, kwargs = field.deconstruct()
-    # non_db_attrs includes db_column, but judge() already catches renamed columns.
+    # non_db_attrs includes db_column, which does affect the database. It's safe to
+    # ignore here because judge() already catches renamed columns.
     ignored = {*field.non_db_attrs, *_PYTHON_ARGUMENTS}
     arguments = {
         name: _get_definition(value, state) if isinstance(value, Field) else value

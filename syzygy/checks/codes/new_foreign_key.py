@@ -64,7 +64,7 @@ def find_referenced_tables(schedule: Schedule) -> set[str]:
             if schedule.is_backward:
                 is_reported = not is_running
             elif is_ignored(NEW_FOREIGN_KEY, judged.migration, position):
-                break  # Ignoring one also ignores the file's later foreign keys.
+                break  # The ignore also covers later foreign keys in the migration.
             else:
                 is_reported = is_running
             if is_reported:

@@ -105,7 +105,7 @@ def check_shared_key(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def find_shared_keys(subject: LintedOperation) -> Iterator[Constraint]:
-    """Yield an operation's unique constraints for which all old rows are duplicates.
+    """Yield an operation's unique constraints that any two old rows would violate.
 
     Old rows are those that already exist and those that the old release inserts.
     """

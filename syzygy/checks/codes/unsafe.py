@@ -49,9 +49,10 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
 
 
 def _find_similar(subject: LintedOperation) -> list[Verdict]:
-    """Return the verdicts on this migration's unsafe operations with the same code.
+    """Return the verdicts on unsafe operations with the same error code as ``subject``.
 
-    That's the error code of ``subject``. Operations that ignore it are left out.
+    Only look in ``subject``'s migration. Leave out operations for which the user has
+    ignored that code.
     """
     code = subject.verdict.code
     similar = []

@@ -79,7 +79,7 @@ class PreDeployChecks(Checks):
 
 
 def _find_errors(results: RolloutFindings) -> list[Finding]:
-    """Return the errors from the checks that stop ``migrate --pre-deploy``.
+    """Return the check errors that should stop ``migrate --pre-deploy``.
 
     Errors found while scheduling also stop the command, but the caller adds those.
     Leave out warnings, and errors that the planner raises by itself anyway. Also leave
@@ -171,8 +171,8 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         yield (Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason))
     else:
         # Don't report long locks in migrations that have to be split by stage anyway.
-        # Avoiding a lock may take a different split, and that will be reported when the
-        # new files are checked.
+        # If avoiding a lock takes a different split, the user will be told when the new
+        # files are checked.
         mixed = {item.key for item in planner.schedule.judged if item.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
         yield from diagnose_refused_locks(steps)

@@ -74,8 +74,8 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     if has_old_release:
         checked |= _find_pending_squashes(loader, applied)
     else:
-        # The checks assume that squashed migrations are already deployed, so don't
-        # check the migrations they depend on either.
+        # The checks skip squashed migrations, assuming that they're already deployed.
+        # Skip the migrations that they depend on too.
         squashes = loader.replacements.keys() & loader.graph.nodes.keys()
         checked.difference_update(get_ancestry(loader.graph, squashes))
     review = _Review(connection, loader, has_old_release=has_old_release)
@@ -85,7 +85,8 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
         planner.loader.check_consistent_history(connection)
         # If "migrate" would refuse to run these migrations, the checks will say why.
         with suppress(CommandError):
-            with suppress(StageError):  # The schedule can still be previewed.
+            # Even if the schedule is rejected, its steps can still be previewed.
+            with suppress(StageError):
                 planner.select(planner.loader.graph.leaf_nodes())
             review.planned_steps = planned_locks.read_steps(planner)
         results = examine(planner.loader, planner.schedule, connection)
@@ -237,9 +238,9 @@ class _Review:
         """Report the errors and warnings for the project's migrations in a deployment.
 
         Any error fails the command, even one that the migration overrules by declaring
-        a stage. Locks on small tables are left out, and so are errors about the order
-        of migrations if there's no old release. :func:`_review_third_party` covers
-        third-party apps.
+        a stage. Leave out locks on small tables, unless they're held while Python code
+        runs. If there's no old release, also leave out errors about the order of
+        migrations. :func:`_review_third_party` covers third-party apps.
         """
         schedule = make_schedule(self.graph, rollout)
         problems = [*schedule.problems, *find_destructive_sql(schedule)]
@@ -310,8 +311,8 @@ class _Review:
             findings = [finding for finding in findings if not finding.locked_table]
         else:
             # Mention the columns that would be changed online through a shadow column.
-            # Skip tables with a long lock, since planning may have found that they
-            # can't use one, for example because of their triggers.
+            # Skip tables with a long lock. Planning may have ruled out a shadow column
+            # for such a table, for example because of its triggers.
             locked_tables = {finding.locked_table for finding in findings}
             for table, column in shadowed:
                 if table not in locked_tables:

@@ -75,7 +75,7 @@ def as_markdown(report: Report) -> str:
         *rows,
         "",
         "```text",
-        as_text(report, Layout(MAX_WIDTH)),  # Code blocks don't wrap long lines.
+        as_text(report, Layout(MAX_WIDTH)),  # Wrap lines, since a code block won't.
         "```",
     ]
     return "\n".join(lines)

@@ -89,10 +89,13 @@ def _find_position(
 ) -> int | None:
     """Return the index of the operation that takes a lock.
 
-    A planned lock can't be matched to an operation that runs SQL or Python code. In
-    that case, fall back to an operation for which ``estimates`` has a lock on the same
-    table, then to the first operation on that table, and finally to the migration's
-    first operation. Return ``None`` if the migration is empty.
+    Return ``None`` if the migration is empty. If the lock comes from SQL or Python
+    code, it can't be matched to an operation directly. In that case, use the first of
+    these that exists:
+
+    1. An operation that locks the same table, according to ``estimates``.
+    2. The first operation on that table.
+    3. The migration's first operation.
     """
     if not judged.operations:
         return None

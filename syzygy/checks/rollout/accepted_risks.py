@@ -135,7 +135,8 @@ def _find_risks_of_stage(
 
 def _find_renames(schedule: Schedule, judged: JudgedMigration) -> Iterator[Diagnostic]:
     """Warn about renames, saying which release fails on which tables and until when."""
-    # The two parts of a split migration run at different times.
+    # Group the renames by whether they run now or are postponed. A split migration can
+    # have some of each.
     renames: dict[bool, list[JudgedOperation]] = defaultdict(list)
     for position, item in enumerate(judged.operations):
         if item.verdict.renamed_tables:
@@ -320,7 +321,7 @@ def _find_breaks(
 def _find_accepted_errors(
     subject: LintedOperation, *, is_backward: bool
 ) -> Iterator[Finding]:
-    """Yield the errors that an operation is allowed because its stage is declared."""
+    """Yield an operation's errors that are tolerated because of a declared stage."""
     if not subject.judged.verdict.is_declared or subject.verdict.renamed_tables:
         return
     for finding in run_checks(subject):

@@ -38,8 +38,8 @@ _DECLARATION = f"stage = Stage.PRE_DEPLOY  {_IMPORT_COMMENT}"
 
 # The errors for which Syzygy shows users how to accept the risk and deploy anyway. A
 # test pastes in each suggested edit and deploys the result while both releases are
-# writing. Accepting any other error could cost more than the listed risks, such as a
-# failed command or altered values.
+# writing. Other errors are left out because accepting them could have consequences that
+# Syzygy doesn't warn about, such as a failed command or altered values.
 OFFERED_CODES = {
     "adds-and-drops",
     "ambiguous-plan",
@@ -148,7 +148,7 @@ def _find_migrations_to_declare(schedule: Schedule) -> set[MigrationKey]:
 def _may_be_declared(judged: JudgedMigration) -> bool:
     """Return whether Syzygy may suggest declaring a migration pre-deploy.
 
-    It only does so if it can tell the user all the risks.
+    Syzygy only suggests that if it can tell the user about all the risks.
     """
     # Look at each operation's own classification rather than at the reported errors,
     # since the checks skip some migrations, such as those of third-party apps.

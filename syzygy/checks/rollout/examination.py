@@ -55,7 +55,7 @@ class RolloutFindings:
     checked: Sequence[JudgedMigration]
     connection: BaseDatabaseWrapper
 
-    # Findings about the checked migrations.
+    # The properties in this section only cover the migrations in ``checked``.
 
     @cached_property
     def of_operations(self) -> list[Finding]:
@@ -106,7 +106,7 @@ class RolloutFindings:
         by_name = {str(judged.migration): judged for judged in self.checked}
         return is_overruled(finding, by_name[finding.migration])
 
-    # Findings about all the migrations in the schedule.
+    # The properties and methods in this section cover the whole schedule.
 
     @cached_property
     def third_party_copies(self) -> list[Finding]:

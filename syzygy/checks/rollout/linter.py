@@ -103,14 +103,14 @@ def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
     """Return whether a migration's ``stage`` takes precedence over a check's finding.
 
     If a finding only disagrees with the author's choice of stage, the author wins.
-    ``check_migrations`` still reports it as usual, but ``check`` and ``migrate`` only
-    warn.
+    ``check_migrations`` still reports the finding as usual, but ``check`` and
+    ``migrate`` only warn about it.
     """
     if not judged.verdict.is_declared or finding.rounds_values:
         return False
     if any(info.conversion for info in judged.flattened):
-        # A conversion that runs in a single stage has no sync triggers to pick up the
-        # old release's writes.
+        # The stage can't overrule findings about a conversion. If it runs in a single
+        # stage, there are no sync triggers to pick up the old release's writes.
         return False
     unsafe_codes = {
         item.verdict.code

@@ -15,8 +15,8 @@ from syzygy.migrate.planning.guards.empty_backfills import find_empty_backfills
 def check_backfills(loader: MigrationLoader) -> Iterator[Error]:
     """Yield an error for each ``Backfill`` that's atomic or can't match any rows.
 
-    E005 (no rows can match) skips squashed migrations and those up to the baseline.
-    E004 (the migration is atomic) applies to those as well.
+    E004 (the migration is atomic) applies to every migration. E005 (no rows can match)
+    skips squashed migrations and those up to the baseline.
     """
     checked = loader.graph.nodes.keys() - find_exempt_migrations(loader)
     for error in find_empty_backfills(loader.graph, sorted(checked), each_alone=True):

@@ -1,7 +1,8 @@
 """Track the effects of statements that have been planned but haven't run yet.
 
 Introspection can't see these effects, so later steps of the plan look them up here. For
-example, if one step renames a table, the next needs its old name to find out its size.
+example, if one step renames a table, the next step has to look up the table's size
+under the old name.
 """
 
 import re
