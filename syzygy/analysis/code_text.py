@@ -44,7 +44,7 @@ class CodeText:
     names: set[str] = field(default_factory=set)
     # String values and SQL statements, in lowercase.
     strings: set[str] = field(default_factory=set)
-    # Every name and every word in a string, in lowercase. A lookup such as
+    # The names above, plus the words in the strings, all in lowercase. A lookup such as
     # "author__name" also adds "author" and "name".
     words: set[str] = field(default_factory=set)
     # The Python functions that were read, including helpers.
@@ -114,7 +114,7 @@ class CodeReader:
         if id(value) in self._seen:
             return
         self._seen[id(value)] = value
-        # Unlike isinstance(), this doesn't evaluate a lazy object.
+        # Use type(), because isinstance() would evaluate a lazy object.
         kind = type(value)
         if issubclass(kind, str):
             self.text.add_string(str(value))
@@ -142,8 +142,8 @@ class CodeReader:
 
     def _read_function(self, function: FunctionType) -> Iterator[object]:
         """Record the names in a function and yield the values it uses."""
-        # Read the closure even for library code. If this is a decorator's wrapper (even
-        # one of Django's), that's where the decorated function is.
+        # Read the closure even for library code, such as Django's decorators. A
+        # decorator's wrapper keeps the decorated function in its closure.
         yield from _get_closure(function)
         if is_library(function.__module__):
             return

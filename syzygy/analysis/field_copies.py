@@ -31,10 +31,11 @@ class _WithOptions(Field):
     def clone(self) -> "_WithOptions":
         """Return a copy that isn't attached to a model.
 
-        Django's ``clone()`` calls the constructor, which may lose options.
+        Unlike Django's ``clone()``, don't call the constructor, which may lose options.
         """
         copy = deepcopy(self.unbound or self)
-        # On a field in a model state, the cached related_model is a label, not a class.
+        # Clear the cached related_model. If the field came from a model state, the
+        # cached value is a label rather than a class.
         vars(copy).pop("related_model", None)
         copy.creation_counter = Field().creation_counter
         return copy

@@ -19,7 +19,7 @@ def name_operation(operation: Operation) -> str:
     """
     cls = type(operation)
     if isinstance(operation, RunPython) and cls.describe is RunPython.describe:
-        function = getattr(operation.code, "func", operation.code)  # A partial().
+        function = getattr(operation.code, "func", operation.code)  # Unwrap a partial.
         argument = getattr(function, "__name__", type(function).__name__)
     elif isinstance(operation, RunSQL) and cls.describe is RunSQL.describe:
         argument = f'"{_get_first_words(operation)}"'

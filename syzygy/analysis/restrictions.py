@@ -149,8 +149,8 @@ class RestrictionLog:
                 is_complete = lifted == added
                 self._record_reversal(earlier, altering, is_complete=is_complete)
             else:
-                # The field's latest definition has all the restrictions that the
-                # earlier operation added, even if an operation in between lifted one.
+                # The new definition has every restriction that the earlier operation
+                # added, so forget any reversal by an operation in between.
                 self.reversals.pop(earlier, None)
 
         if old_field is None:
@@ -159,9 +159,9 @@ class RestrictionLog:
         for earlier, lifted in self._lifted[life].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
-        # Don't track these two as lifted. Unique fields are handled separately, in
-        # stages/ordering/replaced_constraints.py, and removing a default again doesn't
-        # make the column reject any value.
+        # Record the restrictions that this operation lifts, with two exceptions.
+        # stages/ordering/replaced_constraints.py handles UNIQUE. Bringing back
+        # NO_DEFAULT only removes a default, which doesn't make any value invalid.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][altering] = lifted - ignored
@@ -177,8 +177,9 @@ class RestrictionLog:
                 self._record_reversal(earlier, removal, is_complete=False)
 
     def _delete_model(self, deletion: OperationInfo) -> None:
-        # The new release doesn't write to a deleted model's table, so only the table's
-        # foreign keys can get in its way: it still deletes the rows they point to.
+        # The new release doesn't write to a deleted model's table, so most restrictions
+        # on it don't matter. Foreign keys do, because the new release may still delete
+        # the rows that they point to.
         for life, history in self._fields.items():
             if life.removal is not deletion:
                 continue

@@ -39,7 +39,7 @@ WAY_OUT = (
     "Syzygy rendered only some of the models here. If this error doesn't occur "
     "without Syzygy, set MIGRATION_REDUCED_STATES = False."
 )
-# Exceptions that rendering can raise when code expects a missing model or field.
+# Exceptions that rendering may raise if code relies on a model or field that's missing.
 _ERRORS_OF_RENDERING = (
     AssertionError,
     AttributeError,
@@ -92,8 +92,8 @@ def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model
     models = []
     apps = _render_at_least(state, existing)
     for model in apps.get_models(include_auto_created=True):
-        # On a join table, auto_created is the model that has the many-to-many field.
-        # A migration may also just set it to True.
+        # On a join table, auto_created is normally the model that has the many-to-many
+        # field. If a migration set it to True instead, the table is its own owner.
         creator: object = model._meta.auto_created
         owner: Any = creator if isinstance(creator, ModelBase) else model
         if (owner._meta.app_label, owner._meta.model_name) in existing:
@@ -113,7 +113,7 @@ def _render_at_least(state: ProjectState, keys: set[ModelKey]) -> StateApps:
     return incomplete.apps
 
 
-# Finding the models that an operation needs.
+# The functions below find the models that an operation needs.
 
 
 def find_needed_models(
@@ -127,7 +127,8 @@ def find_needed_models(
     if affects_referrers(operation, app_label, state):
         keys.update(find_referrers(state, key))
     elif isinstance(operation, ops.AddField | ops.RenameField):
-        # Rendering fails if the new name clashes with a field of a subclass.
+        # Include subclasses, so that rendering fails if the new name clashes with one
+        # of their fields.
         keys.update(find_subclasses(state, key))
     return keys
 
@@ -153,7 +154,7 @@ def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     }
 
 
-# Rendering a reduced state, which has only some of the project's models.
+# The code below renders a reduced state, which has only some of the project's models.
 
 
 class _ReducedApps(StateApps):
@@ -171,17 +172,20 @@ def reduce_state(state: ProjectState, keys: set[ModelKey]) -> ProjectState:
     """Return a state in which only the models in ``keys`` are fully rendered.
 
     The models they refer to are rendered too, but usually with just their key fields.
-    Keys that aren't in ``state`` are ignored. Raises ``CannotReduce`` if the project's
-    code failed to find a model or field, or might later. Retrying with the full state
-    then shows whether the error is real.
+    Keys that aren't in ``state`` are ignored.
+
+    Raise ``CannotReduce`` if the project's code fails to find a model or field during
+    rendering, or if a custom field may need one later. The caller should then retry
+    with the full state, where a genuine error will occur again.
     """
     existing = [key for key in state.models if key in keys]
     models = _collect_models(state, existing)
     if fallback.has_custom_column(_get_used_fields(state, existing, models)):
         raise CannotReduce
     reduced = ProjectState({key: state.models[key].clone() for key in existing})
-    # Start with an empty registry, because the constructor rejects relations to missing
-    # models. Django only checks for those at the start and end of a command.
+    # The StateApps constructor rejects relations to missing models, so create an empty
+    # registry and add the models afterward. Django itself only checks for such
+    # relations at the start and end of a command.
     reduced.apps = _ReducedApps([], {})
     try:
         reduced.apps.render_multiple(models)
@@ -283,10 +287,10 @@ def _find_model(state: ProjectState, key: ModelKey) -> ModelState | None:
 def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
     """Return a copy of a model with only its key fields.
 
-    If custom code is involved in building the model, return it unchanged.
+    If custom code is involved in building the model, return the model unchanged.
     """
-    # Don't look for custom code in relation fields. It only affects the model that the
-    # relation points to, and a project may have such a field on most of its models.
+    # Ignore custom code in relation fields, since that code only affects the related
+    # model. Besides, a project may have such a field on most of its models.
     columns = [field for field in get_fields(model) if not field.is_relation]
     if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
         return model

@@ -46,7 +46,7 @@ def affects_referrers(
     if isinstance(operation, ops.AlterField):
         fields = [(operation.name, operation.field)]
     elif isinstance(operation, ops.RenameField):
-        # Only the new name matters.
+        # Use a dummy field to check the new name. The existing field is added below.
         fields = [(operation.new_name, Field())]
     else:
         return isinstance(operation, ops.RenameModel)

@@ -29,7 +29,7 @@ _OWN_ATTRIBUTES = {
     "models",
     "real_apps",
 }
-# The same, for ModelState.
+# The ModelState attributes that Django sets. Any others are third-party.
 _OWN_MODEL_ATTRIBUTES = {
     "app_label",
     "bases",
@@ -105,13 +105,13 @@ class State(ProjectState):
         self.former_targets = {}
 
     def clone(self) -> Self:
-        """Return a copy of the same class, keeping any third-party attributes."""
+        """Return a copy of the state, keeping its class and third-party attributes."""
         clone = copy(self)
         vars(clone).update(_copy_extras(self, _OWN_ATTRIBUTES))
         djangos_clone = vars(super().clone())
         if is_djangos(super().clone):
-            # At best, Django's clone() resets third-party attributes to their initial
-            # values, so keep the copies made above.
+            # Django's clone() either drops third-party attributes or resets them to
+            # their initial values, so keep the copies made above.
             for name in djangos_clone.keys() - _OWN_ATTRIBUTES:
                 del djangos_clone[name]
         vars(clone).update(djangos_clone)

@@ -29,8 +29,9 @@ class Finding:
     # check leaves this empty, the linter fills in the check's own code.
     code: str = ""
     headline: str = ""  # Defaults to the standard headline for the code.
-    # Whether the finding is about values being silently rounded or truncated. A
-    # migration's ``stage`` attribute turns some errors into warnings, but never these.
+    # Whether the finding is about values being silently rounded or truncated. Such an
+    # error stays an error even if the migration sets ``stage``, which turns some other
+    # errors into warnings.
     rounds_values: bool = False
 
     # The remaining fields are set by ignore_comments.add_locations().
@@ -48,7 +49,7 @@ class Finding:
 
     @property
     def level(self) -> Level:
-        """``error`` or ``warning``, which match GitHub's workflow command names."""
+        """The severity, named as in GitHub Actions: ``error`` or ``warning``."""
         return Level.ERROR if self.is_error else Level.WARNING
 
     @property

@@ -1,4 +1,4 @@
-"""``LintedOperation``, which gives a check an operation along with its context."""
+"""Wrap each operation in a ``LintedOperation`` to give checks the context they need."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -30,8 +30,8 @@ class LintedOperation:
     """
 
     info: OperationInfo
-    # The stage this operation needs, and why. judged.verdict covers its whole
-    # migration.
+    # The stage that this operation needs, and why. For the whole migration's stage, see
+    # judged.verdict.
     verdict: Verdict
     judged: JudgedMigration
     backend: Backend
@@ -43,7 +43,7 @@ class LintedOperation:
     position: int
     # The stage it actually runs in, given the other migrations in the deployment.
     stage: Stage
-    # The fields and models it drops that the old release writes to.
+    # The fields and models that it drops while the old release still writes to them.
     drops: Sequence[Drop]
     # The additions and alterations it makes to tables, including new tables.
     table_changes: Sequence[TableChange]
@@ -201,7 +201,8 @@ def describe_failing_release(
     This assumes that all of their operations run in ``stage``. Return "" if there's no
     way to tell without understanding their SQL or Python code.
     """
-    # A release is certain to fail on a table that's missing one of its columns.
+    # The tables on which the release will fail (e.g. because a column is missing),
+    # and those on which it only might.
     certain: list[str] = []
     possible: list[str] = []
     for judged in migrations:
