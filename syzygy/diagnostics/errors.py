@@ -20,7 +20,8 @@ class DiagnosedError(CommandError):
     with "CommandError:".
     """
 
-    # The rejected migration and operation, for when the traceback doesn't reveal them.
+    # The migration and operation that were rejected. These are set when the error's
+    # traceback doesn't show which ones caused it.
     migration: Migration | None = None
     operation: Operation | None = None
 

@@ -111,5 +111,5 @@ class Diagnostic:
 
     @property
     def notes(self) -> tuple[Paragraph, ...]:
-        """The rest of the advice."""
+        """The paragraphs of the advice after the first, each printed as a "note:"."""
         return get_paragraphs(self.advice)[1:]

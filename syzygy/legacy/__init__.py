@@ -1,8 +1,9 @@
 """Backward compatibility for Syzygy 1.x. The deprecated names will be removed in 3.0.
 
-Each module that used to define one of these names now serves it through a module-level
-``__getattr__`` from :func:`make_getattr`. Modules that are still in use hide that
-function from type checkers, which would otherwise accept any attribute.
+Each module that used to define a deprecated name now provides it through a module-level
+``__getattr__`` created by :func:`make_getattr`. Modules that also have current names
+only define ``__getattr__`` at runtime. If type checkers could see it, they would accept
+any attribute of the module.
 """
 
 import warnings

@@ -51,9 +51,9 @@ class AddField(operations.AddField):
 
 
 class PostAddField(operations.AlterField):
-    """After the rollout, undo the temporary default or NULL from :class:`AddField`.
+    """After the rollout, give a field the definition that its model declares.
 
-    This gives the field the definition that its model declares.
+    This undoes the temporary ``db_default`` or ``null=True`` set by :class:`AddField`.
     """
 
     __module__ = "syzygy.operations"
@@ -80,7 +80,8 @@ class PreRemoveField(operations.AlterField):
     ) -> None:
         relaxed = _relaxed(field)
         if field.many_to_one or field.one_to_one:
-            # Both kinds of relation are ForeignKey instances.
+            # Many-to-one and one-to-one fields are both ForeignKey instances, so they
+            # have db_constraint.
             relaxed.db_constraint = False  # type: ignore[attr-defined]
         super().__init__(model_name, name, relaxed, preserve_default)
 

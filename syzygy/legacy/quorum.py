@@ -24,7 +24,8 @@ def _get_backend() -> QuorumBase:
         raise ImproperlyConfigured(
             "Set MIGRATION_QUORUM_BACKEND to a quorum backend, such as CacheQuorum."
         )
-    # A custom backend must implement QuorumBase's methods but doesn't have to subclass.
+    # Cast because a custom backend only has to implement QuorumBase's methods. It
+    # doesn't have to be a subclass.
     return cast("QuorumBase", backend)
 
 

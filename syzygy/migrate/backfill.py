@@ -54,7 +54,7 @@ class Job:
     migration: Migration
     position: int
     operation: Backfill
-    # The pending backfills that come before this one, whose values this one may read.
+    # The pending backfills that run before this job. It may read the values they set.
     earlier: "tuple[Job, ...]"
 
     @property
@@ -120,11 +120,11 @@ class Job:
 
 
 def find_jobs(planner: Planner) -> tuple[list[Job], str]:
-    """Return the backfills that can run now, and the reason the list stops there.
+    """Return the backfills that can run now, and a message about those that can't.
 
-    The reason explains why the next pending data migration can't run yet, or is "" if
-    there isn't one. ``planner`` must be for a plain ``migrate``. This may raise
-    ``InconsistentMigrationHistory``.
+    The message explains why the next pending data migration can't run yet. It's "" if
+    no data migrations are left. ``planner`` must be for a plain ``migrate``. This may
+    raise ``InconsistentMigrationHistory``.
     """
     loader = planner.loader
     loader.check_consistent_history(planner.connection)

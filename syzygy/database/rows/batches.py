@@ -28,12 +28,13 @@ from syzygy.database.rows.verification import format_key
 from syzygy.diagnostics import make_error
 from syzygy.utils.output import format_duration, show_progress
 
-# The target duration of a batch, and so how long a client may wait for one of its rows.
+# The target duration of a batch. This is also how long a client may have to wait for a
+# row that the batch has locked.
 BATCH_SECONDS = 0.1
-# The minimum batch size. Round trips take just as long however small the batch is.
+# The minimum batch size. Even a tiny batch needs the same round trips to the database.
 SMALLEST_BATCH = 100
-# The most that a batch can grow over the previous one, which may have been fast by
-# chance.
+# The largest factor by which one batch can be bigger than the last. Growth is limited
+# because the last batch may have been fast by chance.
 GROWTH = 1.2
 # Search for the next batch in stretches of this many rows, so that no single query is
 # slow even if only a few rows in the table need updating.
@@ -122,9 +123,10 @@ class _UnindexedConditions(WhereNode):
 def without_indexes(rows: Rows) -> Rows:
     """Return an equivalent queryset whose filters can't use an index.
 
-    This forces the database to find each batch by its primary key range. Statistics for
-    a column being backfilled are missing or wrong, and if the planner expects few
-    NULLs, it reads all of them from the column's index for every batch.
+    This forces the database to find each batch by its primary key range. Otherwise, the
+    query planner may be misled, since the statistics for a column being backfilled are
+    missing or wrong. If it expects few NULLs, it uses the column's index and reads
+    every NULL in the table for each batch.
     """
     rows = rows.all()
     unindexed = _UnindexedConditions()
@@ -350,7 +352,8 @@ def _process_row(process: Callable[[Rows], object], rows: Rows, key: object) -> 
 
 def _lock_keys(locking_rows: Rows) -> list[object]:
     """Evaluate a :func:`select_for_update` queryset and return the locked keys."""
-    # select_for_update() fails if the first column is a composite primary key.
+    # Select an ordinary field before "pk", because select_for_update() fails if the
+    # first column is a composite primary key.
     first_field = locking_rows.model._meta.pk_fields[0]
     results = locking_rows.values_list(first_field.attname, "pk")
     return [key for _, key in results]

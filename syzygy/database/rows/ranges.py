@@ -19,7 +19,7 @@ MAX_RANGES = 200
 
 
 def divide(rows: Rows) -> list[KeyRange]:
-    """Split the table into primary key ranges that share ``rows`` about equally.
+    """Split the table into primary key ranges, each with a similar number of ``rows``.
 
     Together, the ranges cover every possible key. Their bounds are JSON values. Raise
     ``CommandError`` if the keys can't be serialized.
@@ -37,10 +37,11 @@ def divide(rows: Rows) -> list[KeyRange]:
             remaining_rows = rows.filter(pk__gt=bounds[-1])
         with backend.rows.reading_all_rows():
             bound = batches.find_nth_key(remaining_rows, range_size)
-        # Clients may have deleted rows since the count.
+        # There may be no such row if clients have deleted some since the count.
         if bound is not None:
             bounds.append(bound)
-    # Tasks receive their arguments as JSON, so a UUID, for example, becomes a string.
+    # Tasks receive their arguments as JSON, so convert the bounds to JSON values. For
+    # example, a UUID becomes a string.
     try:
         serialized = json.dumps(bounds, cls=DjangoJSONEncoder)
     except TypeError as error:

@@ -1,8 +1,9 @@
 """Confirm that data has been copied completely before the original is dropped.
 
-The verification is a SELECT, so it doesn't change rows or reject writes, and rules and
-triggers can't hide rows from it. Row-level security can, so that's ruled out first,
-along with the other known ways for a backfill to go wrong silently.
+The verification is a SELECT, so it doesn't change rows or reject writes. Rules and
+triggers can't hide rows from a SELECT, but row-level security can, so this module
+checks for row-level security first. It also checks for the other known ways that a
+backfill can go wrong silently, such as missing time zones on MySQL.
 """
 
 from collections.abc import Sequence

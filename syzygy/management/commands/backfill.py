@@ -79,8 +79,8 @@ class Command(InterruptibleCommand, ValidatingCommand):
                     self.stdout.write(f"\n{reason}")
                     return
                 # Don't start the next backfill if this one left any NULLs. "migrate"
-                # will rerun this one on those rows, and when it does, they mustn't
-                # already contain values from a later Backfill.
+                # will rerun this backfill on the NULL rows, and those rows mustn't
+                # contain values from a later Backfill by then.
                 if job is not jobs[-1] and job.find_rows() is not None:
                     why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break
@@ -130,7 +130,7 @@ def _check_workers(connection: BaseDatabaseWrapper, queue: str) -> None:
             'pip install "django-tasks>=0.12"',
             returncode=2,
         )
-    # django-tenants sets schema_name.
+    # The connection only has a schema_name when django-tenants is in use.
     schema = getattr(connection, "schema_name", "public")
     if schema != "public":
         raise CommandError(

@@ -18,9 +18,10 @@ END = "# <<< syzygy\n"
 # A commit whose message contains this text isn't checked.
 SKIP_MARKER = "[allow-unsafe-migrations]"
 # Git runs the hook from the root of the work tree, with the commit message file as $1.
-# Skip the first commit, since nothing has been deployed yet, and merges, since their
-# migrations were checked when they were committed. Also skip commits that don't touch a
-# Python file, since they can't change a model or a migration.
+# The script skips:
+# - the first commit, since nothing has been deployed yet;
+# - merges, since the merged migrations were checked when they were first committed;
+# - commits that don't touch a Python file, which can't change a model or a migration.
 SCRIPT = """\
 if git rev-parse --quiet --verify HEAD >/dev/null &&
     ! git rev-parse --quiet --verify MERGE_HEAD >/dev/null &&
@@ -67,7 +68,10 @@ def _find_hook() -> Path:
 
 
 def _read_hook(hook: Path) -> str:
-    """Return the hook's script without Syzygy's block, or a blank script if none."""
+    """Return the hook's script without the block that Syzygy added.
+
+    If the hook is missing or has nothing else in it, return just a shebang line.
+    """
     try:
         text = hook.read_text(encoding="utf-8")
     except FileNotFoundError:

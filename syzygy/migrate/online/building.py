@@ -75,7 +75,8 @@ class Builder:
         yield self.prebuilt.make_update(entry, EntryStatus.INTENDED)
         existing = self._find_objects(build)
         if not _is_complete(existing):
-            # An interrupted run may have added the constraint without validating it.
+            # Only add the constraint if it's missing. An interrupted run may have added
+            # it without validating it.
             if build.addition and not existing:
                 yield self._make_constraint_step(build, build.addition)
             if last_backfill:
@@ -94,7 +95,8 @@ class Builder:
         """Return an index or constraint that was built but is now missing or invalid.
 
         Return ``None`` if they're all intact. Call this before the migration's first
-        statement, when only another client could have dropped one.
+        statement. At that point, a missing object can only have been dropped by another
+        client.
         """
         for build in self._completed_builds:
             existing = self._find_objects(build)
@@ -225,7 +227,8 @@ class Builder:
         )
         return self._make_step(description, statements, shadow.table)
 
-    # New columns. ``addition`` is Django's statement that adds the column.
+    # Adding new columns ahead of the migration. In these methods, ``addition`` is
+    # Django's statement that adds the column.
 
     def make_column_entry(self, addition: Statement) -> Entry:
         """Return the journal entry of a new column that is about to be added."""
@@ -239,8 +242,9 @@ class Builder:
     def can_reuse_column(self, earlier: Entry, addition: Statement) -> bool:
         """Return whether the column recorded in an ``earlier`` entry can be reused.
 
-        It must have been added by the same statement in the same migration. A column
-        from another migration may have constraints that this one doesn't know about.
+        The column must have been added by the same statement as ``addition``, in the
+        current migration. A column from another migration may have constraints that the
+        current migration doesn't know about.
         """
         if earlier.owner != self.make_column_entry(addition).owner:
             return False
@@ -254,8 +258,9 @@ class Builder:
         statements = [addition.sql, online.get_mark_column_sql(addition)]
 
         def attempt() -> None:
-            # Only its comment and its journal entry set this column apart from one that
-            # holds real data, so create all three in a single transaction.
+            # Create the column, its COMMENT and its journal entry in one transaction.
+            # Without the comment and the entry, the column would look like one that
+            # holds real data.
             with transaction.atomic(self.connection.alias):
                 self.backend.execute_all(statements)
                 self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))

@@ -1,9 +1,11 @@
 """Detect statements that invalidate a prebuilt index, constraint or shadow column.
 
-For example, an interrupted run may leave an index behind, and a later migration may
-rename the indexed column. ``migrate`` drops such an object before running the
-statement. Throughout this module, ``editor`` is a schema editor that's only used for
-Django's SQL templates.
+A prebuilt object is one that was created ahead of its migration. For example, an
+interrupted run may leave a prebuilt index behind, and a later migration may rename the
+indexed column. ``migrate`` drops the index before renaming the column.
+
+Throughout this module, ``editor`` is a schema editor that's only used for Django's SQL
+templates.
 """
 
 import re
@@ -47,9 +49,9 @@ def redefines_table(
 ) -> bool:
     """Return whether a statement may change what a table or column name refers to.
 
-    This is true if it renames or drops the table, or renames one of its columns. For
-    SQL that doesn't come from one of Django's templates, such as a ``RunSQL``, assume
-    it's true of any table DDL that mentions the table.
+    This is true if it renames or drops the table, or renames one of its columns. SQL
+    that doesn't come from one of Django's templates, such as a ``RunSQL``, counts if it
+    mentions the table and contains CREATE TABLE, ALTER TABLE or DROP TABLE.
     """
     if not statement.template:
         pattern = rf"\b{re.escape(table)}\b"
@@ -75,8 +77,8 @@ def invalidates_object(
     if kind is EntryKind.PREBUILT_COLUMN:
         return _conflicts_with_column(editor, statement, entry)
     if redefines_table(editor, statement, table):
-        # If it were kept, an index could end up being used for the wrong column, and a
-        # sync trigger would fail.
+        # The object has to go. A prebuilt index could end up being used for the wrong
+        # column, and a shadow column's sync trigger would fail.
         return True
     if kind is EntryKind.SHADOW_COLUMN:
         if statement.table != table:
@@ -91,9 +93,9 @@ def _conflicts_with_column(
 ) -> bool:
     """Return whether a statement reuses a prebuilt column's name or renames its table.
 
-    A prebuilt column is one that was added ahead of its migration. These are the only
-    two reasons to drop it, because it may hold real data if someone finished that
-    migration by hand.
+    A prebuilt column is one that was added ahead of its migration. It may hold real
+    data if someone finished that migration by hand, so no other kind of statement
+    causes it to be dropped.
     """
     if statement.table != entry.key.table:
         return False
@@ -107,11 +109,11 @@ def _conflicts_with_column(
 
 
 def _may_drop_original(statement: Statement, entry: Entry) -> bool:
-    """Return whether a statement may drop the index or constraint that was copied.
+    """Return whether a statement may drop the original of a copied index or constraint.
 
-    To change a column's type online, a *shadow column* of the new type is built with
-    copies of the original column's indexes and constraints. ``entry`` records one such
-    copy, which has to go if its original is dropped.
+    To change a column's type online, Syzygy builds a *shadow column* of the new type
+    and copies the column's indexes and constraints to it. ``entry`` records one of
+    these copies. If the original is dropped, the copy has to be dropped too.
     """
     original = entry.definition["name"]
     if not statement.template:
@@ -119,6 +121,7 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     if entry.key.kind is EntryKind.PREBUILT_INDEX:
         name = unquote(statement.get_placeholder("name"))
         return statement.drops_by_name and name == original
-    # A foreign key's copy isn't named after the original, so match any constraint.
+    # The copy of a foreign key isn't named after the original, so treat any DROP
+    # CONSTRAINT on the table as a match.
     is_same_table = statement.table == entry.key.table
     return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")
