@@ -18,8 +18,9 @@ _USES_ROWS = re.compile(
 )
 _QUOTES = re.compile(r"[`\"]")
 # Words that can't be column names unless they're quoted or qualified with a table name.
-# Case is no help in spotting them: the Performance Schema also uppercases an unquoted
-# column name, such as "status", if it's a keyword in some other context.
+# They have to be listed, since an uppercase word isn't always a keyword. For example,
+# the Performance Schema shows an unquoted column named "status" as STATUS, because that
+# word is a keyword in other contexts.
 _KEYWORDS = re.compile(
     r"""
     (?<![`".])\b(
@@ -51,9 +52,9 @@ _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\(
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
 _SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
-# The query that Django's introspection runs on PostgreSQL. It counts as reading every
-# column: pg_stat_statements shows all queries that read the same columns under a single
-# text, so an ORM query that lists every column may be hiding behind this one.
+# The query that Django's introspection runs on PostgreSQL. Treat it as reading every
+# column, because it may stand for an ORM query that lists them all. pg_stat_statements
+# groups queries that read the same columns, and shows only one text for the group.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 
@@ -110,7 +111,7 @@ class Query:
         return (table, column.lower()) in self.columns
 
     def omits(self, table: str, column: str) -> bool:
-        """Return whether this is an INSERT that omits a column, using its default."""
+        """Return whether this is an INSERT that leaves a column to its default."""
         if not self.is_insert_with_columns or table != self.main_table:
             return False
         return (table, column.lower()) not in self.columns

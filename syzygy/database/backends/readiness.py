@@ -26,8 +26,8 @@ def find_shortcomings(
 ) -> Iterator[ReadinessWarning]:
     """Yield a warning for each missing privilege or setting that a deployment needs.
 
-    These would either stop a deployment of ``models`` or leave it without information
-    it relies on, such as query statistics.
+    Each shortcoming would either stop a deployment of ``models`` or deprive it of
+    information that it relies on, such as query statistics.
     """
     try:
         yield from _examine_statistics(backend, models)

@@ -23,11 +23,12 @@ class Statement:
 
     # The SQL, with its parameters filled in.
     sql: str
-    # The SQL before parameters are filled in. It's the same every time Django generates
-    # the statement, so it can be used to recognize it.
+    # The SQL before parameters are filled in. This identifies the statement, since it
+    # stays the same every time Django generates the SQL.
     key: str = ""
-    # The schema editor template that the statement was built from, if any, and the SQL
-    # for each of its placeholders, by name. Parameters still appear there as "%s".
+    # The schema editor template that the statement was built from, if any.
+    # ``placeholders`` maps each name in the template to its SQL, in which query
+    # parameters still appear as "%s".
     template: str = ""
     placeholders: Mapping[str, str] = field(default_factory=dict)
     # Whether earlier steps have already scanned the rows, making this statement fast.

@@ -52,10 +52,10 @@ IDLE_SECONDS = 25
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# If an attempt fails within this many seconds, the next one starts by taking the lock
-# that it couldn't get. After a slower attempt, that would keep the table locked during
-# the slow work, and PostgreSQL would abort a client as a deadlock victim once it had
-# waited for a second.
+# If an attempt fails within this many seconds, the next attempt starts by taking the
+# lock that wasn't granted. A slower migration isn't reordered, because the table would
+# then stay locked during its slow work. PostgreSQL would abort a client as a deadlock
+# victim once that client had waited for a second.
 _REORDER_WITHIN = 0.7
 
 
@@ -88,7 +88,8 @@ class RunningMigration:
     may_be_slow: bool
     # The tables that it has created so far.
     new_tables: Collection[str]
-    # Describes the first project code to have started, such as a RunPython, or "".
+    # A description of the first Python code from the project that the migration ran,
+    # such as a RunPython. This is "" until such code starts.
     started_code: str = ""
     # Whether its SQL may have committed part of the migration.
     has_committed: bool = False
@@ -129,10 +130,10 @@ class OwnTransactions:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.connection = backend.connection
-        # Records whether the user's SQL has a transaction or table locks open. This is
-        # only tracked on MySQL, whose drivers don't report them.
+        # What the user's SQL has left open: a transaction, table locks, or both. This
+        # is only tracked on MySQL, whose drivers don't report that information.
         self._open_scopes: set[Scope] = set()
-        # The statement that resets the timeout currently set for the SQL, or "".
+        # The statement that undoes the lock timeout set for the user's SQL, or "".
         self._reset_sql = ""
         # A reset statement that ran inside a transaction. It has to be run again if
         # that transaction is rolled back.
@@ -140,12 +141,12 @@ class OwnTransactions:
 
     @property
     def is_open(self) -> bool:
-        """Whether the SQL has a transaction open or, on MySQL, has tables locked."""
+        """Whether the user's SQL has left a transaction or MySQL table locks open."""
         return bool(self._open_scopes) or self.backend.locks.has_own_transaction()
 
     @property
     def has_locked_tables(self) -> bool:
-        """Whether the SQL is between LOCK TABLES and UNLOCK TABLES."""
+        """Whether the user's SQL has run LOCK TABLES but not yet UNLOCK TABLES."""
         return Scope.TABLE_LOCKS in self._open_scopes
 
     def track(
@@ -204,8 +205,8 @@ class OwnTransactions:
         except BaseException:
             if self.is_open:
                 # Under plain Django, the process would exit here, which would roll the
-                # transaction back. Syzygy runs more statements after an error, so roll
-                # back now, or they could commit the half-finished transaction.
+                # transaction back. But Syzygy runs more statements after an error, and
+                # those could commit the half-finished transaction. Roll it back now.
                 self._open_scopes.clear()
                 self.backend.locks.roll_back_own_transaction()
             self._reset_sql = self._reset_sql or self._uncommitted_reset_sql
@@ -353,7 +354,8 @@ class LockTimeouts:
         if control.leaves_open or control.commits_midway:
             return True
         if not self.connection.in_atomic_block:
-            # This includes a script that's a single BEGIN ... COMMIT transaction.
+            # Outside atomic(), even a script that's a single BEGIN ... COMMIT
+            # transaction is safe to retry.
             return False
         if control.ends_transaction:
             return True
@@ -403,8 +405,8 @@ class LockTimeouts:
     def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
         """Wrap ``execute`` so that it warns if the statement is slow.
 
-        In a transaction, it may also tell the server to end the session if it idles,
-        so that a frozen process can't hold its locks forever.
+        In a transaction, the wrapper may also set an idle timeout. The server then ends
+        the session if the process freezes, so that its locks aren't held forever.
         """
         # Skip the idle limit if the project's code may run, since the server can't tell
         # slow code from a frozen process.
@@ -515,7 +517,8 @@ class LockTimeouts:
         responsible for retrying it. This does nothing on MySQL, which can't roll back
         DDL.
         """
-        # In a nested transaction, the timeouts would last until the outer one ended.
+        # Only set the timeouts in an outermost transaction. In a nested one, they would
+        # outlast the block and stay in effect until the outer transaction ended.
         is_outermost = self.connection.autocommit and not self.own_transactions.is_open
         is_wanted = is_outermost and not self.is_database_new
         with self.backend.ddl.migration_transaction(sees_commits=False):

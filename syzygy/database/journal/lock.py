@@ -35,7 +35,7 @@ _RETRY_INTERVAL = 0.3  # Seconds.
 
 
 class LockUnavailable(CommandError):
-    """Locking doesn't work here. The message names the setting that turns it off."""
+    """The migration lock can't be used. The message says how to migrate without it."""
 
 
 class _Holder(NamedTuple):
@@ -77,7 +77,8 @@ class _SessionLock:
             return
         advice = self.backend.migration_lock.advice_if_lost
         message = f"{_LOST} The command won't make any more changes. {advice}"
-        # This may be running during cleanup after a database error. Don't hide it.
+        # This check may run during cleanup after a database error. If so, include that
+        # error in the message so that it isn't hidden.
         cause = sys.exception()
         if isinstance(cause, Error):
             message += f"\nBefore that, a statement failed: {get_reason(cause)}"

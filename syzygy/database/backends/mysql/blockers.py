@@ -41,8 +41,8 @@ _FIND_TABLES_IN_USE = """
 _SINGLE_DDL = r"^(ALTER|CREATE|DROP|OPTIMIZE|RENAME|TRUNCATE) [^;]*$"
 _LISTED_CANDIDATES = 3
 _POLL_SECONDS = 0.5
-# The real blocker may not be among the candidates, so retry after this many seconds at
-# most.
+# The longest time to wait for the candidates before retrying, in seconds. There has to
+# be a limit, because the real blocker may not be among them.
 _MAX_WAIT_FOR_CANDIDATES = 60
 
 
@@ -86,14 +86,14 @@ class _Holders(Blocker):
 class _Candidates(Blocker):
     """The open transactions that might be blocking the statement.
 
-    This is used when the server doesn't report who holds the lock, so the end of any
-    one of them might release it.
+    This is used when the server doesn't report who holds the lock. Any of these
+    transactions could be the holder, so a retry may succeed as soon as one ends.
     """
 
     tables: list[str]
     transactions: list[_Activity]
-    # Whether the tables were in use. This detects LOCK TABLES, which doesn't need a
-    # transaction.
+    # Whether SHOW OPEN TABLES reported the tables as in use when the candidates were
+    # found. This detects LOCK TABLES, which can block without an open transaction.
     was_in_use: bool
 
     def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
@@ -117,8 +117,8 @@ class _Candidates(Blocker):
                 return
             has_clients = any(txn.is_local for txn in transactions - watched)
             if has_likely_holder and has_clients:
-                # Retrying early would probably fail and cause deadlocks for these
-                # clients.
+                # Other clients are using this database, so wait longer. An early retry
+                # would probably fail, and cause deadlocks for those clients.
                 seconds = _MAX_WAIT_FOR_CANDIDATES
             time.sleep(_POLL_SECONDS)
 
@@ -148,7 +148,7 @@ def find_blocker(backend: Backend, statement: str) -> Blocker:
 
 
 def _find_tables(backend: Backend, ddl: str) -> list[str]:
-    """Return the tables named in a DDL statement that it has to lock exclusively."""
+    """Return the tables that a DDL statement names and has to lock exclusively."""
     names = [text.find_table(ddl, "mysql")]
     if not server.is_mariadb(backend.connection):
         pattern = rf"\bREFERENCES ({text.QUALIFIED_NAME})"

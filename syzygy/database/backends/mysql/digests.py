@@ -33,8 +33,8 @@ _ENABLE_CONSUMERS = (
     "UPDATE performance_schema.setup_consumers SET enabled = 'YES' WHERE name IN "
     "('global_instrumentation', 'thread_instrumentation', 'statements_digest')"
 )
-# These variables don't all exist if the server was built without the Performance
-# Schema.
+# Read the settings that control digests. Some of them are missing from the result if
+# the server was built without the Performance Schema.
 _FIND_VARIABLES = """
     SHOW GLOBAL VARIABLES WHERE variable_name IN (
         'max_digest_length',

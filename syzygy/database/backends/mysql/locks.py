@@ -8,8 +8,8 @@ from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Access, Obstacle, Statement
 
 # Every ALTER TABLE briefly takes the metadata lock. For the rest of the statement, the
-# server holds either ONLINE or SHARED, which correspond to its LOCK clause. See "Online
-# DDL Operations" in the MySQL manual.
+# server holds either ONLINE or SHARED, depending on the statement's LOCK clause. See
+# "Online DDL Operations" in the MySQL manual.
 METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")

@@ -100,7 +100,8 @@ def matches(sql: str, pattern: str) -> bool:
 
 def takes_algorithm(sql: str) -> bool:
     """Return whether SQL is a single statement to which an algorithm may be added."""
-    # A comment could swallow the added clauses.
+    # Reject SQL that contains a comment, other than one of Syzygy's markers. Clauses
+    # appended to the SQL could end up inside the comment.
     unmarked_sql = sql.replace(find_marker(sql), "")
     if text.remove_comments(unmarked_sql, "mysql") != unmarked_sql:
         return False

@@ -74,7 +74,8 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
     """Yield each reason why a change may make the server copy its table.
 
-    Only the first is reported, so its remedy has to deal with the later ones too.
+    Only the first obstacle is reported to the user, so its remedy must also avoid any
+    obstacles that are yielded after it.
     """
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)

@@ -34,7 +34,9 @@ def find_missing(backend: Backend, table: str, needed: Sequence[str]) -> list[st
     database = backend.query_value("SELECT database()")
     grants = _read_grants(backend)
     if not grants:
-        return []  # Unknown. If one is missing, the statement that needs it will fail.
+        # The grants can't be read, so assume that nothing is missing. If a privilege is
+        # missing after all, the statement that needs it will fail.
+        return []
     granted: set[str] = set()
     for grant in grants:
         if not _covers(grant, database, table):

@@ -21,8 +21,8 @@ from syzygy.database.backends.mysql import online, privileges, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Statement
 
-# The name of the empty copy that statements are tested on. It differs from PROBE_TABLE,
-# a temporary table, because that would hide a real table with the same name.
+# The name of the empty copy that statements are tested on. The copy is a real table, so
+# it can't be named PROBE_TABLE: Syzygy's temporary table of that name would hide it.
 COPY = f"{PROBE_TABLE}_copy"
 PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
 # This lock ensures that only one process uses the copy at a time. If the copy already
@@ -165,7 +165,7 @@ def _lock_copy(session: Backend) -> None:
 
 
 def _leave_binary_log(session: Backend) -> None:
-    """Keep a session's statements from being replicated, if this user is allowed to."""
+    """Turn off binary logging if permitted, so that the session isn't replicated."""
     try:
         session.execute("SET SESSION sql_log_bin = 0")
     except DatabaseError as error:
@@ -216,9 +216,10 @@ def _run(session: Backend, sql: str) -> Result:
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # The statement may repeat the work of an earlier step in the plan, because
-        # Django finds indexes by introspection, which can't see planned steps. If so,
-        # it will either never be sent or fail immediately, so treat it as instant.
+        # The statement may repeat the work of an earlier step in the plan. That happens
+        # because Django finds indexes by introspection, which can't see planned steps.
+        # During the real migration, such a statement is either never sent or fails
+        # immediately, so treat it as instant.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT
@@ -234,7 +235,8 @@ def _alter(session: Backend, sql: str) -> Algorithm | NotOnline:
 
     If no online algorithm works, return a ``NotOnline`` instead.
     """
-    # MariaDB's DROP INDEX has no ALGORITHM clause.
+    # Run the statement as is if it can't take an ALGORITHM clause, as with DROP INDEX
+    # on MariaDB.
     if not online.takes_algorithm(sql):
         session.execute(sql)
         return Algorithm.INPLACE

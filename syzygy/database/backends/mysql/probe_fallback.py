@@ -37,7 +37,8 @@ _FIND_ENGINE = """
     SELECT engine FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s
 """
-# Skip columns that have their own collation, since MODIFY would remove it.
+# Get a column's type and its bytes per character. Return nothing if the column has its
+# own collation, since MODIFY would remove that collation.
 _FIND_TYPE = """
     SELECT column_type, character_octet_length / nullif(character_maximum_length, 0)
     FROM information_schema.columns
@@ -56,8 +57,8 @@ def runs_online(backend: Backend, statement: Statement, forecast: Forecast) -> b
         return False
     if statement.change is not None:
         obstacle = predictions.predict_obstacle(statement.change)
-        # If the outcome depends on the character set, which the fields don't reveal, go
-        # on to look it up in the database.
+        # Trust the prediction unless it depends on the column's character set. The
+        # fields don't reveal that, so fall through and look it up in the database.
         if obstacle is None or obstacle.depends_on != predictions.CHARACTER_SET:
             return obstacle is None
     if statement.matches(_CREATES_INDEX):

@@ -14,11 +14,11 @@ from syzygy.database.backends.mysql import server
 
 _TEXT = "CONVERT({value} USING utf8mb4)"
 _LENGTH = f"CHAR_LENGTH(RTRIM({_TEXT}))"
-# Maps a column type pattern to SQL that converts a value just as assigning it would.
-# These types are compared as bytes, because "=" ignores case, trailing spaces, and the
-# differences between 1 and 1.0 or 0 and -0.
+# Maps a column type pattern to SQL that converts a value as the column would store it.
+# Values of these types are compared as bytes, because "=" ignores case and trailing
+# spaces. It also treats 1 as equal to 1.0, and 0 as equal to -0.
 _COMPARED_AS_BYTES = {
-    # These two types drop some trailing spaces, even in strict mode.
+    # char and varchar columns drop some trailing spaces, even in strict mode.
     r"char.*": f"RTRIM({_TEXT})",
     r"varchar\((\d+)\).*": f"LEFT({_TEXT}, GREATEST({{0}}, {_LENGTH}))",
     r"\w*text.*|enum.*": _TEXT,

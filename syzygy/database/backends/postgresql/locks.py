@@ -73,8 +73,8 @@ _OBSTACLES = {
     r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
     r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
-# More reasons for a long lock, which only apply to handwritten SQL. Syzygy never
-# rewrites that to run online.
+# More reasons for a long lock. These only apply to handwritten SQL, which Syzygy never
+# rewrites to run online.
 _OBSTACLES_IN_OWN_SQL = {
     r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
         "its SQL builds an index without CONCURRENTLY",
@@ -138,7 +138,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
 
 
 def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
-    """Return LOCK TABLE statements that take the locks some DDL needs in advance.
+    """Return LOCK TABLE statements to take a DDL statement's locks ahead of time.
 
     For a script, only the first DDL statement is considered. See
     :meth:`Locks.get_early_lock_sql`.

@@ -120,7 +120,7 @@ def get_build_plan(
     if statement.template != editor.sql_create_unique:
         return BuildPlan(build, finish=[])
     # The parent's unique constraint will only attach an index that already backs a
-    # constraint, so add one to the partition.
+    # constraint, so add a unique constraint to the partition.
     name = build.temporary_name
     deferrable = statement.get_placeholder("deferrable")
     add_constraint = (

@@ -138,8 +138,8 @@ def rules_out_shadow_column(change: TableChange, name: str) -> bool:
     if isinstance(change, AlteredColumn):
         return change.name == name and _alters_column(change)
     if isinstance(change, NewColumn | RetypedReference):
-        # The two foreign keys in an auto-created through table both have "" as their
-        # name, so there's no telling whether this is the same one.
+        # Never match an empty name. Both foreign keys in an auto-created through table
+        # are named "", so there's no telling which of them was changed.
         return bool(name) and change.name == name
     return False
 
@@ -151,9 +151,9 @@ def _alters_column(change: AlteredColumn) -> bool:
     if needs_online_ddl(change):
         return True
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # The type changed without a rewrite, as with a longer varchar. Integers are
-        # excluded because their only such change, PositiveIntegerField to IntegerField
-        # and the like, just drops a check constraint.
+        # The type changed without a rewrite, as with a longer varchar. This doesn't
+        # count for integers. Their only changes without a rewrite are those like
+        # PositiveIntegerField to IntegerField, which just drop a check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, name, None) != getattr(new, name, None) for name in options)

@@ -60,11 +60,11 @@ def find_indexes_and_checks(backend: Backend, table: str) -> list[IndexOrCheck]:
 
 @contextmanager
 def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[None]:
-    """Create an empty copy of a table and its indexes, named ``COPY``, for the block.
+    """Create an empty copy of a table and its indexes for the duration of the block.
 
-    ``table`` is unquoted. The copy has the columns that the table will have once the
-    statements in ``forecast`` have run. Raise ``CannotProbe`` if PostgreSQL refuses to
-    create the copy or to run a statement in the block.
+    ``table`` is unquoted. The copy is named ``COPY``, and has the columns that the
+    table will have once the statements in ``forecast`` have run. Raise ``CannotProbe``
+    if PostgreSQL refuses to create the copy or to run a statement in the block.
     """
     if not privileges.may_probe(backend):
         reason = "this user needs the TEMPORARY privilege on the database"

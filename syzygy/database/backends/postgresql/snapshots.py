@@ -16,9 +16,10 @@ from syzygy.utils.output import say, say_once
 _POLL_SECONDS = 0.1
 # There are nearly always short transactions to wait for, so only report longer waits.
 _REPORT_AFTER_SECONDS = 1
-# Find all other transactions that hold a snapshot, oldest first. PostgreSQL doesn't
-# expose their isolation levels, and not every role can see their age and query. Vacuums
-# and concurrent index builds are skipped because they don't return rows to a client.
+# Find all other transactions that hold a snapshot, oldest first. They can't be filtered
+# by isolation level, since PostgreSQL doesn't expose it. Vacuums and concurrent index
+# builds are skipped because they don't return rows to a client. A description omits the
+# transaction's age and query if the current role isn't allowed to see them.
 _FIND_SNAPSHOTS = """
     SELECT virtualtransaction, concat(
         'Process ', pid, ' running as ', usename,

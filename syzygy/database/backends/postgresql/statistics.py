@@ -29,8 +29,8 @@ _FIND_SCHEMA = """
 # Returns NULL if the view isn't on the search path.
 _MAY_READ = "SELECT has_table_privilege(to_regclass('pg_stat_statements'), 'SELECT')"
 _SEES_OTHER_ROLES = "SELECT pg_has_role('pg_read_all_stats', 'USAGE')"
-# Find the roles whose queries are hidden from this one. Without the right privileges,
-# the view doesn't show their query IDs or text.
+# Find the roles whose queries are hidden from the current role. pg_stat_statements only
+# shows the IDs and text of other roles' queries to a role with the right privileges.
 _FIND_HIDDEN_ROLES = """
     SELECT DISTINCT pg_get_userbyid(userid) FROM pg_stat_statements
     JOIN pg_database d ON d.oid = dbid

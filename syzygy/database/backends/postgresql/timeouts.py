@@ -13,8 +13,9 @@ from syzygy.database.backends.postgresql.foreign_keys import (
     find_targets_of_dropped_keys,
 )
 
-# Find the oldest transaction holding a lock on any table named in a statement, along
-# with that table. Not every role can see the transaction's age and query.
+# Find the oldest transaction that holds a lock on any table named in a statement.
+# Return a description of the transaction, and the table. The description omits the
+# transaction's age and query if the current role isn't allowed to see them.
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', pid, ' has been using ', relation::regclass,
@@ -188,8 +189,8 @@ def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
     Pass ``is_atomic=True`` if the block is allowed to run in a transaction.
     """
     names = ["statement_timeout", "transaction_timeout"]
-    # lock_timeout also applies when CREATE INDEX CONCURRENTLY waits for older
-    # transactions to finish.
+    # Outside a transaction, turn off lock_timeout too. It would cancel CREATE INDEX
+    # CONCURRENTLY while that statement waits for older transactions to finish.
     if not is_atomic:
         names.append("lock_timeout")
     limits = dict(backend.query_rows(_FIND_TIME_LIMITS, names))

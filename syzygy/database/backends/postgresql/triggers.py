@@ -25,8 +25,9 @@ _FIND_ANYWHERE = f"""
     JOIN pg_trigger tg ON (classid, objid) = ('pg_trigger'::regclass, tg.oid)
     WHERE proname = %s AND pronamespace = {_SCHEMA}
 """
-# Make a no-op change to every trigger function. Until a function is altered, open
-# connections keep expecting its columns to have their old types.
+# Make a no-op change to each of Syzygy's trigger functions. After a column's type
+# changes, open connections keep expecting the old type in a function until that
+# function is altered.
 _REFRESH = (
     "DO $$ DECLARE name regproc; BEGIN FOR name IN "
     "SELECT oid FROM pg_proc "
@@ -34,9 +35,11 @@ _REFRESH = (
     "LOOP EXECUTE 'ALTER FUNCTION ' || name || ' COST 100'; END LOOP; END $$"
 )
 # The body of a sync trigger. ``old`` and ``new`` are SyncedSide objects, which hold the
-# SQL fragments for the old and the new release's columns. Neither release writes both
-# sets of columns. If both changed, one of the project's own triggers must have changed
-# the old columns, so the new ones win.
+# SQL fragments for the old and the new release's columns.
+#
+# Neither release writes both sets of columns. If both sets changed, one of the
+# project's own triggers must have changed the old columns, so the values in the new
+# columns take precedence.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "

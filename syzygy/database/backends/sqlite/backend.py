@@ -67,9 +67,10 @@ _LITERAL = re.compile(r"-?\d+|'(?:[^']|'')*'")
 
 
 class SQLiteTriggers(Triggers):
-    """Sync triggers on SQLite, where each field conversion needs two of them.
+    """Sync triggers on SQLite, which needs one for INSERT and another for UPDATE.
 
-    They run after a row is written, and update it again to fill in the other columns.
+    Each field conversion has such a pair. The triggers run after one release writes a
+    row, and update that row again to fill in the other release's columns.
     """
 
     sql_create = (_CREATE_UPDATE_TRIGGER, _CREATE_INSERT_TRIGGER)
@@ -253,8 +254,8 @@ class SQLiteRows(Rows):
             # The column stores a float, which Django rounds when reading it.
             as_read = f"round({{}}, {field.decimal_places})"
         elif isinstance(field, (DateTimeField, TimeField)):
-            # Django's Cast writes seconds with three decimal places, but its fields
-            # write six or none.
+            # Ignore trailing zeros. Django's Cast writes seconds with three decimal
+            # places, whereas its fields write either six or none.
             as_read = "rtrim({}, '0.')"
         else:
             return super().get_is_restored_sql(column, value, field)
@@ -262,7 +263,7 @@ class SQLiteRows(Rows):
 
 
 class SQLiteServer(Server):
-    """Uses an in-memory database for ``rehearse``."""
+    """Server-level operations. ``rehearse`` gets an in-memory scratch database."""
 
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 
@@ -281,6 +282,6 @@ class SQLiteBackend(Backend):
     triggers_class = SQLiteTriggers
 
     def write_transaction(self) -> AbstractContextManager[object]:
-        # Take the write lock up front. Once a transaction has read something, it fails
-        # instead of waiting for another writer.
+        # Take the write lock up front. If a transaction reads first and then finds the
+        # lock held by another writer, SQLite fails immediately instead of waiting.
         return internals.immediate_transaction(self.connection)

@@ -109,9 +109,10 @@ def try_to_lock(path: Path) -> Iterator[bool]:
 
 
 def _remove_locked_file(file: TextIO, path: Path) -> None:
-    """Remove a lock file, unless another process has it open on Windows.
+    """Remove a lock file that this process has locked.
 
-    Removing it then could give the lock to two processes.
+    On Windows, the file stays if another process has it open. Removing it in that case
+    could give the lock to two processes.
     """
     if sys.platform == "win32":
         # Windows can't delete an open file, so close it first. If another process has
@@ -124,9 +125,9 @@ def _remove_locked_file(file: TextIO, path: Path) -> None:
 def _open_lock_file(path: Path, flags: int) -> TextIO:
     """Open a lock file with the given ``os.open()`` flags, without truncating it.
 
-    Raise ``CommandError`` if it's a symlink, pipe or directory. Otherwise, anyone with
-    write access to the database's directory could trick the command into creating an
-    arbitrary file.
+    Raise ``CommandError`` if the path is a symlink, pipe or directory. Without this
+    check, anyone with write access to the database's directory could trick the command
+    into creating an arbitrary file.
     """
     status = _read_status(path)
     if status is not None and not stat.S_ISREG(status.st_mode):
@@ -135,8 +136,8 @@ def _open_lock_file(path: Path, flags: int) -> TextIO:
             f"The lock file {path} isn't a regular file.",
             "Find out who created it, remove it, and rerun the command.",
         )
-    # Guard against a symlink or pipe created since the check above. Windows doesn't
-    # have either flag.
+    # Guard against a symlink or pipe created since the check above. Use getattr()
+    # because O_NOFOLLOW and O_NONBLOCK don't exist on Windows.
     flags |= getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
     return os.fdopen(os.open(path, flags, 0o666))
 
