@@ -59,7 +59,7 @@ def separate(
     *,
     apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
-    """Group operations into files so that sharing a file causes no long table locks.
+    """Group operations into files, separating any that together cause a long lock.
 
     ``apart`` names additional operation classes that can't share a file with a slow
     operation, such as building an index. A constraint's removal and its replacement

@@ -109,7 +109,7 @@ class Mentions(CodeText):
         return False
 
     def has_full_name(self, model: ModelKey, models: Models) -> bool:
-        """Return whether the code has a model's app label and name, or its table."""
+        """Return whether the code names a model's table or its app label and name."""
         has_label = ".".join(model) in self.strings or self.strings.issuperset(model)
         return has_label or self._has_word(get_table(model, models))
 

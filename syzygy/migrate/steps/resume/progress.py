@@ -150,8 +150,8 @@ class Progress:
     has_run_code: bool = False
     has_dropped: bool = False
     # The place of the first finished Backfill or ConvertFields, provided that nothing
-    # after it has had an effect. Resuming runs it again, which is safe, since clients
-    # may have written more rows in the meantime.
+    # after it has had an effect. Resuming starts from there, since clients may have
+    # written more rows in the meantime and the operation is safe to repeat.
     backfill: Place | None = None
     # The value of read_history() when the temporary change being tracked started, used
     # to detect an out-of-date journal entry. Empty when tracking a migration.

@@ -202,7 +202,7 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` before a statement, and undo the save if it's rejected.
+    """Save ``progress`` before a statement, and undo that if the statement is rejected.
 
     That way, a rejected statement is known not to have run, even if its table changes
     later. If the connection is lost, the outcome is unknown and ``progress`` stays.
