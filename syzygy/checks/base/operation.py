@@ -43,7 +43,7 @@ class LintedOperation:
     position: int
     # The stage it actually runs in, given the other migrations in the deployment.
     stage: Stage
-    # The fields and models that it drops while the old release still writes to them.
+    # The fields and models that it drops, limited to those the old release writes to.
     drops: Sequence[Drop]
     # The additions and alterations it makes to tables, including new tables.
     table_changes: Sequence[TableChange]
