@@ -1,9 +1,9 @@
 """Backward compatibility for Syzygy 1.x. The deprecated names will be removed in 3.0.
 
 Each module that used to define a deprecated name now provides it through a module-level
-``__getattr__`` created by :func:`make_getattr`. Modules that also have current names
-only define ``__getattr__`` at runtime. If type checkers could see it, they would accept
-any attribute of the module.
+``__getattr__`` created by :func:`make_getattr`. Modules that also define current names
+hide that function behind a ``TYPE_CHECKING`` test. If type checkers could see it, they
+would accept any attribute of the module.
 """
 
 import warnings

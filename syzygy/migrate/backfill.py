@@ -123,8 +123,8 @@ def find_jobs(planner: Planner) -> tuple[list[Job], str]:
     """Return the backfills that can run now, and a message about those that can't.
 
     The message explains why the next pending data migration can't run yet. It's "" if
-    no data migrations are left. ``planner`` must be for a plain ``migrate``. This may
-    raise ``InconsistentMigrationHistory``.
+    the list covers every pending data migration. ``planner`` must be for a plain
+    ``migrate``. This may raise ``InconsistentMigrationHistory``.
     """
     loader = planner.loader
     loader.check_consistent_history(planner.connection)

@@ -636,7 +636,8 @@ def _get_statements_as_sent(database: Database, step: Step) -> list[Statement]:
     """Return a step's statements as they'll be sent to the server.
 
     Where a long lock isn't allowed (see ``Database.is_guarded``), MySQL statements get
-    a clause such as ``ALGORITHM=INSTANT``, so that they either run online or fail.
+    a clause such as ``ALGORITHM=INSTANT`` if possible, so that they either run online
+    or fail.
     """
     forecast = database.forecast.copy()
     statements = []
