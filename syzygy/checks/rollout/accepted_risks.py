@@ -228,8 +228,10 @@ def _find_missed_rows(
 ) -> Iterator[Diagnostic]:
     """Warn if the old release's rows may make a third-party migration fail.
 
-    For example, a pre-deploy data migration fills in NULLs so that a post-deploy one
-    can add NOT NULL, but the old release can still write NULLs in between.
+    For example, a pre-deploy data migration fills in NULLs so that a third-party app
+    can add NOT NULL after the rollout, but the old release can still write NULLs in
+    between.
+
     ``get_state`` returns the project state that matches the tables during the rollout.
     """
     pairs: dict[tuple[Migration, Migration], dict[LintedOperation, Drop]] = {}

@@ -47,7 +47,7 @@ class RolloutFindings:
 
     ``checked`` holds the migrations that the user is expected to fix: the project's own
     migrations after ``MIGRATION_STAGES_BASELINE``. The only checks that query the
-    database are those for data that's copied and then dropped in third-party apps.
+    database are the copy-then-drop checks that involve a third-party app.
     """
 
     loader: MigrationLoader
@@ -102,7 +102,11 @@ class RolloutFindings:
         return list(report_probable_renames(subjects))
 
     def is_overruled(self, finding: Finding) -> bool:
-        """Return whether a finding is only a warning because of a declared stage."""
+        """Return whether a migration's declared stage takes precedence over a finding.
+
+        If so, ``check`` and ``migrate`` only warn about it, but ``check_migrations``
+        still reports it as usual.
+        """
         by_name = {str(judged.migration): judged for judged in self.checked}
         return is_overruled(finding, by_name[finding.migration])
 
@@ -110,9 +114,9 @@ class RolloutFindings:
 
     @cached_property
     def third_party_copies(self) -> list[Finding]:
-        """The errors about copying data and then dropping it, in third-party apps.
+        """The errors about copying data and then dropping it, which may lose writes.
 
-        Anything that clients write after the copy would be lost.
+        This covers the cases where either migration belongs to a third-party app.
         """
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))

@@ -71,7 +71,7 @@ def report_deployed_targets(rollout: Sequence[Migration]) -> Iterator[Finding]:
 def report_problems(
     problems: Iterable[Problem], findings: Sequence[Finding], alias: str
 ) -> Iterator[Finding]:
-    """Yield an error for each reason that ``migrate --pre-deploy`` would be refused.
+    """Yield an error for each stage or ordering problem that blocks ``--pre-deploy``.
 
     Skip any that are already in ``findings``. These errors can't be silenced with a
     ``# syzygy: ignore`` comment, since that wouldn't give the migration a stage.
