@@ -53,9 +53,9 @@ _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
 # If an attempt fails within this many seconds, the next attempt starts by taking the
-# lock that wasn't granted. A slower migration isn't reordered, because the table would
-# then stay locked during its slow work. PostgreSQL would abort a client as a deadlock
-# victim once that client had waited for a second.
+# lock that wasn't granted. Doing that for a slower migration would keep the table
+# locked during its slow work, and PostgreSQL would abort a client as a deadlock victim
+# once that client had waited for a second.
 _REORDER_WITHIN = 0.7
 
 

@@ -18,8 +18,9 @@ _POLL_SECONDS = 0.1
 _REPORT_AFTER_SECONDS = 1
 # Find all other transactions that hold a snapshot, oldest first. They can't be filtered
 # by isolation level, since PostgreSQL doesn't expose it. Vacuums and concurrent index
-# builds are skipped because they don't return rows to a client. A description omits the
-# transaction's age and query if the current role isn't allowed to see them.
+# builds are skipped because they don't return rows to a client. If the current role
+# isn't allowed to see a transaction's details, its description has no age and shows
+# "<insufficient privilege>" in place of the query.
 _FIND_SNAPSHOTS = """
     SELECT virtualtransaction, concat(
         'Process ', pid, ' running as ', usename,

@@ -14,8 +14,9 @@ from syzygy.database.backends.postgresql.foreign_keys import (
 )
 
 # Find the oldest transaction that holds a lock on any table named in a statement.
-# Return a description of the transaction, and the table. The description omits the
-# transaction's age and query if the current role isn't allowed to see them.
+# Return a description of the transaction, and the table. If the current role isn't
+# allowed to see the transaction's details, the description has no age and shows
+# "<insufficient privilege>" in place of the query.
 _FIND_BLOCKER = """
     SELECT concat(
         'Process ', pid, ' has been using ', relation::regclass,
