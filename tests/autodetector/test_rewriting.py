@@ -140,7 +140,7 @@ def test_update_merges_changes_of_one_stage(
 @pytest.mark.parametrize(
     ("operations", "attributes", "changes", "complaint"),
     [
-        (ADD, "", {"Book.n": None}, "after the rollout"),
+        (ADD, "", {"Book.n": None}, "has to run after it"),
         (REMOVE, "", {"Book.new": TEXT}, "before the rollout"),
         (UPDATE, POST, {"Book.new": TEXT}, "declared stage is post-deploy"),
         (UPDATE, "stage = 'pre_deploy'", {"Book.n": None}, "is post-deploy"),
@@ -188,7 +188,7 @@ def test_fallback_does_not_let_an_update_mix_the_stages(
 ) -> None:
     settings.MIGRATION_STAGES_FALLBACK = {"shop": Stage.PRE_DEPLOY}
     write(books, 2, ADD)
-    with pytest.raises(CommandError, match="after the rollout"):
+    with pytest.raises(CommandError, match="has to run after it"):
         make_for_both_apps(get_models({"Book.n": None}), "--update")
 
 

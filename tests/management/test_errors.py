@@ -232,7 +232,7 @@ def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
     books.add(operation)
     migrate(PRE)
     with pytest.raises(
-        CommandError, match=f"{dropped} wasn't dropped, .* uses it: report"
+        CommandError, match=f"{dropped} wasn't dropped because .* uses it: report"
     ):
         migrate()
     assert query("SELECT code FROM report") == [("x",)]

@@ -85,7 +85,8 @@ def test_second_command_fills_the_key_only_if_it_has_a_default(
     books.add(REMOVE)
     roll_out()
     migrate(PRE, "--rollback-to", old_release())
-    assert ("Not restored" in migrate("--rollback-to", old_release())) == (not options)
+    output = migrate("--rollback-to", old_release())
+    assert ("Couldn't restore" in output) == (not options)
     assert column("shelf_id") == [options.get("default")]
 
 

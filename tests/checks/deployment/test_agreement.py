@@ -147,7 +147,7 @@ def test_later_squash_is_green_on_an_empty_database(shop: Books) -> None:
     migrate("shop", "zero")
     assert is_green()
     write(shop, 4, ADD.replace("total", "sum"))
-    assert "1 migration checked" in check_migrations()
+    assert "Checked 1 migration" in check_migrations()
 
 
 @pytest.mark.parametrize("name", ROLLOUTS)

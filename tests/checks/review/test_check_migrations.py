@@ -673,7 +673,7 @@ def test_conversion_is_reported_as_split_and_batched(
     assert codes("--all") == set()
     report = run_review("--since", "HEAD", "--format", "markdown")
     assert "| split: pre-deploy and post-deploy |" in report
-    assert "rows in shop_product, in batches" in report
+    assert "rows of shop_product, in batches" in report
     # It looks at the whole file.
     call_command("migrate", "shop", "--pre-deploy", verbosity=0)
 

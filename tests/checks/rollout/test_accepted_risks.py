@@ -197,7 +197,7 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     assert query("SELECT pages, total FROM shop_book") == [(1 if is_copy else 7, 1)]
     execute("UPDATE shop_book SET pages = 9")
     output = migrate("--rollback-to", old_release())
-    assert ("may overwrite" in output.partition("Unapplying")[0]) != is_copy
+    assert ("may overwrite" in output.partition("Unapplying shop")[0]) != is_copy
     assert column("pages") == [9]
 
 

@@ -71,7 +71,7 @@ def test_file_of_an_installed_application_needs_no_edit(
     count_as_third_party(shop, "press")
     write(shop, 2, operations)
     message = refusal()
-    [command] = re.findall(r'help: Don\'t edit this file.*? run "(.+?)"', message)
+    [command] = re.findall(r'don\'t edit it.*? run "(.+?)"', message)
     if way == "override":
         [entry] = re.findall(r"MIGRATION_STAGES_OVERRIDE in .*\n(.*),  #", message)
         settings.MIGRATION_STAGES_OVERRIDE = eval(f"{{{entry}}}", {"Stage": Stage})

@@ -212,7 +212,7 @@ def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
     write_with_offer(books, [RENAME, 'm.AlterUniqueTogether("book", set())', UNIQUE])
     message = refusal()
     assert find_diagnostics(message, "error", "constraint-gap")
-    assert "To accept" not in message
+    assert "To accept these risks" not in message
 
 
 def test_third_party_app_gets_no_offer_for_another_error(

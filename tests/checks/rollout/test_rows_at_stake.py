@@ -48,7 +48,7 @@ def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
     for output in plan_and_run():
         assert output.count(CODE) == 1
         assert re.search(r"shop.0002_step: .*\n.* writes after", read_warnings(output))
-        assert re.search(r"shop.0004_step: .*\n.* unfixed", read_warnings(output))
+        assert re.search(r"shop.0004_step: .*\n.* uncorrected", read_warnings(output))
     assert CODE not in migrate()
 
 

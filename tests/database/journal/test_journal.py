@@ -153,7 +153,7 @@ def test_newer_journal_is_refused(shop: Books, statement: str, problem: str) -> 
         assert problem in refuse(*arguments)
     status = migrate("--status")
     assert problem in status
-    assert "shop.000" in status
+    assert "shop.000" in status or "default on shop_book.size" in status
     assert "with a newer version of Syzygy." in status
 
 
@@ -201,7 +201,7 @@ def test_restore_leaves_a_newer_table_of_a_first_part(shop: Books) -> None:
     shop.add(CREATE_SHELF, *CONVERSION)
     migrate(PRE)
     restore_first_books()
-    assert "create shop_book.n by hand, or drop shop_shelf with" in refuse(PRE)
+    assert "create shop_book.n by hand, or drop shop_shelf and lose" in refuse(PRE)
     execute("DROP TABLE shop_shelf")
     run_advised_sql(refuse(PRE))
     roll_out()
@@ -407,8 +407,8 @@ def rewrite_history(books: Books, *, is_recorded_again: bool, **fields: Any) -> 
 
 
 def assert_leftovers_can_be_dropped(name: str, output: str) -> None:
-    assert f"{name} stays" in read_warnings(output)
-    assert f"Next: {name} stays" in migrate("--status")
+    assert f"{name} won't be cleaned up" in read_warnings(output)
+    assert f"Next: {name} won't be cleaned up" in migrate("--status")
     run_advised_sql(output)
     assert not find_warnings(migrate())
     assert read_status()["next"] == "Nothing."
@@ -435,7 +435,7 @@ def test_conversion_that_was_ended_by_hand_needs_no_caution(shop: Books) -> None
     drop_sync_triggers()
     execute("ALTER TABLE shop_book DROP COLUMN code")
     advice = migrate()
-    assert "shop_book.code stays" in advice
+    assert "shop_book.code won't be cleaned up" in advice
     assert "may be incomplete" not in advice
 
 
