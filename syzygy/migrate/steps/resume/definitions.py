@@ -48,7 +48,8 @@ _PRIMARY_KEY = _DefinedObject("primary key")
 def read_lines(backend: Backend, table: str) -> list[str]:
     """Return a table's definition, as the sorted lines of SHOW CREATE TABLE.
 
-    Parts that depend on other tables are left out.
+    REFERENCES clauses are left out, as are the indexes that the server creates for
+    foreign keys. Return an empty list if the table doesn't exist.
     """
     # Normalize quotes to backticks, since the style depends on the session's sql_mode.
     definition = backend.catalog.read_definition(backend.quote(table)).replace('"', "`")
@@ -65,7 +66,7 @@ def read_lines(backend: Backend, table: str) -> list[str]:
 def find_altered_tables(sql: str) -> list[str]:
     """Return the tables whose definitions ``sql`` changes.
 
-    For a rename, the old name is followed by the new one.
+    If ``sql`` renames a table, the list has the old name followed by the new one.
     """
     tables = []
     for statement in parse(sql, "mysql"):
@@ -91,7 +92,7 @@ def is_foreign_key(line: str) -> bool:
 
 
 def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
-    """Return whether ``sql`` adds a foreign key that its column is still missing."""
+    """Return whether ``sql`` adds a foreign key to an existing column that has none."""
     for action in _list_actions(sql):
         if match := action.search(rf"^ADD CONSTRAINT {NAME} FOREIGN KEY \(({NAME})\)"):
             column = action.unmask(match[1])
@@ -105,8 +106,9 @@ def is_foreign_key_missing(backend: Backend, sql: str) -> bool:
 def explains(sql: str, before: list[str], after: dict[str, list[str]]) -> bool:
     """Return whether a statement accounts for every change in its table's definition.
 
-    ``before`` is the definition from before the statement was sent. ``after`` maps each
-    table returned by :func:`find_altered_tables` to its current definition.
+    ``before`` holds the table's SHOW CREATE TABLE lines from before ``sql`` was sent.
+    ``after`` maps the table's name to its current lines. If ``sql`` renames the table,
+    ``after`` has two items: one for the old name, then one for the new name.
     """
     table, *new_names = after
     if new_names:
@@ -164,9 +166,10 @@ def _find_objects(
 def _remove_effect(
     action: ParsedStatement, old: set[str], new: set[str]
 ) -> tuple[set[str], set[str]]:
-    """Return two versions of a table's definition, minus what ``action`` could change.
+    """Return ``old`` and ``new`` without the differences that ``action`` could cause.
 
-    Any difference that remains between ``old`` and ``new`` has some other cause.
+    ``old`` and ``new`` are a table's SHOW CREATE TABLE lines before and after the DDL
+    action. If the returned sets still differ, something else has changed the table.
     """
     created, dropped = _find_objects(action)
     if created and dropped:

@@ -1,10 +1,10 @@
 """Deal with interrupted steps at the start of each ``migrate``.
 
-An interrupted temporary change is completed by whichever command runs next, but an
+An interrupted temporary change is completed by whichever command runs next. An
 interrupted migration is only resumed by a command that runs that migration. Other
-commands still work in the meantime, so that both releases' containers can start. They
-are only refused if they would alter the migration's tables or abandon a drop that it
-has started.
+commands still work in the meantime, so that containers of the old and new releases can
+start. A command is only refused if it would alter the interrupted migration's tables,
+or abandon a drop that the migration has started.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -54,7 +54,8 @@ def find_pending(
 def _is_recorded(target: ResumeTarget, applied: Container[MigrationKey]) -> bool:
     """Return whether Django has recorded an interrupted migration as finished.
 
-    That means applied, or unapplied if it was being unapplied.
+    A migration that was running forwards is finished if it's recorded as applied. One
+    that was running backwards is finished if it's no longer recorded as applied.
     """
     if target.key is None:
         return False
@@ -109,10 +110,11 @@ def refuse_altering(
 ) -> None:
     """Raise ``CommandError`` if statements alter an interrupted migration's tables.
 
-    ``points`` holds the saved progress of the interrupted migrations. Once another step
-    has altered one of their tables, that table no longer shows how far the interrupted
-    migration got. ``migration`` is the key of the migration that ``statements`` come
-    from, if any.
+    ``points`` holds the saved progress of the interrupted migrations. ``migration`` is
+    the key of the migration that ``statements`` come from, if any.
+
+    Resuming relies on a migration's tables to show how far it got, so no other step
+    may alter them in the meantime.
     """
     for point in points:
         for statement in statements:
@@ -123,7 +125,7 @@ def refuse_altering(
 
 
 def _name_dependency(target: ResumeTarget, other: MigrationKey | None) -> str:
-    """Return ``other``'s name if the interrupted migration depends on it, or ""."""
+    """Return the name of ``other`` if ``target`` depends on it, and "" otherwise."""
     graph = Loader(None).graph
     if other is None or target.is_backward or target.key not in graph.nodes:
         return ""
@@ -198,15 +200,18 @@ def _refuse_abandoned_drop(
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:
         return
-    # A newer release that still has the migration can carry on, because its pre-deploy
-    # stage just postpones the migration again.
+    # Don't refuse a newer release that still includes the interrupted migration. That
+    # release's pre-deploy stage just postpones the migration again.
     is_known = point.entry.owner in loader.get_known()
     if withdraws or not is_known or point.target.is_backward:
         raise advice.refuse_abandoned_drop(point, progress)
 
 
 def _record(database: Database, point: ResumePoint, progress: Progress) -> Steps:
-    """Save the verified progress, and complete the step if it's a temporary change."""
+    """Save an interrupted step's progress, and finish it if it's a temporary change.
+
+    If none of the step has taken effect, delete its journal entry instead.
+    """
     if progress.is_empty:
         yield JournalUpdate(point.forget)
         return
@@ -239,7 +244,7 @@ def complete(database: Database, point: ResumePoint) -> Steps:
     The SQL comes from the journal entry, so ``point`` must have a valid signature.
     """
     statements = [Statement(sql) for sql in point.progress.remaining]
-    # Take this setting from the migration file rather than from the journal.
+    # Whether long locks are allowed comes from the migration file, not the journal.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in
     is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
 
@@ -261,5 +266,6 @@ def complete(database: Database, point: ResumePoint) -> Steps:
         statements=statements,
         allow_long_locks=allow_long_locks,
     )
-    # A preview continues as if the step had run.
+    # A preview doesn't run the step, so mark its statements as done here in order to
+    # plan the rest of the migration.
     point.progress = replace(point.progress, done=len(point.progress.statements))

@@ -24,7 +24,8 @@ def find_progress(
 ) -> Progress:
     """Return the progress to resume an interrupted migration from.
 
-    Raise ``CommandError`` if it can't be verified, unless ``resume_at`` gives a place.
+    If ``resume_at`` names this migration, use the place that it gives. Otherwise, use
+    the saved progress, and raise ``CommandError`` if that progress can't be verified.
     """
     if resume_at and resume_at.label == point.target.label:
         return _take_users_word(point, outline, resume_at)
@@ -51,7 +52,8 @@ def find_progress(
 def compare_with_catalog(point: ResumePoint) -> Progress | None:
     """Work out an interrupted migration's real progress by inspecting its tables.
 
-    Return ``None`` if the saved progress isn't trusted or can't account for the tables.
+    Return ``None`` if the journal entry isn't trusted, or if the tables have changed in
+    a way that the entry doesn't explain.
     """
     if not point.is_trusted:
         return None
@@ -75,8 +77,9 @@ def _explain_by_statement(
 ) -> Progress | None:
     """Return updated progress if the interrupted statement turns out to have run.
 
-    ``actual`` maps each table to a hash of its current definition. Return ``None``
-    unless that statement accounts for every difference from the saved progress.
+    ``actual`` maps each table to a hash of its current definition. Return ``None`` if
+    those hashes differ from the saved ones in a way that the statement doesn't explain,
+    or if no statement was running.
     """
     progress = point.progress
     if progress.lines is None:
@@ -135,10 +138,10 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
 
 
 def _before_filling_nulls(progress: Progress) -> Progress:
-    """Move back one statement if the last to run was Django's UPDATE to replace NULLs.
+    """Return progress that repeats the last statement if it was an UPDATE of NULLs.
 
-    Clients may have written more NULLs since the interruption, and those would keep the
-    column from becoming NOT NULL.
+    Django replaces a column's NULLs before making it NOT NULL. Clients may have written
+    more NULLs since the interruption, so that UPDATE has to run again.
     """
     if not progress.done:
         return progress
@@ -150,7 +153,11 @@ def _before_filling_nulls(progress: Progress) -> Progress:
 def _take_users_word(
     point: ResumePoint, outline: Outline, resume_at: ResumeAt
 ) -> Progress:
-    """Return the progress for ``--resume-at``, trusting the current tables and file."""
+    """Return the progress for the place that the user chose with ``--resume-at``.
+
+    Accept the tables and the migration file as they are now, even if they've changed
+    since the interruption.
+    """
     progress = point.progress
     position = resume_at.operation - 1
     if resume_at.place not in advice.list_places(outline, progress):
@@ -163,8 +170,9 @@ def _take_users_word(
         get_recovery(operation, is_backward=outline.is_backward)
         for operation in outline.operations[:position]
     }
-    # Remember whether any skipped operation is custom code or a backfill. After another
-    # interruption, the user has to be asked again whether it needs to be rerun.
+    # Remember whether any skipped operation is custom code or a backfill. If the
+    # migration is interrupted again, the user has to be asked whether to rerun that
+    # operation.
     has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
     progress = replace(
         progress,
@@ -189,12 +197,16 @@ def _take_users_word(
 
 
 def _is_half_done(point: ResumePoint) -> bool:
-    """Return whether one of Django's operations is still only partly applied."""
+    """Return whether the interrupted operation is still only partly applied.
+
+    This only detects Django's own operations, not custom code.
+    """
     progress = compare_with_catalog(point)
     if progress is None:
-        # The tables don't show how far the operation got, but it's half done if it has
-        # dropped a foreign key and not re-added it. Running it again wouldn't restore
-        # the key, since Django only re-adds the ones that it finds in the table.
+        # The tables don't show how far the operation got. It's still known to be half
+        # done if it has dropped a foreign key and not re-added it. Starting the
+        # operation over wouldn't restore the key, since Django only re-adds the foreign
+        # keys that it finds in the table.
         return any(
             definitions.is_foreign_key_missing(point.backend, sql)
             for sql in point.progress.remaining

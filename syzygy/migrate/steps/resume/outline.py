@@ -4,8 +4,9 @@ Each database operation in a ``SeparateDatabaseAndState`` gets its own number.
 
 At run time, a ``Strategy`` may replace an operation with any number of others, called
 *pieces*. For example, an ``AddField`` may become an ``AddField`` plus an
-``AlterField``. The next command may split it differently, so positions always refer to
-the operations in the migration file, and pieces are counted separately.
+``AlterField``. The next ``migrate`` may split the same operation differently. So
+positions always refer to the operations in the migration file, and pieces are counted
+separately.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -75,8 +76,8 @@ class Outline:
     """The operations in a migration file, in the order they run.
 
     At run time, each operation may be replaced by any number of others, called its
-    *pieces*. ``piece_counts`` gives that number for each operation, in file order. If
-    it's ``None``, every operation runs as written.
+    *pieces*. ``piece_counts`` gives the number of pieces for each operation, in file
+    order. If ``piece_counts`` is ``None``, every operation runs as written.
     """
 
     def __init__(
@@ -166,9 +167,9 @@ class Outline:
     ) -> Migration:
         """Return a copy of a migration with its operations replaced by ``substitute``.
 
-        ``adapted`` is the migration as it will actually run. ``substitute`` is called
-        with the position of each of its operations, including nested ones, and with the
-        operation itself.
+        ``adapted`` is the migration as it will actually run. Each of its operations,
+        including nested ones, is replaced by ``substitute(place, operation)``, where
+        ``place`` is the operation's position in this outline.
         """
         places = reversed(self._places) if self.is_backward else iter(self._places)
 
@@ -205,7 +206,8 @@ def _make_fingerprints(
 ) -> Iterator[str]:
     """Yield one digest per operation, to detect edits to the migration file.
 
-    Each digest also covers any state operations directly before the operation.
+    The ``state_operations`` of a ``SeparateDatabaseAndState`` get no digest of their
+    own. They're included in the digest of the next operation.
     """
     for operation in operations:
         if separate := _as_separate(operation):
@@ -220,9 +222,9 @@ def _make_fingerprints(
 def _serialize(operation: Operation) -> str:
     """Serialize an operation's arguments the way ``makemigrations`` would."""
     if isinstance(operation, RunPython):
-        # The functions may be lambdas, which can't be serialized. It's enough to record
-        # which of them are no-ops, because resuming never skips any other function
-        # without asking the user.
+        # The functions may be lambdas, which can't be serialized, so only record which
+        # of them are RunPython.noop. That's enough because the user is always asked
+        # before any other function is skipped on resuming.
         functions = operation.code, operation.reverse_code
         are_noops = [function is RunPython.noop for function in functions]
         return f"{operation.describe()} {are_noops}"
@@ -234,6 +236,7 @@ def _serialize(operation: Operation) -> str:
     try:
         text, _ = MigrationWriter.serialize(arguments)
     except ValueError:
-        # There's no way to tell if it's unchanged, so use a value that never matches.
+        # Edits can't be detected without serializing the arguments. Return a random
+        # value, so that the operation always counts as edited.
         return uuid4().hex
     return text

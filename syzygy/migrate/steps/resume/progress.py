@@ -49,9 +49,9 @@ class ResumeTarget:
 
     @classmethod
     def of(cls, run: MigrationRun | None) -> "ResumeTarget":
-        """Return the target for a step that applies or unapplies a migration.
+        """Return the target for the migration that ``run`` applies or unapplies.
 
-        For a step that makes a temporary schema change instead, ``run`` is ``None``.
+        If ``run`` is ``None``, return the target for a temporary schema change.
         """
         if run is None:
             return cls(None)
@@ -109,7 +109,7 @@ class Progress:
     migration file. See ``outline.py``.
     """
 
-    # The piece that's running now, or that runs next.
+    # The operation, and the piece of it, that's running now or that runs next.
     place: Place = Place(0)  # noqa: RUF009 - it is immutable
     # The number of operations in the file, and of pieces in the current operation.
     operation_count: int = 0
@@ -118,9 +118,9 @@ class Progress:
     # the finished operations, and ``fingerprint`` covers the current one.
     digest: str = ""
     fingerprint: str = ""
-    # The descriptions of the finished and current operations, in case the file is
-    # edited or removed. They are (text, count) pairs so that a long series of RunSQL
-    # doesn't bloat the journal entry.
+    # The descriptions of the finished and current operations, so that messages can
+    # list them even if the migration file is edited or removed. Consecutive repeats
+    # share a (text, count) pair, so a long series of RunSQL doesn't bloat the entry.
     descriptions: list[tuple[str, int]] = field(default_factory=list)
 
     # Django's SQL for the operation (or piece of one) that's running, and how many of
@@ -130,31 +130,39 @@ class Progress:
     # The SHOW CREATE TABLE lines of the table that the running statement alters, read
     # just before the statement was sent. None if no statement is running.
     lines: list[str] | None = None
-    # Whether the current piece is custom code that has sent a statement or finished.
+    # Whether custom code, such as a RunPython, may have changed the database in the
+    # current piece. Set when the code sends SQL through the schema editor. Python code
+    # can bypass the editor, so this is also set when such code finishes.
     has_begun_code: bool = False
 
-    # These map each table that Django's statements have altered to a hash of its
-    # definition at a certain point:
-    # - ``tables``: when it was last read.
-    # - ``before_piece``: before the current piece altered it.
-    # - ``before_migration``: before any of the finished pieces altered it.
+    # Hashes of the definitions of the tables that Django's statements have altered,
+    # keyed by table name. Each dictionary describes a different moment:
+    # - ``tables``: when the table's definition was last read.
+    # - ``before_piece``: before the current piece altered the table.
+    # - ``before_migration``: before any of the finished pieces altered the table.
     tables: dict[str, str] = field(default_factory=dict)
     before_piece: dict[str, str] = field(default_factory=dict)
     before_migration: dict[str, str] = field(default_factory=dict)
-    # A digest of each table definition line that Django's statements have removed.
+    # A hash of each line that Django's statements have removed from a table's SHOW
+    # CREATE TABLE output. Used to notice when a dropped column or index is back.
     removed: list[str] = field(default_factory=list)
 
-    # What the finished pieces have done. ``has_dropped`` means that they dropped a
-    # column, a table or sync triggers.
+    # Whether any finished piece has changed the database.
     has_effect: bool = False
+    # Whether any finished piece has run custom code.
     has_run_code: bool = False
+    # Whether any finished piece has dropped a column, a table or sync triggers. Custom
+    # code sets this earlier, just before it sends SQL that drops a column or a table.
     has_dropped: bool = False
-    # The place of the first finished Backfill or ConvertFields, provided that nothing
-    # after it has had an effect. Resuming starts from there, since clients may have
-    # written more rows in the meantime and the operation is safe to repeat.
+    # The place of a finished Backfill or ConvertFields to run again when resuming.
+    # Clients may have written more rows in the meantime, and both operations are safe
+    # to repeat. If several have finished, this is the first. It's reset to None once a
+    # later piece has changed the database.
     backfill: Place | None = None
-    # The value of read_history() when the temporary change being tracked started, used
-    # to detect an out-of-date journal entry. Empty when tracking a migration.
+    # A hash of the migration history and the latest deployment's status, taken just
+    # before a temporary schema change runs. If either has changed by the time this
+    # journal entry is loaded, the entry is out of date and isn't trusted. The hash is
+    # left empty in a migration's entry.
     history: str = ""
 
     @property
@@ -198,8 +206,9 @@ class Progress:
     ) -> "Progress":
         """Return the progress after the next statement has run.
 
-        ``before`` is the previous definition of the statement's table. ``after`` maps
-        each table that it altered to its new definition.
+        ``before`` is the definition of the statement's table before the statement ran.
+        ``after`` maps each altered table to its new definition. A definition is a list
+        of lines from SHOW CREATE TABLE.
         """
         tables = dict(self.tables)
         removed = list(self.removed)
@@ -248,9 +257,9 @@ class Progress:
 class ResumePoint:
     """Loads and saves the journal entry that records how far a migration has gotten.
 
-    The entry may not exist yet, and it may track a temporary change instead of a
-    migration. If it can't be verified, ``is_trusted`` is false and ``progress`` is
-    empty.
+    The entry may not exist yet, and it may be for a temporary schema change instead of
+    a migration. If the entry is out of date or its signature is invalid, ``is_trusted``
+    is false and ``progress`` is empty.
     """
 
     def __init__(self, journal: Journal, entry: Entry) -> None:
@@ -357,8 +366,8 @@ def read_history(journal: Journal) -> str:
     """Return a digest of the migration history and the latest deployment's status.
 
     The digest changes whenever a migration is recorded or a deployment advances.
-    Storing it in a signed journal entry reveals when someone puts back an entry from an
-    earlier command, which the signature alone wouldn't catch.
+    Storing the digest in a signed journal entry shows whether the entry is out of date.
+    The signature alone wouldn't catch someone putting back an earlier command's entry.
     """
     recorder = MigrationRecorder(journal.connection)
     records = None

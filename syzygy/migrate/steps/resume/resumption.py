@@ -41,8 +41,8 @@ class Resumption:
             is_backward=target.is_backward,
         )
         self.point = ResumePoint.new(database.journal, target, alteration.owner)
-        # A data-only migration doesn't need tracking if the caller has a transaction
-        # open, since it can be rolled back.
+        # If the caller has a transaction open, a data-only migration can be rolled
+        # back, so there's no need to record its progress.
         has_ddl = any(operation.reduces_to_sql for operation in self.adapted.operations)
         is_protected = database.connection.in_atomic_block and not has_ddl
         self._is_needed = (
@@ -59,10 +59,11 @@ class Resumption:
     ) -> Steps:
         """Work out where to resume, and complete any half-finished operation.
 
-        ``entries`` are the journal's entries, and ``collect`` returns the SQL for a
-        given version of the adapted migration. Raise ``CommandError`` if the place to
-        resume can't be verified, or if this migration alters a table that another
-        interrupted migration was working on.
+        ``entries`` are the journal's entries. ``collect`` takes a migration and returns
+        its SQL, which shows the tables that the remaining operations will alter.
+
+        Raise ``CommandError`` if the place to resume can't be verified, or if this
+        migration alters a table that another interrupted migration was working on.
         """
         if not self._is_needed:
             return
@@ -103,8 +104,8 @@ class Resumption:
     def tracking(self, bound: Migration) -> Iterator[Migration]:
         """Yield a migration that skips finished work and records its own progress.
 
-        ``bound`` is the adapted migration as prepared by ``states.bind()``. Call
-        :meth:`steps` first.
+        ``bound`` is the migration to run, after it has been adapted to the database's
+        actual schema and passed through ``states.bind()``. Call :meth:`steps` first.
         """
         if not self._is_needed:
             yield bound

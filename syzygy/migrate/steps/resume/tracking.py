@@ -58,7 +58,8 @@ class Tracker:
     def _may_save(self) -> bool:
         """Whether the journal can be updated without disturbing the user's SQL.
 
-        It can't while the migration's own SQL holds a transaction or table locks.
+        The journal can't be updated while the migration's own SQL has a transaction
+        open or holds table locks.
         """
         return not timeouts.is_in_own_transaction(self.connection)
 
@@ -143,12 +144,13 @@ class Tracker:
         return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
 
     def _run_code(self, operation: Operation, run: _Run) -> None:
-        """Run custom code, recording that it has started before it sends any SQL."""
+        """Run custom code, and mark it as started before its first SQL statement."""
         point = self.point
         has_drop = False
         if isinstance(operation, RunSQL):
             sql = operation.reverse_sql if self.outline.is_backward else operation.sql
-            # Progress isn't saved within a script, so check all of it for drops now.
+            # Progress isn't saved in the middle of a script, so check the whole script
+            # now for statements that drop a column or a table.
             has_drop = drops_data(list(get_scripts(sql or "")))
         with self.connection.schema_editor() as editor:
             execute = partial(self._execute, editor.execute, has_drop=has_drop)
@@ -175,7 +177,8 @@ class Tracker:
         if begun == point.progress or not self._may_save:
             point.progress = begun
         elif len(parse(str(sql), "mysql")) > 1:
-            # Keep this record even if the script fails, since part of it may have run.
+            # A script with several statements may fail after some have run, so leave
+            # it marked as started even if it raises an error.
             point.save(begun)
         else:
             with _attempting(point, begun):
@@ -202,10 +205,11 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` before a statement, and undo that if the statement is rejected.
+    """Save ``progress`` while the ``with`` block attempts to run a statement.
 
-    That way, a rejected statement is known not to have run, even if its table changes
-    later. If the connection is lost, the outcome is unknown and ``progress`` stays.
+    If the database rejects the statement, restore the previous progress. The journal
+    then shows that the statement didn't run, even if its table changes later. If the
+    connection is lost, the outcome is unknown, so leave ``progress`` in the journal.
     """
     before = point.progress
     point.save(progress)
@@ -236,8 +240,8 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
             # restore anything that was dropped to make way for the failed one.
             point.progress = replace(progress, done=progress.done + 1)
             run_statements(point, point.progress)
-            # A duplicate foreign key isn't an error, since an earlier run may have
-            # restored one of a many-to-many table's two keys.
+            # Don't report a duplicate foreign key. A many-to-many table has two foreign
+            # keys, and an earlier run may already have restored one of them.
             if not is_duplicate:
                 raise
             return
