@@ -24,12 +24,12 @@ class Adapter:
     """Rewrites a migration's operations to allow for the database's temporary changes.
 
     The migration is about to be applied or unapplied. ``context`` holds the states
-    before it, and the adapter works on its own copies of them.
+    without the migration applied. The adapter works on its own copies of those states.
 
     After :meth:`adapt`, ``destructive_operations`` describes the operations that lose
-    data, and ``piece_counts`` gives the number of operations that replace each original
-    one. Each database operation in a ``SeparateDatabaseAndState`` is counted
-    separately.
+    data. ``piece_counts`` gives the number of operations ("pieces") that replace each
+    original one. Each database operation in a ``SeparateDatabaseAndState`` gets its own
+    count.
     """
 
     def __init__(self, context: StrategyContext, *, is_backward: bool) -> None:
@@ -62,7 +62,7 @@ class Adapter:
     def adapt_operations(
         self, operations: Sequence[Operation], app_label: str
     ) -> list[Operation]:
-        """Advance the states past the operations, and return their replacements."""
+        """Return the operations' replacements, and update the adapter's states."""
         adapted: list[Operation] = []
         for position, operation in enumerate(operations):
             following = operations[position + 1 :]
@@ -75,8 +75,8 @@ class Adapter:
                     self.destructive_operations.append(operation.describe())
                 strategy = get_strategy(operation, app_label)
                 replacements = self._get_replacements(strategy, context)
-                # Strategies only use SeparateDatabaseAndState for state-only changes,
-                # so don't count those.
+                # Don't count a SeparateDatabaseAndState among the replacements.
+                # Strategies only use one to change the state, so it runs no SQL.
                 pieces = [op for op in replacements if not only_runs_nested(op)]
                 self.piece_counts.append(len(pieces))
 

@@ -28,7 +28,10 @@ class AddConstraintStrategy(Strategy):
     operation: ops.AddConstraint
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Drop the constraint, unless a temporary change has already dropped it."""
+        """Return the operation for Django to run backwards, dropping the constraint.
+
+        If the constraint is already temporarily dropped, only change the state.
+        """
         constraint = self.operation.constraint
         key = constraint_key(self.model, constraint.name)
         if key in context.dropped:
@@ -42,7 +45,7 @@ class RemoveConstraintStrategy(Strategy):
     operation: ops.RemoveConstraint
 
     def relax(self, context: RelaxContext) -> Elements:
-        """Drop the constraint."""
+        """Mark the constraint as temporarily dropped by mapping its key to ``None``."""
         key = constraint_key(self.model, self.operation.name)
         return {key: None}
 
@@ -57,10 +60,11 @@ class RemoveConstraintStrategy(Strategy):
         return [self.operation]
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Add the constraint back, unless a temporary change has dropped it.
+        """Return the operation for Django to run backwards, re-adding the constraint.
 
-        In that case, it's restored at the very end of the rollback, provided that no
-        rows violate it.
+        If the constraint is temporarily dropped, only change the state, as
+        :meth:`contract` does. The database then gets the constraint back at the very
+        end of the rollback, provided that no rows violate it.
         """
         return self.contract(context)
 
@@ -71,10 +75,10 @@ class AlterUniqueTogetherStrategy(Strategy):
     operation: ops.AlterUniqueTogether
 
     def relax(self, context: RelaxContext) -> Elements:
-        """Drop the ``unique_together`` items that the operation removes.
+        """Mark the ``unique_together`` items that the operation removes as dropped.
 
-        An existing item that the operation still lists is kept, even if an earlier
-        operation removed it.
+        A dropped item maps to ``None``. An existing item that the operation still lists
+        is kept, even if an earlier postponed operation removes it.
         """
         kept = self.operation.option_value or ()
         elements: Elements = {}
@@ -87,14 +91,17 @@ class AlterUniqueTogetherStrategy(Strategy):
         return elements
 
     def contract(self, context: StrategyContext) -> list[Operation]:
-        """Apply the operation, leaving out items that are temporarily dropped."""
+        """Return the operation without any items that are temporarily dropped."""
         declared = get_unique_together(context.declared, self.model)
         actual = get_unique_together(context.actual, self.model)
         dropped = declared - actual
         return [self._without(dropped)]
 
     def abort(self, context: StrategyContext) -> list[Operation]:
-        """Unapply the operation, leaving out items that are temporarily dropped."""
+        """Return the operation for Django to run backwards.
+
+        Leave out any ``unique_together`` items that are temporarily dropped.
+        """
         dropped = set()
         for key in context.dropped:
             if key.model == self.model and isinstance(key.name, tuple):

@@ -28,9 +28,10 @@ class RunSQLStrategy(Strategy):
     def contract(self, context: StrategyContext) -> list[Operation]:
         """Run the SQL, and stop tracking any temporary defaults that it replaces.
 
-        Otherwise, the defaults it sets would be dropped after the rollout. This can't
-        be detected from the catalog, because the SQL usually sets the same value that
-        the column already has.
+        If they were still tracked as temporary, the defaults that the SQL sets would be
+        dropped after the rollout. The database's catalog can't show that a default was
+        replaced, because the SQL usually sets the value that the column already has.
+        The SQL itself is inspected instead.
         """
         operations: list[Operation] = [self.operation]
         removals = self._get_default_removals(context)
@@ -44,7 +45,11 @@ class RunSQLStrategy(Strategy):
         return operations
 
     def _get_default_removals(self, context: StrategyContext) -> list[Operation]:
-        """Return an ``AlterField`` for each temporary default that the SQL replaces."""
+        """Return an ``AlterField`` for each temporary default that the SQL replaces.
+
+        Each one removes the default from its field. They're only applied to a state,
+        never to the database.
+        """
         altered = find_altered_defaults(self.operation.sql)
         columns = {_to_lower_case(table, column) for table, column in altered}
         changes = find_temporary_changes(context.declared, context.actual)
@@ -87,10 +92,12 @@ def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> No
     """Remove fields from ``historical`` if their columns are gone from ``current``.
 
     ``historical`` is the state that a data migration gets its models from. ``current``
-    also includes later migrations that were applied out of order. Anything that those
-    added stays hidden from the data migration, just as it is from the old release. That
-    way, code that merges duplicates fails on a new foreign key instead of deleting the
-    related rows that the new release has created.
+    also includes later migrations that were applied out of order.
+
+    Nothing is added to ``historical``. Whatever the later migrations added stays hidden
+    from the data migration, just as it is from the old release. For example, the new
+    release may have created rows that use a new foreign key. Code that merges
+    duplicates then fails on that key's constraint, instead of deleting those rows.
     """
     for key in historical.models.keys() & current.models.keys():
         # Compare columns rather than names, since a renamed field keeps its column.
