@@ -14,8 +14,9 @@ from syzygy.database.backends.forecast import Forecast
 _DROP_ACTION = (
     rf"^DROP (?:(?P<kind>CONSTRAINT|COLUMN) )?(?:IF EXISTS )?(?P<name>{NAME})"
 )
-# The parameters are the table, what's being dropped ("TABLE", "COLUMN", or
-# "CONSTRAINT"), and the name of that column or constraint.
+# Find the foreign keys that a DROP would remove, and the tables they point to. The
+# parameters are the table, what's being dropped ("TABLE", "COLUMN", or "CONSTRAINT"),
+# and the name of the column or constraint ("" for a table).
 _FIND_KEYS = """
     SELECT conname,
         CASE WHEN pg_table_is_visible(c.oid) THEN '' ELSE nspname || '"."' END
@@ -36,9 +37,9 @@ def find_targets_of_dropped_keys(
 ) -> list[str]:
     """Return the tables referenced by the foreign keys that ``sql`` drops.
 
-    Each is named as in ``db_table``. The foreign keys are looked up in the catalog.
-    ``forecast`` holds the statements planned to run first, and any foreign key that
-    those already drop is ignored.
+    Table names are in the same format as ``Meta.db_table``. The foreign keys are looked
+    up in the catalog. ``forecast`` holds the statements planned to run before ``sql``.
+    A foreign key is ignored if those statements already drop it.
     """
     forecast = forecast or Forecast()
     targets = set()
@@ -82,6 +83,7 @@ def _read_drops(sql: SQL) -> Iterator[tuple[str, str, str]]:
             drop = action.search(_DROP_ACTION)
             if drop:
                 kind = drop["kind"] or "COLUMN"
-                # Quoted names are still masked here, so only bare ones are lowercased.
+                # Lowercase unquoted names, as PostgreSQL does. Quoted names keep their
+                # case because they're placeholders until unmask() restores them.
                 name = action.unmask(drop["name"].lower())
                 yield statement.table, kind.upper(), unquote(name)

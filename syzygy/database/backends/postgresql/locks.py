@@ -66,15 +66,16 @@ _FIND_CHECKS_OF_COLUMN = """
     ORDER BY conname
 """
 
-# Maps patterns of SQL to the reason it needs a long lock. The first match wins.
+# Maps each SQL pattern to the reason why a matching statement holds its lock for a long
+# time. The first match wins.
 _OBSTACLES = {
     r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
     r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
     r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
-# More reasons for a long lock. These only apply to handwritten SQL, which Syzygy never
-# rewrites to run online.
+# Like _OBSTACLES, but only for handwritten SQL, which Syzygy never rewrites to run
+# online.
 _OBSTACLES_IN_OWN_SQL = {
     r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
         "its SQL builds an index without CONCURRENTLY",
@@ -114,7 +115,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
     ``forecast`` holds the statements that are planned to run before this one.
     """
     if statement.needs_no_scan and not statement.table:
-        return []  # One of Syzygy's own statements that only affects functions.
+        return []  # This is Syzygy's own SQL, and it affects functions but no tables.
     accesses = []
     locking = statement.locking
     is_projects_own_sql = not (statement.placeholders or statement.needs_no_scan)
@@ -123,7 +124,7 @@ def analyze(backend: Backend, statement: Statement, forecast: Forecast) -> list[
         if locking.runs_query:
             accesses.append(UNKNOWN_WORK)
     if locking.lock != NO_LOCK:
-        # If an earlier step already did the slow work, the statement just takes a lock.
+        # If an earlier step already scanned the rows, the statement just takes a lock.
         work = Work.NONE if statement.needs_no_scan else locking.work
         accesses.append(Access(statement.table, locking.lock, work))
     if locking.may_rewrite and not statement.needs_no_scan:
@@ -160,7 +161,7 @@ def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
 
 
 def find_named_tables(backend: Backend, script: SQL) -> set[str]:
-    """Return the tables that :func:`analyze` may report for a ``RunSQL``."""
+    """Return the tables that :func:`analyze` may find a ``RunSQL`` script to lock."""
     referenced: list[str] = []
     # Long scripts tend to repeat the same few tables, so resolve each name only once.
     statements_by_target = {}
@@ -187,7 +188,7 @@ def _resolve_table(backend: Backend, statement: Statement) -> Statement:
 
 
 def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access | None:
-    """Return a statement's lock and work if it scans or rewrites its table.
+    """Return an ``Access`` for a statement if it scans or rewrites its table.
 
     Return ``None`` if it does neither. Where possible, find out by testing the
     statement on an empty copy of the table.

@@ -23,8 +23,8 @@ from syzygy.database.backends.statements import Statement
 MAX_NAME_BYTES = 63
 
 _IS_PARTITIONED = "SELECT relkind = 'p' FROM pg_class WHERE oid = to_regclass(%s)"
-# Skip partitions that are foreign tables. They have no indexes, and PostgreSQL doesn't
-# validate their constraints.
+# Find a table's leaf partitions. Skip those that are foreign tables, since they have no
+# indexes and PostgreSQL doesn't validate their constraints.
 _FIND_PARTITIONS = """
     SELECT
         CASE WHEN pg_table_is_visible(relid) THEN '' ELSE '"' || nspname || '".' END
@@ -52,8 +52,9 @@ _FIND_ATTACHED_INDEXES = """
     ORDER BY indexrelid
 """
 _IS_NAME_TAKEN = "SELECT 1 FROM pg_class WHERE relnamespace = %s::oid AND relname = %s"
-# A foreign key to a partitioned table has a derived constraint per partition. Since
-# PostgreSQL 18, these are named after the foreign key, with a number appended.
+# Find the constraints that PostgreSQL derives from a foreign key to a partitioned
+# table, one per partition. Since PostgreSQL 18, they're named after the foreign key,
+# with a number appended.
 _FIND_DERIVED_CONSTRAINTS = """
     SELECT conname FROM pg_constraint
     WHERE conrelid = to_regclass(%s) AND starts_with(conname, %s)
@@ -103,9 +104,9 @@ def get_build_plan(
 ) -> BuildPlan:
     """Return a plan to build a statement's index or foreign key on one partition.
 
-    When Django's statement later runs on the parent table, it attaches this object
-    instead of building its own. Raise ``ValueError`` if the statement doesn't create
-    anything that can be built in advance.
+    When Django's statement later runs on the parent table, it attaches the partition's
+    index or foreign key instead of building a new one. Raise ``ValueError`` if the
+    statement doesn't create anything that can be built in advance.
     """
     placeholders = {**statement.placeholders, "table": partition}
     on_partition = Statement.from_template(statement.template, placeholders)
@@ -161,8 +162,8 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
     """Yield SQL to rename the per-partition constraints of a foreign key.
 
     If a foreign key points to a partitioned table, PostgreSQL derives a constraint from
-    it for each partition. These may still carry the foreign key's temporary name, and
-    should match its final one.
+    it for each partition. The derived constraints may still be named after the foreign
+    key's temporary name, so rename them to match its final name.
     """
     table = build.table
     foreign_key = unquote(build.name)
@@ -176,7 +177,8 @@ def get_rename_derived_sql(backend: Backend, build: online.Build) -> Iterator[st
 def make_name(first: str, second: str, suffix: str) -> str:
     """Build an object name the way PostgreSQL does, such as "shop_product_sku_key".
 
-    The longer of ``first`` and ``second`` is truncated until the name fits.
+    The parts are joined with underscores. The longer of ``first`` and ``second`` is
+    truncated until the name fits in ``MAX_NAME_BYTES``.
     """
     while True:
         words = [word for word in (first, second, suffix) if word]

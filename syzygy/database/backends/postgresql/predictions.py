@@ -1,7 +1,7 @@
 """Predict which changes will scan or rewrite a table, using only the model fields.
 
 These rules never query the database. They're based on "ALTER TABLE" in the PostgreSQL
-manual and on the tests, which compare them with a real server.
+manual and on Syzygy's tests, which check the predictions against a real server.
 """
 
 from django.db.models import AutoField, DecimalField, Field, Func, TextField
@@ -79,8 +79,8 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 def _collates_index_again(change: AlteredColumn) -> bool:
     old = change.old
     new = change.new
-    # If the change would rewrite the column, Syzygy builds a replacement column
-    # instead, whose indexes are built online with the new collation.
+    # A change that rewrites the column doesn't count. In that case, Syzygy builds a
+    # replacement column, whose indexes are built online with the new collation.
     if get_collation(old) == get_collation(new) or rewrites_column(old, new):
         return False
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
@@ -97,7 +97,7 @@ def _judge_new_column(field: Field) -> Obstacle | None:
 
 
 def _judge_default(default: BaseExpression) -> Obstacle | None:
-    """Explain the long lock if a new column's default may differ from row to row."""
+    """Return an obstacle if a new column's default may differ from row to row."""
     nodes = list(default.flatten())
     if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):
         return VOLATILE_DEFAULT
@@ -151,9 +151,9 @@ def _alters_column(change: AlteredColumn) -> bool:
     if needs_online_ddl(change):
         return True
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # The type changed without a rewrite, as with a longer varchar. This doesn't
-        # count for integers. Their only changes without a rewrite are those like
-        # PositiveIntegerField to IntegerField, which just drop a check constraint.
+        # The type changed without a rewrite, as with a longer varchar. Integers are
+        # excluded because their only type changes without a rewrite just drop a check
+        # constraint, as with PositiveIntegerField to IntegerField.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, name, None) != getattr(new, name, None) for name in options)

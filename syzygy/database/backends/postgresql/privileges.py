@@ -7,9 +7,10 @@ created them, and if users are rotated, the next one couldn't use or drop them.
 
 from syzygy.database.backends.base import Backend, Remedy
 
-# Find a table's owner, but only if this session can transfer an object in the table's
-# schema to that role and still use it afterward. See "ALTER TABLE" in the PostgreSQL
-# manual for the conditions.
+# Find a table's owner, so that one of Syzygy's objects in the same schema can be
+# transferred to that role. Return nothing unless this session can make the transfer and
+# still use the object afterward. See "ALTER TABLE" in the PostgreSQL manual for the
+# conditions.
 _FIND_NEW_OWNER = """
     SELECT relowner::regrole::text FROM pg_class
     WHERE oid = to_regclass(%s)

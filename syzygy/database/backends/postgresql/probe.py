@@ -81,7 +81,7 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
             transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
         # Re-raise transient errors, such as a lost connection. Treating them as
-        # CannotProbe would make the change run under a long lock.
+        # CannotProbe would make the change being tested run under a long lock.
         if errors.is_interruption(error):
             raise
         raise errors.CannotProbe(errors.get_reason(error)) from error
@@ -92,8 +92,8 @@ def _create_copy(backend: Backend, original: str) -> None:
         f"CREATE TEMP TABLE {COPY} (LIKE {original} "
         "INCLUDING CONSTRAINTS INCLUDING DEFAULTS INCLUDING GENERATED)"
     )
-    # LIKE has copied the checks. Create the indexes by hand, because INCLUDING INDEXES
-    # would give them different names.
+    # The LIKE clause above has already copied the check constraints. Create the indexes
+    # by hand, because INCLUDING INDEXES would give them different names.
     indexes_and_checks = find_indexes_and_checks(backend, original)
     for create_index, name, definition in indexes_and_checks:
         if create_index:
@@ -149,7 +149,8 @@ def measure_work(backend: Backend, statement: Statement) -> Work:
 
 def _redirect(statement: Statement) -> str:
     """Return an ALTER TABLE's SQL, changed to run on the scratch table ``COPY``."""
-    # Only one statement can be redirected. Any others would run on the real table.
+    # Only one table name is replaced below. If the SQL had several statements, the rest
+    # would run on the real table.
     if _may_have_several_statements(statement):
         raise errors.CannotProbe("the SQL may contain several statements")
     [parsed] = parse(statement.sql, "postgresql")

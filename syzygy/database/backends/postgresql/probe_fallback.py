@@ -61,7 +61,7 @@ _FIND_PLAIN_TYPE = """
 def keeps_rows(backend: Backend, statement: Statement, forecast: Forecast) -> bool:
     """Return whether an ALTER TABLE's type and default changes only touch the catalog.
 
-    If so, they don't read or rewrite any rows. ``forecast`` holds the statements that
+    Such changes don't read or rewrite any rows. ``forecast`` holds the statements that
     are planned to run before this one.
     """
     parsed, *others = parse(statement.sql, "postgresql")

@@ -1,10 +1,11 @@
 """Wait for transactions that started before a shadow column was backfilled.
 
-A REPEATABLE READ transaction sees rows as they were when it began, but always sees the
-current column names. If the shadow column were swapped in, the transaction would read
-the NULLs from before the backfill. Locks don't prevent this, since a transaction holds
-no lock on a table until it first uses it. See "Caveats" in the "Concurrency Control"
-chapter of the PostgreSQL manual.
+A shadow column is a column of a new type that's filled in and then takes the original
+column's name. A REPEATABLE READ transaction sees rows as they were when it began, but
+always sees the current column names. So after the columns are swapped, an older
+transaction would read the NULLs from before the backfill. Locks don't prevent this,
+since a transaction holds no lock on a table until it first uses it. See "Caveats" in
+the "Concurrency Control" chapter of the PostgreSQL manual.
 """
 
 import time
@@ -46,9 +47,9 @@ _FIND_SNAPSHOTS = """
 def wait_for_older_transactions(backend: Backend, table: str) -> None:
     """Wait until all snapshots currently held by other sessions are released.
 
-    This doesn't take any locks or terminate any sessions. ``table`` is the unquoted
-    name of the backfilled table. Raise ``LockNotGranted`` after ``GIVE_UP_AFTER``
-    seconds.
+    This doesn't take any locks or terminate any sessions. Raise ``LockNotGranted``
+    after ``GIVE_UP_AFTER`` seconds. ``table`` is only used in that error's message.
+    It's the unquoted name of the table that was just backfilled.
     """
     started = time.monotonic()
     is_reported = False

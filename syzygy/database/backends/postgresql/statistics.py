@@ -19,14 +19,15 @@ _FIND_QUERIES = """
 """
 # The error codes raised when pg_stat_statements isn't installed or isn't loaded.
 _NO_STATISTICS = {*errors.UNDEFINED_TABLE, "55000"}
-# Not every role can read shared_preload_libraries, so look for one of the settings that
-# the library defines when it's preloaded.
+# Check whether the pg_stat_statements library is preloaded. Not every role can read
+# shared_preload_libraries, so look for one of the settings that the library defines.
 _IS_LOADED = "SELECT current_setting('pg_stat_statements.max', true) IS NOT NULL"
 _FIND_SCHEMA = """
     SELECT extnamespace::regnamespace::text FROM pg_extension
     WHERE extname = 'pg_stat_statements'
 """
-# Returns NULL if the view isn't on the search path.
+# Check whether the current role can read the pg_stat_statements view. The result is
+# NULL if the view isn't on the search path.
 _MAY_READ = "SELECT has_table_privilege(to_regclass('pg_stat_statements'), 'SELECT')"
 _SEES_OTHER_ROLES = "SELECT pg_has_role('pg_read_all_stats', 'USAGE')"
 # Find the roles whose queries are hidden from the current role. pg_stat_statements only

@@ -30,9 +30,9 @@ _FIND_BLOCKER = """
         AND relkind IN ('r', 'p') AND strpos(%s, format('"%%s"', relname)) > 0
     ORDER BY xact_start LIMIT 1
 """
-# Find this session's locks that block writes, ignoring the listed tables. The LEFT JOIN
-# keeps dropped tables, which no longer appear in pg_class. Indexes, sequences, and
-# TOAST tables are skipped because they're covered by their tables.
+# Find the locks held by this session that block writes, except on the tables given as a
+# parameter. The LEFT JOIN keeps dropped tables, which no longer appear in pg_class.
+# Indexes, sequences, and TOAST tables are skipped because their tables cover them.
 _FIND_OWN_LOCKS = """
     SELECT relation
     FROM pg_locks
@@ -77,15 +77,16 @@ class PostgreSQLLocks(Locks):
         original = _read_lock_timeout(self.backend)
         self.set_local_lock_timeout(seconds)
         yield
-        # Restore the timeout unless the user's SQL has set its own. There's no need to
-        # do this after an error, because the rollback resets it.
+        # Restore the original timeout, unless the user's SQL changed it in the block.
+        # After an error, there's no need to restore it because the rollback does.
         if _read_lock_timeout(self.backend) == _to_milliseconds(seconds):
             self.backend.execute(f"SET LOCAL lock_timeout = {original}")
 
     @contextmanager
     def limiting_all_lock_waits(self, seconds: float) -> Iterator[None]:
         if advisory_locks.has_pooler(self.backend):
-            # Behind a pooler, a session-level setting could leak to another client.
+            # Don't set a timeout. Behind a pooler, a session-level setting could leak
+            # to another client.
             yield
             return
         limits = {"lock_timeout": _read_lock_timeout(self.backend)}
@@ -164,8 +165,8 @@ class PostgreSQLLocks(Locks):
         return Blocker(description, table)
 
     def cancel_autovacuum(self, table: str) -> None:
-        # Autovacuum gives up its lock once another session has waited a second for it.
-        # Waiting in this lock mode doesn't block any queries.
+        # Autovacuum gives up its lock once another session has waited a second for it,
+        # so request a conflicting lock. Waiting in this mode doesn't block any queries.
         lock_sql = f"LOCK TABLE {table} IN SHARE UPDATE EXCLUSIVE MODE"
         try:
             with transaction.atomic(self.connection.alias):
@@ -214,7 +215,10 @@ def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
 def _changing_session_limits(
     backend: Backend, limits: Mapping[str, object], milliseconds: int
 ) -> Iterator[None]:
-    """Set session timeouts for the block, then restore the values in ``limits``."""
+    """Set session timeouts to ``milliseconds`` for the duration of the block.
+
+    ``limits`` maps each timeout's name to the value to restore afterward.
+    """
     for name in limits:
         backend.execute(f"SET SESSION {name} = {milliseconds}")
     try:

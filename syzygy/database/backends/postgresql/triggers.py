@@ -37,9 +37,9 @@ _REFRESH = (
 # The body of a sync trigger. ``old`` and ``new`` are SyncedSide objects, which hold the
 # SQL fragments for the old and the new release's columns.
 #
-# Neither release writes both sets of columns. If both sets changed, one of the
-# project's own triggers must have changed the old columns, so the values in the new
-# columns take precedence.
+# Neither release writes both sets of columns. So if an UPDATE changed both sets, one of
+# the project's own triggers must have changed the old columns. In that case, the values
+# in the new columns take precedence.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
@@ -50,9 +50,9 @@ _SYNC_TRIGGER_CODE = (
     "THEN {old.assignments}; "
     "END IF"
 )
-# Settings that affect casts and name resolution. They're pinned because a trigger runs
-# in the client's session but must get the same results as the backfill and the
-# verification query.
+# Settings that affect casts and name resolution. Each trigger function keeps the values
+# that these had when it was created. A trigger runs in the client's session, but must
+# get the same results as Syzygy does when it backfills and verifies the rows.
 _PINNED_SETTINGS = (
     "search_path",
     "TimeZone",
@@ -61,12 +61,15 @@ _PINNED_SETTINGS = (
     "extra_float_digits",
     "bytea_output",
 )
-# In tgtype, 19 is the bitmask for FOR EACH ROW (1), BEFORE (2), and UPDATE (16).
+# Find the name and source of each enabled trigger that runs before a table's rows are
+# updated. In tgtype, 19 is the bitmask for FOR EACH ROW (1), BEFORE (2), and
+# UPDATE (16).
 _FIND_CODE = """
     SELECT tgname, prosrc FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
     WHERE tgrelid = to_regclass(%s) AND tgtype & 19 = 19 AND tgenabled <> 'D'
 """
-# These functions return NULL if the table or schema doesn't exist.
+# Check the privileges needed to create a trigger and its function. The table and schema
+# checks return NULL if the table or schema doesn't exist.
 _FIND_TRIGGER_PRIVILEGES = """
     SELECT
         has_table_privilege(to_regclass(%s), 'TRIGGER'),
@@ -76,9 +79,9 @@ _FIND_TRIGGER_PRIVILEGES = """
 
 
 class PostgreSQLTriggers(Triggers):
-    """Sync triggers on PostgreSQL, where each field conversion needs only one.
+    """Triggers that keep a field's old and new columns in sync on PostgreSQL.
 
-    The trigger calls a PL/pgSQL function.
+    Each field conversion needs only one trigger, which calls a PL/pgSQL function.
     """
 
     sql_assign = "NEW.{} := {}"
@@ -165,7 +168,8 @@ def get_trigger_sql(table: str, name: str, function: str, code: str) -> list[str
     while f"${tag}$" in code:
         tag += "_"
     settings = " ".join(f"SET {setting} FROM CURRENT" for setting in _PINNED_SETTINGS)
-    # Use OR REPLACE because restoring a table leaves its old trigger function behind.
+    # Use OR REPLACE because the function may already exist. Restoring a table leaves
+    # its old trigger function behind.
     return [
         f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
         f"{settings} AS ${tag}$BEGIN {code}; RETURN NEW; END${tag}$",
