@@ -144,7 +144,10 @@ class Tracker:
         return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
 
     def _run_code(self, operation: Operation, run: _Run) -> None:
-        """Run custom code, and mark it as started before its first SQL statement."""
+        """Run custom code, and mark it as started before the schema editor sends SQL.
+
+        Queries that bypass the editor, such as the ORM's, don't mark it as started.
+        """
         point = self.point
         has_drop = False
         if isinstance(operation, RunSQL):
@@ -205,7 +208,7 @@ class Tracker:
 
 @contextmanager
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
-    """Save ``progress`` while the ``with`` block attempts to run a statement.
+    """Save ``progress`` before the ``with`` block attempts to run a statement.
 
     If the database rejects the statement, restore the previous progress. The journal
     then shows that the statement didn't run, even if its table changes later. If the
