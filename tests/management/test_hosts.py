@@ -328,7 +328,7 @@ def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
     original = schema()
     with (
         as_role(guarded, NO_CREATE),
-        pytest.raises(CommandError, match=r"(?s)would block.*permission denied"),
+        pytest.raises(CommandError, match=r"(?s)would lock.*permission denied"),
     ):
         migrate()
     assert schema() == original
@@ -433,7 +433,7 @@ def test_what_offline_rules_do_not_know_is_a_long_lock(
 ) -> None:
     guarded.add(operation)
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
-        with pytest.raises(CommandError, match=r"(?s)would block.*Nothing was applied"):
+        with pytest.raises(CommandError, match=r"(?s)would lock.*Nothing was applied"):
             migrate()
         migrate("--allow-long-locks")
     guarded.assert_same_as_django()

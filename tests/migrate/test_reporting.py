@@ -32,7 +32,7 @@ def test_second_attempt_at_a_field_names_the_withdrawn_migration(
         migrate("--pre-deploy")
     message = str(error.value)
     assert "Another release applied shop.0002_step" in message
-    assert "just the migrations it applied, delete shop.0002_again and" in message
+    assert "just the files it applied, delete shop.0002_again and" in message
     assert "--fake" not in message
 
     write(books, 2, ADD)

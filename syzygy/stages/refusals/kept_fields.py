@@ -42,8 +42,8 @@ def find_kept_fields(
             continue
         names = ", ".join(kept)
         reason = (
-            f"{conversion.describe()}: this syncs both ways, so every write to the new "
-            f"fields overwrites {names}, which the new release still has."
+            f"{conversion.describe()}: a conversion syncs both ways, so every write to "
+            f"the new fields would overwrite {names}, which the new release keeps."
         )
         fix = (
             f"To replace {names}, add a RemoveField after the conversion.",

@@ -347,7 +347,11 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
 @pytest.mark.parametrize(
     ("start", "sql", "complaint"),
     [
-        ("UPDATE", FREEZING_RULE, 'In row 1 of "shop_book", "n" doesn\'t match'),
+        (
+            'UPDATE "shop_book"',
+            FREEZING_RULE,
+            'In row 1 of "shop_book", "n" doesn\'t match',
+        ),
         (
             "LOCK TABLE",
             "ALTER TABLE shop_book DISABLE TRIGGER USER",

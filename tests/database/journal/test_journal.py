@@ -843,7 +843,7 @@ def test_status_works_for_a_login_that_cannot_read_the_releases(
     shop.add(ADD_SIZE)
     migrate(PRE)
     with without_access_to_releases(shop, ["SELECT"]):
-        assert "shop.0002_step" in migrate("--status", *options)
+        assert "shop_book" in migrate("--status", *options)
 
 
 # Other commands.

@@ -297,7 +297,7 @@ def test_sync_trigger_that_cannot_run_is_not_created(
     deploy_field(books, NUMBER, *values)
     before = schema()
     books.add(*convert(NUMBER, *expressions))
-    with pytest.raises(CommandError, match=r'(?s)can\'t run.*F\("a"\)'):
+    with pytest.raises(CommandError, match=r'(?s)would fail.*F\("a"\)'):
         migrate(PRE)
     assert_is_rolled_back(before, [PRE])
     books.correct(*convert(NUMBER, Func("a", template="%(expressions)s"), F("b")))
