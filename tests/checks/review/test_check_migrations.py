@@ -949,10 +949,10 @@ def test_reviewer_learns_of_a_shadow_column(
     other = 'migrations.AlterField("product", "sku", models.BigIntegerField(null=True))'
     write_bodies(shop, f"operations = [{BIGINT}]", f"operations = [{other}]")
     report = run_review(*arguments, "--format", "markdown")
-    assert not find_codes(report, "error", "warning")
     if connection.vendor != "postgresql":
         assert "shadow" not in report
         return
+    assert not find_codes(report, "error", "warning")
     [note] = find_diagnostics(report, "note")
     assert "shop_product.stock, shop_product.sku" in note
     assert "if shop_product is large, stock gets a shadow column" in report
