@@ -184,7 +184,7 @@ def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
     migrate(PRE, "--rollback-to", old_release())
     with pytest.raises(CommandError, match=r"(?i)foreign key") as error:
         migrate("--rollback-to", old_release())
-    assert "can't be counted" not in str(error.value)
+    assert "Can't yet count" not in str(error.value)
 
     execute("UPDATE shop_book SET shelf_id = NULL")
     migrate("--rollback-to", old_release())
