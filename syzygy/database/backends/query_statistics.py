@@ -17,8 +17,10 @@ _USES_ROWS = re.compile(
     r"\(*(WITH|SELECT(?! SQL_NO_CACHE)|INSERT|UPDATE|DELETE|DECLARE)\b", re.IGNORECASE
 )
 _QUOTES = re.compile(r"[`\"]")
-# Words that can't be column names unless they're quoted or qualified with a table name.
-# They have to be listed, since an uppercase word isn't always a keyword. For example,
+# Matches SQL keywords, so that they aren't mistaken for column names. A word doesn't
+# count as a keyword if it's quoted or qualified with a table name.
+#
+# Keywords have to be listed because an uppercase word isn't always one. For example,
 # the Performance Schema shows an unquoted column named "status" as STATUS, because that
 # word is a keyword in other contexts.
 _KEYWORDS = re.compile(
@@ -47,14 +49,16 @@ _TABLE = re.compile(
 )
 # In these phrases, FROM and UPDATE aren't followed by a table name.
 _BEFORE_NO_TABLE = re.compile(r"\b(EXTRACT ?\( ?\w+ FROM|UPDATE OF)\b", re.IGNORECASE)
-# A name after "::" is a type, and a name before "(" is a function.
+# Matches a column name and its optional table prefix. Names after "::" are skipped
+# because they're types, and names before "(" because they're functions.
 _COLUMN = re.compile(r"(?<!:)\b(?:(?P<qualifier>\w+)\.)?(?P<column>\w+)\b(?! ?\()")
 _LABEL = re.compile(r" AS (\w+)", re.IGNORECASE)
 _INSERT_WITH_COLUMNS = re.compile(r"INSERT [^(]*\([^()]*\)", re.IGNORECASE)
 _SUBQUERY = re.compile(r".\bSELECT\b", re.IGNORECASE)
-# The query that Django's introspection runs on PostgreSQL. Treat it as reading every
-# column, because it may stand for an ORM query that lists them all. pg_stat_statements
-# groups queries that read the same columns, and shows only one text for the group.
+# Matches the SELECT * query that Django's introspection runs on PostgreSQL. This query
+# counts as reading every column, because an ORM query may be hiding behind it.
+# pg_stat_statements groups SELECT * with a query that lists all the columns by name,
+# and shows the text of only one of them.
 _INTROSPECTION = re.compile(r"SELECT \* FROM \w+ LIMIT \$1")
 
 
@@ -138,8 +142,8 @@ def parse_query(text: str) -> Query:
     main_table = tables[0] if tables else ""
 
     columns = _find_columns(quoted_text, main_table, tables_by_alias)
-    # The server may have truncated the text before FROM, so also take tables from
-    # column prefixes.
+    # The server may have cut off a long query before its FROM clause. So also collect
+    # the tables that appear as column prefixes, as in "shop_book.title".
     tables.extend(table for table, _ in columns)
     return Query(
         uses_rows=True,

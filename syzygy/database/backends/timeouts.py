@@ -42,8 +42,8 @@ T = TypeVar("T")
 
 # How long a migration keeps retrying, in seconds.
 GIVE_UP_AFTER = 600
-# The shorter limit that applies once Python code has run in the transaction, since that
-# code may have locked rows.
+# How long a migration keeps retrying, in seconds, once the project's Python code has
+# run in its transaction. This limit is shorter because that code may have locked rows.
 GIVE_UP_AFTER_CODE = 10
 # How many seconds a session may sit idle while holding a table lock before the server
 # terminates it.
@@ -52,10 +52,12 @@ IDLE_SECONDS = 25
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# If an attempt fails within this many seconds, the next attempt starts by taking the
-# lock that wasn't granted. Doing that for a slower migration would keep the table
-# locked during its slow work, and PostgreSQL would abort a client as a deadlock victim
-# once that client had waited for a second.
+# If a migration fails to get a lock within this many seconds of starting, its next
+# attempt takes that lock first. See LockTimeouts._reorder().
+#
+# Slower migrations aren't reordered, since the table would stay locked during their
+# slow work. PostgreSQL also checks for deadlocks once a client has waited for a second,
+# and would abort that client as the deadlock victim.
 _REORDER_WITHIN = 0.7
 
 
@@ -169,8 +171,9 @@ class OwnTransactions:
             self._open_scopes |= control.opens
         result = run()
         if control.commits_midway and (has_timeout or control.opens):
-            # The driver returns after a script's first statement. Read the remaining
-            # results, or Django wouldn't notice a later one failing or timing out.
+            # The driver returns after a script's first statement. Read the results of
+            # the other statements, or Django wouldn't notice if one of them failed or
+            # timed out.
             while context["cursor"].nextset():
                 pass
         self._open_scopes = (self._open_scopes | control.opens) - control.closes
@@ -229,7 +232,7 @@ class OwnTransactions:
         self.backend.execute(reset_sql)
 
     def _reset_after_error(self) -> None:
-        """Reset the timeout, unless a transaction has to end first."""
+        """Reset the lock timeout after an error, unless a transaction is still open."""
         if self.connection.in_atomic_block or self.is_open:
             return
         if self._reset_sql and self.connection.is_usable():
@@ -354,8 +357,8 @@ class LockTimeouts:
         if control.leaves_open or control.commits_midway:
             return True
         if not self.connection.in_atomic_block:
-            # Outside atomic(), even a script that's a single BEGIN ... COMMIT
-            # transaction is safe to retry.
+            # Outside atomic(), the SQL is safe to retry. That's true even for a script
+            # that consists of a single BEGIN ... COMMIT transaction.
             return False
         if control.ends_transaction:
             return True
@@ -398,8 +401,9 @@ class LockTimeouts:
         for migration in self._migrations:
             migration.has_committed = True
         if self.connection.features.can_rollback_ddl:
-            # Django's schema editor has a savepoint inside Syzygy's transaction, and
-            # the COMMIT destroys it.
+            # A COMMIT in the user's SQL destroys the savepoint that Django's schema
+            # editor created inside Syzygy's transaction. Make Django forget that
+            # savepoint so that it doesn't try to release it later.
             internals.forget_savepoints(self.connection)
 
     def _watch(self, execute: Callable[[], T], sql: str) -> Callable[[], T]:
@@ -421,7 +425,7 @@ class LockTimeouts:
         return run
 
     def _handles_timeout(self, sql: str) -> bool:
-        """Return whether a lock timeout can be handled in the current transaction."""
+        """Return whether the current transaction could recover if ``sql`` timed out."""
         if self._is_retrying:
             return True
         if not self.locks.can_retry_in_transaction(str(sql)):
@@ -432,8 +436,9 @@ class LockTimeouts:
 
     def _retry_in_transaction_of_code(self, run: Callable[[], T]) -> T:
         """Call ``run`` with a lock timeout in a transaction opened by project code."""
-        # The transaction holds its locks between retries. Mark the migration as atomic
-        # for now, so that the stricter limits on waiting apply.
+        # The transaction holds its locks between retries, which may block clients. Mark
+        # the migration as atomic during this call, so that _may_keep_waiting() applies
+        # its stricter limits, such as GIVE_UP_AFTER_CODE.
         self._migrations.append(replace(self._migrations[-1], is_atomic=True))
         try:
             return self.retry(partial(self._limit_in_savepoint, run))
@@ -455,8 +460,9 @@ class LockTimeouts:
 
     def _may_be_slow(self) -> bool:
         """Return whether the current transaction may include the project's code."""
-        # Syzygy's own transactions always run inside retry(). Any other transaction
-        # could belong to a signal receiver.
+        # Syzygy's own transactions always run inside retry(). Assume that any other
+        # transaction runs the project's code, since a signal receiver could have opened
+        # it, for example.
         if self._is_in_callers_transaction or not self._is_retrying:
             return True
         return any(migration.may_be_slow for migration in self._migrations)
@@ -727,7 +733,11 @@ def retry(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
 
 
 def retry_atomic(connection: BaseDatabaseWrapper, run: Callable[[], T]) -> T:
-    """Like :func:`retry`, with each attempt in :meth:`LockTimeouts.atomic`."""
+    """Call ``run`` in a transaction, retrying whenever a lock timeout expires.
+
+    This is :func:`retry` with each attempt wrapped in :meth:`LockTimeouts.atomic`. If
+    lock timeouts aren't in use, just call ``run``, without starting a transaction.
+    """
     timeouts = get_lock_timeouts(connection)
     if timeouts is None:
         return run()

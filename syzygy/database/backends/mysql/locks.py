@@ -94,7 +94,10 @@ def _analyze_without_probe(statement: Statement) -> Access | None:
 
 
 def _interpret(statement: Statement, result: probe.Result) -> Access:
-    """Return a statement's lock and work, from a test on an empty copy of its table."""
+    """Return which lock a statement takes, and whether it scans or rewrites its table.
+
+    ``result`` comes from testing the statement on an empty copy of the table.
+    """
     answer = result.answer
     if isinstance(answer, NotOnline):
         if answer.reason:
@@ -118,7 +121,10 @@ def _get_online_work(sql: str, result: probe.Result) -> Work:
 
 
 def _estimate_work_in_place(sql: str) -> Work:
-    """Guess how much of the table a LOCK=NONE statement touches, assuming the worst."""
+    """Guess whether a LOCK=NONE statement scans its table, rewrites it, or neither.
+
+    Assume a rewrite unless the statement only changes indexes or names.
+    """
     if online.matches(sql, _CHANGES_ONLY_INDEXES_OR_NAMES):
         return _get_work_without_rebuild(sql)
     return Work.REWRITE

@@ -18,8 +18,10 @@ from syzygy.analysis.sql import text
 from syzygy.database.backends import errors
 from syzygy.database.backends.mysql import server
 
-# Marks a statement that has to run with strict mode off, to add a text column with an
-# implicit default. See MySQLEditor.add_field().
+# Marks a statement that has to run with strict mode off. MySQLEditor uses this to add a
+# text column with DEFAULT '' without copying the table. Outside strict mode, MySQL 8
+# discards that default but still lets INSERTs omit the column. See
+# MySQLEditor._add_empty_text().
 NOT_STRICT = "/* without strict mode */"
 _STRICT_MODES = {"STRICT_ALL_TABLES", "STRICT_TRANS_TABLES", "TRADITIONAL"}
 
@@ -41,13 +43,17 @@ _REJECTIONS = {
 _ALTERS_TABLE = (
     r"^(ALTER TABLE|CREATE (UNIQUE |FULLTEXT |SPATIAL )?INDEX \S+ ON) [\w?$]+[ (]"
 )
-# SQL that shouldn't have an algorithm added: multiple statements, executable comments,
-# and clauses that involve other tables or files or already choose an algorithm.
+# Matches SQL that shouldn't have an ALGORITHM clause added, because it contains:
+#
+# - Multiple statements or an executable comment.
+# - A clause that involves other tables or files.
+# - Its own ALGORITHM or LOCK clause.
 _UNUSUAL = (
     r";|/\*|\bRENAME (?!COLUMN|INDEX|KEY)|\bENGINE\b(?! ?= ?InnoDB)"
     r"|\b(ALGORITHM|LOCK|PARTITION|PARTITIONING|TABLESPACE|DIRECTORY|ORDER BY)\b"
 )
-# Dropping a constraint only changes metadata.
+# Matches a statement that drops a constraint. Such a statement only changes metadata,
+# so it doesn't need an ALGORITHM clause.
 DROPS_CONSTRAINT = (
     r"^ALTER TABLE \S+ DROP (FOREIGN KEY|CHECK|CONSTRAINT( IF EXISTS)?) [\w?$]+$"
 )

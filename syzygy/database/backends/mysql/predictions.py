@@ -162,7 +162,8 @@ def _advise_on_default(field: Field) -> str:
         "its final definition with AlterField."
     )
     if get_internal_type(field) in _LARGE_OBJECTS and _has_db_default(field):
-        # MySQL rejects the SQL with which Django gives such a column a db_default.
+        # The advice relies on AlterField, but MySQL rejects the SQL that Django
+        # generates to set a db_default on an existing text, BLOB or JSON column.
         advice = f"Use default instead of db_default. {advice}"
     if field.null:
         return f"{advice} In a third migration, run a Backfill on the existing rows."

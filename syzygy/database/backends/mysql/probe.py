@@ -21,8 +21,9 @@ from syzygy.database.backends.mysql import online, privileges, server
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
 from syzygy.database.backends.statements import Statement
 
-# The name of the empty copy that statements are tested on. The copy is a real table, so
-# it can't be named PROBE_TABLE: Syzygy's temporary table of that name would hide it.
+# The name of the empty copy that statements are tested on. It has to differ from
+# PROBE_TABLE, a temporary table that Syzygy uses to test whether values can be stored.
+# The copy is a real table, and a temporary table hides a real one with the same name.
 COPY = f"{PROBE_TABLE}_copy"
 PRIVILEGES = ("CREATE", "ALTER", "INSERT", "DROP")
 # This lock ensures that only one process uses the copy at a time. If the copy already
@@ -177,7 +178,8 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
     """Return a CREATE TABLE statement for an empty copy of a table, named ``COPY``."""
     [row] = backend.query_rows(f"SHOW CREATE TABLE {quoted_table}")
     definition = row[1]
-    # The default of a binary column may be any bytes.
+    # The driver may return the definition as bytes, since a binary column's default can
+    # contain bytes that aren't valid text.
     if isinstance(definition, bytes):
         definition = definition.decode(errors="replace")
     definition, count = _CREATED_TABLE.subn(f"CREATE TABLE {COPY} (", definition)
@@ -216,10 +218,11 @@ def _run(session: Backend, sql: str) -> Result:
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # The statement may repeat the work of an earlier step in the plan. That happens
-        # because Django finds indexes by introspection, which can't see planned steps.
-        # During the real migration, such a statement is either never sent or fails
-        # immediately, so treat it as instant.
+        # Tolerate an error saying that the object already exists or is already gone. A
+        # statement can repeat the work of an earlier step in the plan, because Django
+        # finds indexes by introspection, which can't see planned steps. During the real
+        # migration, such a statement is either never sent or fails immediately, so
+        # treat it as instant.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT

@@ -54,7 +54,8 @@ def get_is_stored_sql(
     column_type = _get_type(connection, field)
     if not any(re.fullmatch(pattern, column_type) for pattern in _COMPARED_AS_BYTES):
         return f"{column} <=> {expected}"
-    # Convert the column too, since it may use a different character set.
+    # Apply the same conversion to the column as to the value, since the column may use
+    # a different character set.
     actual = get_stored_sql(connection, column, field)
     return f"CAST({actual} AS BINARY) <=> CAST({expected} AS BINARY)"
 

@@ -50,7 +50,10 @@ def find_targets_of_dropped_keys(
             if (table, key, target) in dropped:
                 exists = False
             elif key in earlier.sql:
-                exists = True  # Django re-adds a foreign key after altering it.
+                # An earlier statement names the foreign key without dropping it, so
+                # assume that it adds the key back. Django drops and re-adds a foreign
+                # key when altering its field.
+                exists = True
         if exists:
             targets.add(target)
     return sorted(targets)
@@ -83,7 +86,8 @@ def _read_drops(sql: SQL) -> Iterator[tuple[str, str, str]]:
             drop = action.search(_DROP_ACTION)
             if drop:
                 kind = drop["kind"] or "COLUMN"
-                # Lowercase unquoted names, as PostgreSQL does. Quoted names keep their
-                # case because they're placeholders until unmask() restores them.
+                # Lowercase unquoted names, as PostgreSQL does. lower() doesn't affect
+                # quoted names: the parser has replaced them with placeholders, and
+                # unmask() only puts them back afterward.
                 name = action.unmask(drop["name"].lower())
                 yield statement.table, kind.upper(), unquote(name)

@@ -161,7 +161,10 @@ def get_early_lock_sql(backend: Backend, sql: str) -> list[str]:
 
 
 def find_named_tables(backend: Backend, script: SQL) -> set[str]:
-    """Return the tables that :func:`analyze` may report as locked by a ``RunSQL``."""
+    """Return the tables that a ``RunSQL`` script may lock.
+
+    These are the tables that :func:`analyze` may report for the script's statements.
+    """
     referenced: list[str] = []
     # Long scripts tend to repeat the same few tables, so resolve each name only once.
     statements_by_target = {}

@@ -79,8 +79,9 @@ def predict_obstacle(change: TableChange) -> Obstacle | None:
 def _collates_index_again(change: AlteredColumn) -> bool:
     old = change.old
     new = change.new
-    # A change that rewrites the column doesn't count. In that case, Syzygy builds a
-    # replacement column, whose indexes are built online with the new collation.
+    # Ignore a collation change if the column is also rewritten. In that case, Syzygy
+    # builds a replacement column, whose indexes are built online with the new
+    # collation.
     if get_collation(old) == get_collation(new) or rewrites_column(old, new):
         return False
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
@@ -151,9 +152,9 @@ def _alters_column(change: AlteredColumn) -> bool:
     if needs_online_ddl(change):
         return True
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # The type changed without a rewrite, as with a longer varchar. Integers are
-        # excluded because their only type changes without a rewrite just drop a check
-        # constraint, as with PositiveIntegerField to IntegerField.
+        # The type changed without a rewrite, as with a longer varchar. Integer fields
+        # don't count here. If an integer field changes type without a rewrite, as from
+        # PositiveIntegerField to IntegerField, it only loses a check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, name, None) != getattr(new, name, None) for name in options)

@@ -25,8 +25,9 @@ _FIND_NEW_OWNER = """
             OR current_setting('is_superuser')::boolean
         )
 """
-# Find the privileges on a table and its sequence. If nothing has been granted, relacl
-# is NULL, which means the owner's default privileges. Grantee 0 is PUBLIC.
+# Find the privileges on a table and its sequence, except those granted to PUBLIC
+# (grantee 0). If nothing has ever been granted, relacl is NULL, so fall back on the
+# privileges that the owner has by default.
 _FIND_GRANTS = """
     SELECT kind, string_agg(privilege_type, ', '), grantee::regrole::text
     FROM (VALUES

@@ -80,8 +80,9 @@ def empty_copy(backend: Backend, table: str, forecast: Forecast) -> Iterator[Non
             yield
             transaction.set_rollback(True, connection.alias)
     except DatabaseError as error:
-        # Re-raise transient errors, such as a lost connection. Treating them as
-        # CannotProbe would make the change being tested run under a long lock.
+        # Re-raise transient errors, such as a lost connection. CannotProbe would tell
+        # the caller that the change can't be tested, and the change would then run on
+        # the real table under a long lock.
         if errors.is_interruption(error):
             raise
         raise errors.CannotProbe(errors.get_reason(error)) from error

@@ -31,8 +31,9 @@ _FIND_BLOCKER = """
     ORDER BY xact_start LIMIT 1
 """
 # Find the locks held by this session that block writes, except on the tables given as a
-# parameter. The LEFT JOIN keeps dropped tables, which no longer appear in pg_class.
-# Indexes, sequences, and TOAST tables are skipped because their tables cover them.
+# parameter. The LEFT JOIN keeps the locks on dropped tables, which no longer appear in
+# pg_class. Locks on indexes, sequences, and TOAST tables are skipped, because it's
+# enough to look at the tables that those objects belong to.
 _FIND_OWN_LOCKS = """
     SELECT relation
     FROM pg_locks
@@ -173,9 +174,9 @@ class PostgreSQLLocks(Locks):
                 self.backend.execute("SET LOCAL lock_timeout = '5s'")
                 self.backend.execute(lock_sql)
         except DatabaseError as error:
-            # Ignore a timeout, since the caller waits for the same lock and reports who
-            # holds it. Also ignore a permission error, since a table referenced by a
-            # foreign key may belong to another role.
+            # Ignore a timeout, since the caller goes on to wait for this table and
+            # reports who has it locked. Also ignore a permission error. The table may
+            # be one that a foreign key merely points to, and belong to another role.
             expected_codes = errors.LOCK_NOT_GRANTED | errors.ACCESS_DENIED
             if errors.get_code(error) not in expected_codes:
                 raise
@@ -186,9 +187,10 @@ class PostgreSQLLocks(Locks):
 
 @contextmanager
 def without_time_limits(backend: Backend, *, is_atomic: bool) -> Iterator[None]:
-    """Turn off the role's timeouts so that they don't cancel work on a whole table.
+    """Turn off the role's timeouts so that they don't cancel slow work in the block.
 
-    Pass ``is_atomic=True`` if the block is allowed to run in a transaction.
+    This is for work that processes a whole table, such as building an index. Pass
+    ``is_atomic=True`` if the block is allowed to run in a transaction.
     """
     names = ["statement_timeout", "transaction_timeout"]
     # Outside a transaction, turn off lock_timeout too. It would cancel CREATE INDEX

@@ -1,8 +1,9 @@
 """Sync triggers, which keep old and new columns in step while both are in use.
 
 A trigger named "~name" calls a function named "name", which lives in the same schema as
-``django_migrations``. Statements always qualify the function with its schema, because a
-tenant's search path also includes the public schema, where the same names are in use.
+``django_migrations``. Statements always qualify the function with its schema. With
+django-tenants, a tenant's search path also includes the public schema, which has its
+own functions with the same names.
 """
 
 from collections.abc import Iterator
@@ -168,8 +169,8 @@ def get_trigger_sql(table: str, name: str, function: str, code: str) -> list[str
     while f"${tag}$" in code:
         tag += "_"
     settings = " ".join(f"SET {setting} FROM CURRENT" for setting in _PINNED_SETTINGS)
-    # Use OR REPLACE because the function may already exist. Restoring a table leaves
-    # its old trigger function behind.
+    # Use OR REPLACE because the function may already exist. For example, restoring a
+    # table from a backup removes its trigger but leaves the function behind.
     return [
         f"CREATE OR REPLACE FUNCTION {function}() RETURNS trigger LANGUAGE plpgsql "
         f"{settings} AS ${tag}$BEGIN {code}; RETURN NEW; END${tag}$",

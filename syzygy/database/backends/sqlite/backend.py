@@ -127,8 +127,9 @@ class SQLiteCatalog(Catalog):
             return column
         if not _LITERAL.fullmatch(column.default):
             return column
-        # Return a literal as a Python value. If it were restored as an SQL expression,
-        # it would end up in parentheses.
+        # If the default is a literal, return it as a Python value. Otherwise, it would
+        # later be restored as an SQL expression and gain parentheses: DEFAULT 0 would
+        # become DEFAULT (0).
         value = self.backend.query_value(f"SELECT {column.default}")
         return replace(column, default=value, is_sql=False)
 
@@ -139,7 +140,9 @@ class SQLiteCatalog(Catalog):
         row_count = self.backend.query_value(f"SELECT COUNT(*) FROM {quoted_table}")
         try:
             total_bytes = self.backend.query_value(_FIND_BYTES, table)
-        except OperationalError as error:  # SQLite can be compiled without dbstat.
+        except OperationalError as error:
+            # The size in bytes comes from the dbstat virtual table. If SQLite was
+            # compiled without dbstat, leave the size unknown.
             if "dbstat" not in str(error):
                 raise
             total_bytes = None
@@ -230,8 +233,9 @@ class SQLiteRows(Rows):
     sql_random_uuid = {"char(32)": "lower(hex(randomblob(16)))"}
 
     def get_stored_sql(self, value: str, field: Field) -> str:
-        # Unlike CAST, a column stores a value unchanged if it can't convert it. See
-        # "Type Affinity" in SQLite's documentation.
+        # A column converts a value to its own type if it can, and otherwise stores the
+        # value unchanged. CAST always converts, so only apply it to values that the
+        # column would convert. See "Type Affinity" in SQLite's documentation.
         column_type = str(field.db_type(self.connection)).lower()
         if column_type == "blob":
             return f"+{value}"  # Unary "+" removes the source column's affinity.
@@ -242,7 +246,8 @@ class SQLiteRows(Rows):
             is_convertible = f"CAST({value} AS numeric) = {value}"
             affinity = "real" if re.search("real|floa|doub", column_type) else "numeric"
         converted = f"CAST({value} AS {affinity})"
-        if affinity == "numeric":  # 2.0 is stored as 2.
+        if affinity == "numeric":
+            # Such a column stores whole numbers as integers, so 2.0 becomes 2.
             as_int = f"CAST({converted} AS integer)"
             converted = (
                 f"CASE {as_int} WHEN {converted} THEN {as_int} ELSE {converted} END"
@@ -263,7 +268,10 @@ class SQLiteRows(Rows):
 
 
 class SQLiteServer(Server):
-    """Server-level operations. ``rehearse`` gets an in-memory scratch database."""
+    """Server-level operations for SQLite.
+
+    The scratch database that the ``rehearse`` command uses is kept in memory.
+    """
 
     scratch_database = "file:syzygy_rehearsal_{}?mode=memory&cache=shared"
 

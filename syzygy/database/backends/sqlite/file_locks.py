@@ -93,7 +93,9 @@ def try_to_lock(path: Path) -> Iterator[bool]:
     """
     try:
         file = _open_lock_file(path, os.O_RDWR | os.O_CREAT)
-    except OSError as error:  # The file may be left over from another user's process.
+    except OSError as error:
+        # For example, another user's process may have left behind a lock file that this
+        # user can't write to.
         raise CannotLock(f"It needs to write to {path}: {error.strerror}.") from error
     with file:
         is_locked = locks.lock(file, locks.LOCK_EX | locks.LOCK_NB)
