@@ -35,9 +35,10 @@ class ReceiverWatcher:
         try:
             yield
         except BaseException:
-            # With transactional DDL, a failed migration is rerun from the start and
-            # reconnects its receivers. Otherwise, the migration resumes where it
-            # stopped, so they may be lost.
+            # With transactional DDL, the next run repeats a failed migration from the
+            # start, which connects its receivers again. Without it, the next run
+            # resumes where the migration stopped and may skip the code that connects
+            # them, so record them as possibly lost.
             if not self.connection.features.can_rollback_ddl:
                 origin = f"{step.migration}, unless the next run repeats that code"
                 self._note(known, origin)

@@ -163,8 +163,9 @@ class PrebuiltObjects:
                 invalid.append(entry)
                 if entry.key.kind is EntryKind.SHADOW_COLUMN:
                     owners_of_shadows.add(entry.owner)
-        # Drop those migrations' prebuilt constraints too, since a foreign key on
-        # another table may point to the shadow column.
+        # If a shadow column is being dropped, also drop every constraint that was
+        # prebuilt for the same migration. One of them may be a foreign key that points
+        # to the shadow column from another table.
         for entry in leftovers:
             is_constraint = entry.key.kind is EntryKind.PREBUILT_CONSTRAINT
             if is_constraint and entry.owner in owners_of_shadows:

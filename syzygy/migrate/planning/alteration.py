@@ -234,7 +234,8 @@ class AlterationPlanner:
         if alteration.is_backward or leftover.owner != key:
             return False
         if leftover.key.kind is EntryKind.PREBUILT_COLUMN:
-            # If the migration adds this column to a model, it may already be in use.
+            # Keep a column that belongs to a model once the migration is applied, since
+            # the column may already be in use.
             return find_element(self.runner.resulting_state, leftover.key) is None
         return True
 

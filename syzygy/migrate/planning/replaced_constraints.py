@@ -63,7 +63,8 @@ def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
             if is_added_soon or replacement.keeps_old:
                 kept.append(replacement.old)
         elif schedule.is_backward and removing not in pending:
-            # The new constraint may have the same name as the one being removed.
+            # Both migrations are still applied, so keep the new constraint. It may have
+            # the same name as the old one, and mustn't be dropped in its place.
             kept.append(replacement.new)
     return kept
 
@@ -171,8 +172,9 @@ def check_rows(
                 _warn(database, replacement, str(error))
                 continue
             migration = replacement.addition.migration
-            # The migration's reverse code may fix the rows in the same transaction that
-            # swaps the constraints.
+            # Let the rollback try anyway if the migration has reverse code that runs in
+            # the same transaction as the swap of constraints. That code may fix the
+            # duplicates.
             is_atomic = (
                 migration.atomic and database.backend.ddl.can_enclose_migrations()
             )

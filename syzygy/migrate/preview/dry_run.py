@@ -150,7 +150,7 @@ class PlannedStep:
 
     @property
     def slowest_effect(self) -> TableEffect | None:
-        """The effect on the table with the most rows, of those scanned or rewritten."""
+        """The effect on the largest table (by rows) that the step scans or rewrites."""
         rows_by_effect = {}
         for effect in self.effects:
             if effect.work and effect.size:
@@ -383,9 +383,9 @@ def assess(database: Database, step: Step) -> PlannedStep:
 
 
 def _find_effects(database: Database, step: Step) -> list[TableEffect]:
-    # The forecast lists the statements planned so far. Copy it and add this step's
-    # statements. If they rename a table, the forecast can then supply the name that the
-    # table still has in the database.
+    # The step may rename a table, but the table's size has to be looked up under the
+    # name it has now. The forecast, which lists the statements planned so far, can
+    # supply that name, so add this step's statements to a copy of it.
     forecast = database.forecast.copy()
     for statement in step.statements:
         forecast.add(statement)

@@ -39,8 +39,9 @@ class Alteration:
     destructive_operations: Sequence[str] = ()
     # Whether SQLite must keep columns that no model declares when it rebuilds a table.
     keeps_unknown_columns: bool = False
-    # An operation in the migration file may be replaced by several in ``migration``.
-    # This gives the number of replacements for each one. See Adapter.
+    # Adapting a migration may replace one of its operations with several. For each
+    # operation in the file, this gives the number of operations that take its place in
+    # ``migration``. See Adapter.
     piece_counts: list[int] | None = None
     # The next three are only set for real migrations, not for temporary changes.
     migration_run: MigrationRun | None = None

@@ -183,7 +183,10 @@ class Collector:
             self._note_changes(start, changes)
 
     def _note_changes(self, start: int, changes: Iterable[TableChange]) -> None:
-        """Tag each statement from index ``start`` onward with its table's change."""
+        """Attach ``changes`` to the statements collected from index ``start`` onward.
+
+        Each statement gets the ``TableChange`` for its own table, if there is one.
+        """
         # If a table has a foreign key to itself, altering the referenced key produces
         # two changes to that table. Keep the first, which causes the second.
         changes_by_table: dict[str, TableChange] = {}

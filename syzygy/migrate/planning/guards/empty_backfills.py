@@ -123,12 +123,13 @@ def _find_default(
         # A squashed migration spans many releases, so its fields may be old.
         if not get_migration(graph, dependency).replaces:
             recent.add(dependency)
-    # Migrations that are deployed together count as recent. The exception is if they
-    # include the app's first migration, in which case they span many releases and the
-    # app's tables have no rows yet.
+    # A field also counts as new if it's added by any migration in the same deployment.
+    # That doesn't hold if the deployment includes the app's first migration. Its
+    # migrations then span many releases, and the app's tables have no rows yet.
     if not any(root in rollout for root in graph.root_nodes(migration.app_label)):
         recent.update(rollout)
-    # A state-only AddField counts too, since it describes a column added by SQL.
+    # Look for the operation that added the field. An AddField in state_operations
+    # counts too, since it describes a column that was added with SQL.
     infos = []
     for ancestor in graph.forwards_plan(key):
         if ancestor in recent:

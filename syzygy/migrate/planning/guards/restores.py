@@ -127,7 +127,8 @@ def _find_damaged_parts(loader: Loader, models: ProjectState) -> Iterator[_Damag
     have already run in partially applied ones.
     """
     catalog = _Catalog(loader)
-    # On MySQL, an interrupted rollback may have dropped some of the columns.
+    # Skip migrations that were interrupted while being unapplied on MySQL. Some of
+    # their columns may have been dropped on purpose.
     points = interrupted.find_pending(loader.journal, loader.applied_migrations)
     half_reverted = {point.entry.owner for point in points if point.target.is_backward}
     for key, recorded in loader.journal.get_first_parts().items():
