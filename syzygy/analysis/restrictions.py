@@ -65,9 +65,10 @@ _UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
 
 @dataclass(frozen=True)
 class Reversal:
-    """An operation that undoes a restriction, such as NOT NULL, from an earlier one.
+    """An operation that lifts a restriction that an earlier operation added.
 
-    ``is_complete`` is true if it lifts every restriction the earlier operation added.
+    For example, it makes a NOT NULL column nullable again. ``is_complete`` is true if
+    it lifts every restriction that the earlier operation added.
     """
 
     lifting: OperationInfo
@@ -159,9 +160,10 @@ class RestrictionLog:
         for earlier, lifted in self._lifted[life].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
-        # Record the restrictions that this operation lifts, with two exceptions.
-        # stages/ordering/replaced_constraints.py handles UNIQUE. Bringing back
-        # NO_DEFAULT only removes a default, which doesn't make any value invalid.
+        # Record the restrictions that this operation lifts, so that the loop above can
+        # tell when a later operation brings one back. Leave out UNIQUE, which is
+        # handled in stages/ordering/replaced_constraints.py. Also leave out NO_DEFAULT,
+        # since removing a default again doesn't make any value invalid.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
         self._lifted[life][altering] = lifted - ignored

@@ -68,8 +68,9 @@ def refuse_updates(
 ) -> None:
     """Raise :class:`Refused` if ``makemigrations --update`` can't safely go ahead.
 
-    ``updates`` maps each app's latest migration to its replacement. If
-    ``allows_unsafe`` is true, skip the stage check for migrations that don't declare a
+    ``updates`` maps each app's latest migration to its replacement. One of the checks
+    is that the new operations can run in the same stage as the existing ones. If
+    ``allows_unsafe`` is true, that check only applies to migrations that declare a
     stage.
     """
     graph = loader.graph

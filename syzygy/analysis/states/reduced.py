@@ -92,8 +92,9 @@ def get_models(state: ProjectState, keys: Iterable[ModelKey]) -> list[type[Model
     models = []
     apps = _render_at_least(state, existing)
     for model in apps.get_models(include_auto_created=True):
-        # On a join table, auto_created is normally the model that has the many-to-many
-        # field. If a migration set it to True instead, the table is its own owner.
+        # Include an auto-created join table if the model with the many-to-many field
+        # was requested. auto_created normally holds that model, but a migration may set
+        # it to True. In that case, the through model itself must have been requested.
         creator: object = model._meta.auto_created
         owner: Any = creator if isinstance(creator, ModelBase) else model
         if (owner._meta.app_label, owner._meta.model_name) in existing:
@@ -224,7 +225,8 @@ def _collect_models(state: ProjectState, keys: list[ModelKey]) -> list[ModelStat
         # until no more referenced fields turn up.
         all_names = find_referenced_names(models.values())
         if all_names == referenced_names:
-            # Sort, because Django matches up two states' reverse relations by position.
+            # Django pairs up the reverse relations in the old and new states by
+            # position, so always return the models in the same order.
             return [models[key] for key in sorted(models)]
         referenced_names = all_names
 
@@ -245,7 +247,11 @@ def _with_outlines(
 
 
 def _collect_whole_models(state: ProjectState, keys: list[ModelKey]) -> Models:
-    """Return the given models, their bases, and models their custom fields may read."""
+    """Return the models that must be rendered with all of their fields.
+
+    These are the models in ``keys`` and their bases. If one of them has a custom field
+    that may read other models, also include the models it refers to and their bases.
+    """
     models = _with_bases(state, keys)
     targets: list[ModelKey] = []
     for model in models.values():
@@ -289,8 +295,9 @@ def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
 
     If custom code is involved in building the model, return the model unchanged.
     """
-    # Ignore custom code in relation fields, since that code only affects the related
-    # model. Besides, a project may have such a field on most of its models.
+    # Don't check relation fields for custom code, since their code only affects the
+    # model that they point to. Besides, a project may have a custom relation field on
+    # most of its models, and then hardly any model could be cut down.
     columns = [field for field in get_fields(model) if not field.is_relation]
     if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
         return model

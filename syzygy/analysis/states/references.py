@@ -92,7 +92,8 @@ def find_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
 def _passes_on_key(model: ModelState, referenced_names: set[str]) -> bool:
     """Return whether a foreign key to this model may really hold another model's key.
 
-    This happens if the model inherits from another, or if its own key is a relation.
+    This happens if ``model`` inherits from another model, or if one of its key fields
+    is a relation, such as ``OneToOneField(primary_key=True)``.
     """
     if any(get_bases(model)):
         return True

@@ -192,7 +192,7 @@ class State(ProjectState):
     def reload_model(
         self, app_label: str, model_name: str, delay: bool = False
     ) -> None:
-        """Record that a model was reloaded, and re-render it if it's rendered."""
+        """Record a model's reload, and update its class if the state is rendered."""
         self._note_reload([(app_label, model_name)], delay=delay)
         super().reload_model(app_label, model_name, delay)
 

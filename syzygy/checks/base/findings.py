@@ -38,7 +38,7 @@ class Finding:
     operation: str = ""  # The operation's name, or "" for the whole file.
     migration: str = ""
     position: int | None = None  # The operation's index, or None for the whole file.
-    path: str = ""  # An absolute path, or "" if the cause is unknown.
+    path: str = ""  # The absolute path of the file at fault, or "" if it's unknown.
     line: int = 0
 
     @classmethod

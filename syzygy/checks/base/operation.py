@@ -95,7 +95,8 @@ class LintedOperation:
     @property
     def _recorded_info(self) -> OperationInfo:
         # The history of renames doesn't include operations nested in a custom
-        # operation. For those, look names up at the outer operation instead.
+        # operation. For such a nested operation, use the names that fields and models
+        # have at the custom operation that contains it.
         outer = self.judged.operations[self.position].info
         return self.info if outer.is_separate else outer
 
@@ -196,10 +197,10 @@ def _get_stage(
 def describe_failing_release(
     migrations: Iterable[JudgedMigration], stage: Stage
 ) -> str:
-    """Describe which release fails, and on which tables, if migrations run in a stage.
+    """Describe what fails if every operation in ``migrations`` runs in ``stage``.
 
-    This assumes that all of their operations run in ``stage``. Return "" if there's no
-    way to tell without understanding their SQL or Python code.
+    The sentence names the release that fails and the tables that it fails on. Return ""
+    if there's no way to tell without understanding the migrations' SQL or Python code.
     """
     # The tables on which the release will fail (e.g. because a column is missing),
     # and those on which it only might.
