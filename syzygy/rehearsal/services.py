@@ -78,7 +78,8 @@ def _find_instances(cls: type) -> list[object]:
 
 
 def _override_storages(folder: str) -> override_settings:
-    # Without options, this backend uses MEDIA_ROOT.
+    # Without OPTIONS, FileSystemStorage saves files in MEDIA_ROOT, which is pointed at
+    # the temporary folder below.
     storage = {"BACKEND": "django.core.files.storage.FileSystemStorage"}
     storages = {
         alias: real if alias == STATICFILES_STORAGE_ALIAS else storage

@@ -187,8 +187,8 @@ def _make_ip_address(field: Field, number: int) -> str:
 def _make_json(field: JSONField, number: int) -> object:
     if field.has_default():
         return field.get_default()
-    # Go through from_db_value(), since a JSONField subclass may only accept the kind of
-    # object that it returns.
+    # Build the value with from_db_value(). A JSONField subclass may convert JSON to its
+    # own type of object there, and only accept that type when saving.
     text = json.dumps({"n": number})
     return field.from_db_value(text, Value(text), connection)
 

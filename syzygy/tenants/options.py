@@ -72,7 +72,8 @@ def _format_option(option: Action, value: object) -> list[str]:
     if value == option.const:
         return [name]
     if option.nargs == 0:
-        # The value came from a different flag with the same "dest".
+        # This flag takes no argument and doesn't set this value. Another flag with the
+        # same "dest" must have set it, so leave this one out.
         return []
     if option.nargs in {"+", "*"} and isinstance(value, Iterable):
         items = [str(item) for item in value]

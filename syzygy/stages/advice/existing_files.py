@@ -53,8 +53,9 @@ def advise_on_file(
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
         # The operation reuses the name of something that was removed, possibly in an
-        # earlier file, and its advice lists alternatives rather than steps. Don't
-        # suggest deploying with downtime, since the data would be lost anyway.
+        # earlier file. The verdict's advice offers a choice of fixes, so it can't be
+        # used as one of the steps for replacing the file. Show those steps after it.
+        # Don't suggest deploying with downtime, since the data would be lost anyway.
         return verdict.advice, _REPLACE_FILES
     fix = verdict.advice
     if Trait.FIXED_IN_FILE not in verdict.traits:

@@ -59,11 +59,12 @@ def separate(
     *,
     apart: Collection[str] = (),
 ) -> list[SuggestedFile]:
-    """Group operations into files, separating any that together cause a long lock.
+    """Group operations into files in a way that avoids holding a lock for long.
 
-    ``apart`` names additional operation classes that can't share a file with a slow
-    operation, such as building an index. A constraint's removal and its replacement
-    always stay in the same file.
+    Two operations go in separate files if running them together would cause a long
+    lock. ``apart`` names additional operation classes that can't share a file with a
+    slow operation, such as building an index. A constraint's removal and its
+    replacement always stay in the same file.
     """
     groups = [[position] for position in positions[:1]]
     for index, position in enumerate(positions[1:], start=1):

@@ -59,7 +59,8 @@ _METHOD_TYPES = (FunctionType, cached_property, classmethod, property, staticmet
 class Mentions(CodeText):
     """The names and strings in a data migration, and the models they refer to."""
 
-    # Why the code may use more than it mentions, or "" if it can be fully analyzed.
+    # Why the code may use models or fields that it doesn't name, or "" if the code can
+    # be fully analyzed.
     why_unreadable: str = ""
     # Which models the code could be using, if it can't be fully analyzed.
     reach: Reach = Reach.ALL_MODELS
@@ -109,7 +110,11 @@ class Mentions(CodeText):
         return False
 
     def has_full_name(self, model: ModelKey, models: Models) -> bool:
-        """Return whether the code names a model's table or its app label and name."""
+        """Return whether the code identifies a model by more than its bare name.
+
+        It does if it mentions the model's table, or both the app label and the model
+        name, as in ``apps.get_model("shop", "Order")``.
+        """
         has_label = ".".join(model) in self.strings or self.strings.issuperset(model)
         return has_label or self._has_word(get_table(model, models))
 
@@ -186,8 +191,8 @@ def _find_assigned(function: FunctionType) -> Iterator[str]:
     """Yield the names that a function may be copying values into.
 
     These are assigned attributes, dict keys, and keyword arguments, like ``code`` in
-    ``update(code=F("sku"))``. Keyword arguments that filter or are constant don't
-    count.
+    ``update(code=F("sku"))``. A keyword argument doesn't count if its value is a
+    constant or if it's passed to a call that selects rows, such as ``filter()``.
     """
     for node in read_nodes(function):
         match node:

@@ -29,7 +29,8 @@ from syzygy.stages.declarations import find_declared
 from syzygy.stages.ordering.overtaking import may_overtake
 from syzygy.stages.ordering.split import get_graph_key
 
-# The code used both by the check and by migrate's warnings.
+# The code for warnings that a table will have neither the old nor the new constraint.
+# Both the migration check and "migrate" use it.
 CONSTRAINT_GAP = "constraint-gap"
 
 
@@ -216,7 +217,9 @@ def _matters(
     for other in others:
         has_same_removal = other.removal is replacement.removal
         has_same_addition = other.addition is replacement.addition
-        # If one of the two constraints is only being renamed, it's never missing.
+        # Suppose a constraint is removed and an equal one is added, as in a rename. The
+        # removal or the addition may also be paired with a different constraint on the
+        # same column. Ignore that extra pair, which isn't a real replacement.
         is_renamed = other.is_equal and (has_same_removal or has_same_addition)
         if is_renamed and not replacement.is_equal:
             return False

@@ -13,8 +13,9 @@ from django.db.migrations.graph import MigrationGraph
 
 from syzygy.analysis.graph import MigrationKey, copy_graph, get_migration
 
-# A prefix rather than a suffix, so that "migrate APP 0003" matches only the whole
-# migration.
+# The first part of a split migration is named "first part of 0003_name". Django finds
+# migrations by how their names start, so with a suffix, "migrate APP 0003" would match
+# the first part as well as the original migration.
 _PREFIX = "first part of "
 
 

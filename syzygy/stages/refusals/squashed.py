@@ -116,8 +116,9 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         # Users can't edit a third-party migration, so don't reject it. It runs in the
         # fallback setting's stage, with a warning.
         return False
-    # Any other post-deploy operation is still recognized in the squashed migration,
-    # unless the optimizer removed it.
+    # In the remaining cases, an operation is post-deploy because of what it does, such
+    # as removing a field. It gets the same stage in the squashed migration, unless the
+    # optimizer removed it. So look for one among the operations that are about to run.
     positions = squashed.first_part or range(len(squashed.operations))
     stages = {squashed.operations[position].verdict.stage for position in positions}
     return Stage.POST_DEPLOY in stages
