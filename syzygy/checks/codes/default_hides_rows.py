@@ -72,7 +72,9 @@ def check_default_hides_rows(subject: LintedOperation) -> Iterator[Finding]:
         if not isinstance(backfill, Backfill) or other.stage is not Stage.POST_DEPLOY:
             continue
         if backfill.where == Q() or backfill.value == operation.field.db_default:
-            continue  # The rows get the right value anyway.
+            # No rows end up with the wrong value if the backfill updates every row, or
+            # if it writes the same value as the db_default.
+            continue
         if other.may_backfill(life):
             yield Finding(
                 reasons=(

@@ -79,8 +79,8 @@ _PYTHON_ARGUMENTS = {
     "protocol",
     "unpack_ipv4",
 }
-# Model options that don't affect the database. Permissions aren't listed because Django
-# creates them from the migrations.
+# Model options that don't affect the database. The permission options are left out,
+# because Django creates Permission rows from the options recorded in the migrations.
 _PYTHON_OPTIONS = {
     "base_manager_name",
     "default_manager_name",

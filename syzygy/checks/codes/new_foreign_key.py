@@ -82,7 +82,10 @@ def _find_tables(judged: JudgedMigration, position: int) -> set[str]:
             continue
         is_protected = getattr(field.remote_field, "on_delete", None) is PROTECT
         if is_protected or fields.get_database_on_delete(field):
-            continue  # Deleting a row has the same outcome in both releases.
+            # Deleting a referenced row has the same outcome in both releases. With
+            # PROTECT, it fails in both. A database-level on_delete also works for the
+            # old release, which doesn't know about the foreign key.
+            continue
         state = ProjectState(dict(judged.models))
         targets.add(fields.get_target(field, model, state).model)
         if field.many_to_many:

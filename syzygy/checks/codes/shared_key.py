@@ -163,7 +163,7 @@ def _find_shared_values(subject: LintedOperation, model: ModelKey) -> dict[str, 
     shared = {}
     for life, value in values.items():
         name = subject.get_name(life).name
-        # The field may have been removed, and its name reused by another one.
+        # Leave the field out if it has been removed and another field now has its name.
         if subject.find_life(FieldOrModel(model, name)) is life:
             shared[name] = value
     return shared
@@ -177,10 +177,11 @@ def _fills_nulls(operation: AlterField, value: object) -> bool:
 
 
 def _precedes_old_inserts(earlier: LintedOperation, subject: LintedOperation) -> bool:
-    """Return whether the old release may insert rows between the two operations.
+    """Return whether ``earlier`` may miss rows that exist when ``subject`` runs.
 
-    It doesn't count if ``earlier`` is a ``ConvertFields``, whose triggers fill in the
-    new fields in those rows too.
+    That happens if ``earlier`` is pre-deploy and ``subject`` is post-deploy, since the
+    old release keeps inserting rows in between. The exception is when ``earlier`` is a
+    ``ConvertFields``, whose triggers fill in the new fields in those rows too.
     """
     if earlier.info.conversion:
         return False

@@ -33,7 +33,9 @@ def check_unsafe(subject: LintedOperation) -> Iterator[Finding]:
         return
     migration_verdict = subject.judged.verdict
     if Trait.MIXED in verdict.traits and migration_verdict.is_declared:
-        return  # Trust the author to know whether a release needs what the SQL changes.
+        # The operation mixes pre-deploy and post-deploy changes. By declaring a stage,
+        # the author has vouched that both releases can cope with that.
+        return
     # The operation is unsafe, so if its migration has a stage that wasn't declared, the
     # stage must have come from a fallback setting.
     has_fallback = migration_verdict.safe and not migration_verdict.is_declared

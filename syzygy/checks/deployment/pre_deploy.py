@@ -170,9 +170,9 @@ def _preview_refusals(planner: PreDeployPlanner) -> Iterator[Diagnostic]:
         reason = f"{type(error).__name__}: {error}"
         yield (Diagnostic(Level.NOTE, "The locks can't be checked yet.", reason=reason))
     else:
-        # Don't report long locks in migrations that have to be split by stage anyway.
-        # If avoiding a lock takes a different split, the user will be told when the new
-        # files are checked.
+        # Don't report long locks in migrations that mix pre-deploy and post-deploy
+        # operations, since the user has to split those first. If the resulting files
+        # still take a long lock, it's reported when they're checked.
         mixed = {item.key for item in planner.schedule.judged if item.needs_splitting}
         steps = [planned for planned in plan if planned.step.owner not in mixed]
         yield from diagnose_refused_locks(steps)

@@ -104,7 +104,8 @@ def review_pending(connection: BaseDatabaseWrapper) -> Report:
     if has_old_release and not report.errors and not Journal(connection).get_open():
         review.add_deployed_targets(checked)
     if not has_old_release:
-        # On an empty database, even the tables of third-party apps are new.
+        # Don't warn that new foreign keys may block the old release's deletes. The
+        # database is empty, so every table is new, even those of third-party apps.
         report.referenced_tables.clear()
     return report
 
@@ -212,8 +213,8 @@ class _Review:
         self.connection = connection
         self.loader = loader
         self.graph = loader.graph
-        # The order of the migrations only matters if an old release is running during
-        # the rollout.
+        # Whether an old release is running during the rollout. If not, the order of the
+        # migrations doesn't matter, so errors about it are left out.
         self.has_old_release = has_old_release
         # Without a database, these two stay empty and locks are estimated from the
         # operations instead.
@@ -272,7 +273,8 @@ class _Review:
         for judged in rollout:
             verdict = judged.verdict
             if verdict.safe:
-                # The schedule may move a migration to another stage.
+                # Report the stage from the schedule, which may differ from the one the
+                # migration would get on its own.
                 verdict = schedule.verdicts[judged.key]
             own_findings = findings_by_migration.get(str(judged.migration), [])
             self._add_migration(judged, verdict, own_findings, shadowed[judged.key])

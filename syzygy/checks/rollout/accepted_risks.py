@@ -329,7 +329,9 @@ def _find_accepted_errors(
     for finding in run_checks(subject):
         if is_ignored(finding.code, subject.migration, subject.position):
             continue
-        # In a rollback, skip errors that are only about applying the migration.
+        # Most errors are about applying the migration, so they don't matter in a
+        # rollback. Still report errors about rounded values, and those that the
+        # declared stage overrules.
         is_relevant = finding.rounds_values or not is_backward
         if is_overruled(finding, subject.judged) or (finding.is_error and is_relevant):
             yield finding

@@ -328,7 +328,10 @@ def _only_ignores_copy(acceptance: Acceptance) -> bool:
 
 
 def _offer_acceptances(acceptances: Sequence[Acceptance]) -> Diagnostic:
-    """Return a note that lists the risks of accepting the errors, then the edits."""
+    """Return a note that explains how to deploy without fixing the errors.
+
+    The note lists the risks, followed by the lines to add to migrations and settings.
+    """
     edits = [
         (f"the class in {shorten_path(acceptance.path)}", _write_edit(acceptance))
         for acceptance in acceptances

@@ -109,8 +109,9 @@ def is_overruled(finding: Finding, judged: JudgedMigration) -> bool:
     if not judged.verdict.is_declared or finding.rounds_values:
         return False
     if any(info.conversion for info in judged.flattened):
-        # The stage can't overrule findings about a conversion. If it runs in a single
-        # stage, there are no sync triggers to pick up the old release's writes.
+        # A declared stage can't overrule findings about a ConvertFields. Running the
+        # whole conversion in one stage would leave no triggers in place to copy the old
+        # release's writes to the new columns.
         return False
     unsafe_codes = {
         item.verdict.code

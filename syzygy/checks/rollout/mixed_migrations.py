@@ -78,7 +78,10 @@ def _is_data_migration(item: JudgedOperation) -> bool:
 
 
 def _describe_stages(operations: list[JudgedOperation]) -> Prose:
-    """List the stage for each schema change, leaving data migrations to the author."""
+    """Advise splitting a migration, and list the stage that each operation needs.
+
+    For a data migration, only say that its stage depends on its purpose.
+    """
     steps = []
     for item in operations:
         if _is_data_migration(item):

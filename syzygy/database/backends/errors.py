@@ -12,7 +12,7 @@ from django.db import DataError, Error, IntegrityError, InterfaceError, Operatio
 _RAISED_BY_TRIGGER = {"P0001", 1644}
 # Errors about invalid values that MySQL's drivers raise as OperationalError.
 _REJECTED_BY_MYSQL = {
-    1138,  # NULL.
+    1138,  # NULL where it isn't allowed.
     1265,  # A truncated value.
     1292,  # An incorrect value, such as a date.
     1366,  # An incorrect value for a column.

@@ -98,9 +98,12 @@ class _Candidates(Blocker):
 
     def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
         if attempts == 1:
-            return  # The blocking transaction may still be too recent to stand out.
-        # Recent transactions may just have been queued behind our statement. Only watch
-        # them if they're still open now, after the pause between attempts.
+            # Retry without waiting. This early on, the blocking transaction may not be
+            # noticeably older than the others.
+            return
+        # Watch the transactions that are old enough to have blocked our statement. A
+        # newer one may just have been queued behind the statement, so only watch it if
+        # it's still open now, after the pause between attempts.
         min_age = max(1, backend.locks.get_lock_timeout() or 0) + 1
         watched = {txn for txn in self.transactions if txn.seconds >= min_age}
         if not watched:
@@ -165,9 +168,10 @@ def _read_locks(backend: Backend, tables: list[str]) -> set[_Activity]:
     for row in rows:
         lock = _Activity(*row)
         if transaction := transactions.get(lock.process):
-            # Prefer the transaction's start and age. The lock's event ID only advances
-            # if the server records statements, and its age only covers the last
-            # statement.
+            # Use the start time and age of the transaction that holds the lock, since
+            # the lock's own values are less reliable. Its "start" is an event ID, which
+            # only advances if the server records statements. Its age only covers the
+            # session's last statement.
             lock = replace(lock, start=transaction.start, seconds=transaction.seconds)
         locks.add(lock)
     return locks

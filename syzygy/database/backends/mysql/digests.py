@@ -99,8 +99,8 @@ class MySQLStatistics(Statistics):
             account = privileges.read_account(self.backend)
             yield Remedy(f"GRANT SELECT ON {DIGESTS_TABLE} TO {account}")
             return
-        # Run the same query again. If the server is counting queries at all, the first
-        # run has raised the total.
+        # Read the total again to see whether the server is counting queries. If it is,
+        # the query above was counted too, so the total will have gone up.
         if is_enabled and self.backend.query_value(_COUNT_ALL_QUERIES) == count:
             instruction = "Don't disable these consumers in the server's configuration."
             yield Remedy(_ENABLE_CONSUMERS, instruction)
@@ -112,7 +112,8 @@ class MySQLStatistics(Statistics):
         lengths = {model._meta.label: _measure(_get_query(model)) for model in models}
         cut_off = [label for label in sorted(lengths) if lengths[label] > max_length]
         if cut_off:
-            # Double it to leave room for select_related(), and round up to a kilobyte.
+            # Suggest twice the length of the longest query, to leave room for
+            # select_related(). Round up to a whole number of kilobytes.
             needed = math.ceil(2 * max(lengths.values()) / 1024) * 1024
             instruction = (
                 f"Start the server with max_digest_length = {needed} and "
