@@ -3,8 +3,9 @@
 Scheduling is left to the task queue, and the journal doesn't track the tasks. The
 remaining work is simply whichever rows are still NULL.
 
-The module isn't called ``tasks``, because Celery and Huey import the ``tasks`` module
-of every installed app, and Django 5.2 has no ``django.tasks``.
+Don't rename this module to ``tasks``. Celery and Huey automatically import the
+``tasks`` module of every installed app. Django 5.2 has no ``django.tasks``, so that
+import would fail there unless the ``django-tasks`` package is installed.
 """
 
 import inspect
@@ -79,7 +80,8 @@ def _get_source_digest(job: Job) -> str:
     function = job.operation.get_function()
     digest = sha256()
     for definition in (module, function):
-        # getsource() fails on None, on builtins, and when only .pyc files are deployed.
+        # Leave out anything whose source is unavailable. That happens if the function
+        # is None or a builtin, or if only .pyc files are deployed.
         with suppress(OSError, TypeError):
             source = inspect.getsource(definition)
             digest.update(source.encode())

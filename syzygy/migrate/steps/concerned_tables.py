@@ -1,8 +1,9 @@
 """Predict whether migrations may touch a large table, without generating their SQL.
 
-Online steps and the limit on long locks both need the SQL in advance, but generating it
-is only worthwhile if a large table is involved. Unrelated tables aren't measured,
-because measuring a table means waiting for any locks on it.
+Syzygy needs a migration's SQL in advance to run it without blocking writes, and to
+enforce ``MIGRATION_LONG_LOCK_LIMIT``. Generating that SQL is only worthwhile if a large
+table is involved. This module only checks the sizes of tables that the migrations may
+touch, because reading a table's size means waiting for any locks on it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -85,11 +86,12 @@ def _is_about_large_table(
 
 
 def _may_reach_any_table(info: OperationInfo, state: ProjectState) -> bool:
-    """Return whether an operation may affect tables that only its SQL would reveal.
+    """Return whether an operation may affect tables that can't be listed in advance.
 
     When a model is renamed or a field is altered, Django also alters the foreign keys
-    that point to it, and any foreign keys that point to those. Renamed fields count
-    too, since they may be altered later under the new name.
+    that point to it, and any foreign keys that point to those. Only the generated SQL
+    would show which tables that involves. Renaming a field is treated like altering it,
+    since a later operation may alter the field under its new name.
     """
     operation = info.operation
     if isinstance(operation, ops.RenameModel):
@@ -135,7 +137,11 @@ def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
 
 
 def _may_touch_table(info: OperationInfo, model: ModelKey, state: ProjectState) -> bool:
-    """Return whether an operation runs SQL or makes an unmanaged model managed."""
+    """Return whether an operation may lead to SQL being run on its model's table.
+
+    Operations on unmanaged models normally don't. The exception is one that makes the
+    model managed, since later operations can then alter the table.
+    """
     operation = info.operation
     is_managed = has_table(get_options(model, state.models))
     if isinstance(operation, ops.CreateModel):

@@ -24,7 +24,7 @@ class DatabaseUse(Enum):
     """Whether a database is brand new, used for tests, or live."""
 
     NEW = auto()  # No migrations are applied, so no release is using it yet.
-    TEST = auto()  # It was kept by a test runner or is being migrated by a test case.
+    TEST = auto()  # It's left over from a test run, or a test case is migrating it.
     LIVE = auto()  # It's in use by one or more releases.
 
 
@@ -135,7 +135,8 @@ class Database:
     def is_guarded(self, table: str, *, allow_long_locks: bool) -> bool:
         """Return whether to make the server reject DDL that needs a long table lock.
 
-        ``allow_long_locks`` comes from the step that alters the table.
+        ``allow_long_locks`` is true if the migration that alters the table sets
+        ``allow_long_locks = True``. Like --allow-long-locks, it turns this guard off.
         """
         if allow_long_locks or self.allow_long_locks or not self.is_in_use:
             return False

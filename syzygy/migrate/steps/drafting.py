@@ -24,9 +24,10 @@ def draft_journal(
         pass
     if not alteration.is_backward:
         return
-    # Unapplying a migration only makes temporary changes to the columns that its SQL
-    # touches. Mark any other expected changes as unconfirmed (INTENDED), so that
-    # they're checked against the database's catalog.
+    # The code above recorded every temporary change that unapplying is expected to
+    # make. But if the SQL never touches a column, it can't have made the change to that
+    # column. Mark such changes as unconfirmed (INTENDED), so that they're checked
+    # against the database's catalog.
     for key in alteration.new_changes:
         if _is_touched(database, key, statements):
             continue

@@ -51,9 +51,9 @@ class Step:
     is_atomic: bool = False
     # Descriptions of the step's operations that destroy data.
     destructive_operations: Sequence[str] = ()
-    # Whether "migrate --check" stops treating the step as pending once its stage has
-    # succeeded. For example, a backfill is optional if the old release keeps inserting
-    # more rows to fill.
+    # If true, "migrate --check" doesn't count the step as pending once its stage has
+    # succeeded. For example, a pre-deploy backfill may never run out of rows, because
+    # the old release keeps inserting more. Unless it's optional, --check never passes.
     is_optional: bool = False
     # Whether the step calls the project's own code, which could take arbitrarily long.
     runs_python: bool = False
@@ -65,7 +65,7 @@ class Step:
     caveats: Sequence[str] = ()
     # Warnings to show in the plan, even if the table is small.
     warnings: Sequence[str] = ()
-    # Why the step can't run online, that is, without a long lock on a table.
+    # The reason why the step can't avoid taking a long lock on a table, if any.
     obstacle: Obstacle | None = None
     migration_run: MigrationRun | None = None
     # Called instead of ``run`` in a preview such as --plan. It updates a draft of the

@@ -89,11 +89,11 @@ def locate_constraints(
     keys: Collection[ElementKey],
     state: ProjectState,
 ) -> list[ElementKey]:
-    """Return the items of ``keys`` whose elements declare any of ``constraints``.
+    """Return the keys of the fields and ``Meta`` items that declare ``constraints``.
 
-    The elements are looked up in ``state``. For example, a unique constraint may be
-    declared by a field with ``unique=True``, an item of ``unique_together``, or an item
-    of ``Meta.constraints``.
+    For example, a unique constraint may be declared by a field with ``unique=True``, an
+    item of ``unique_together``, or an item of ``Meta.constraints``. The declarations
+    are looked up in ``state``, and only those listed in ``keys`` are returned.
     """
     located = []
     for model in sorted({key.model for key in keys}):
@@ -151,10 +151,11 @@ def keep_temporary_changes(declared: Field, actual: Field, altered: Field) -> Fi
 
 
 def combine_changes(declared: Field, actual: Field, needed: Field) -> Field:
-    """Return the field ``needed``, plus the temporary changes its column already has.
+    """Return ``needed`` with the column's existing temporary changes added to it.
 
-    The existing changes are the differences between ``declared``, the field in the
-    models, and ``actual``, the field as it is in the database.
+    All three arguments are versions of one field. ``needed`` is the version that the
+    rollout requires, ``declared`` is the one in the models, and ``actual`` is the one
+    in the database. The existing changes are the differences between the last two.
     """
     field = keep_temporary_changes(declared, actual, needed)
     has_temporary_default = actual.has_db_default() and not declared.has_db_default()
@@ -192,8 +193,9 @@ def get_state_field(state: ProjectState, key: ElementKey) -> Field:
 def is_indexed_as_text(
     state: ProjectState, key: ElementKey, relaxed: Element | None
 ) -> bool:
-    """Return whether widening a field would turn an indexed column into a text one.
+    """Return whether widening a field would make an indexed column a ``TextField``.
 
+    MySQL doesn't allow that, because it can't put an ordinary index on such a column.
     ``relaxed`` is the less strict version of the field to use during the rollout.
     """
     if not isinstance(relaxed, TextField):

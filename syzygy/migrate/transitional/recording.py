@@ -144,7 +144,8 @@ def recorded(
 
     for entry in updated:
         journal.save_entry(replace(entry, status=outcome))
-    # Use a single statement, since the step's transaction is still holding its locks.
+    # Delete all of these entries in one query to save time, since the step's
+    # transaction may still be holding table locks.
     journal.delete_entries(ending)
 
 

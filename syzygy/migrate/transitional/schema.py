@@ -198,8 +198,9 @@ class TransitionalSchema:
         discrepancies = []
         for entry in entries:
             discrepancy = self._find_discrepancy(entry, classes)
-            # Restoring a backup may have undone the migration that added the column. No
-            # model has the column in that case, so look it up in the database by name.
+            # If the entry's migration is unapplied, restoring a backup may have removed
+            # the column that it added. The check above would miss that, since it only
+            # covers columns that a model declares. Look the column up by name instead.
             may_be_lost = entry.owner in pending and entry.key.kind in _OF_NEW_COLUMNS
             if may_be_lost and not self._has_column(entry.key):
                 discrepancy = "the column doesn't exist"
@@ -242,8 +243,9 @@ class TransitionalSchema:
             return False
         if not self._has_column(key):
             return True
-        # The entry's change isn't among the differences between the database and the
-        # models. If the models declare its field or constraint, the entry is stale.
+        # The column exists, but the entry's temporary change isn't in ``changes``. If a
+        # model declares the field or constraint, that means the change has ended. If no
+        # model does, ``changes`` couldn't have included it, so keep the entry.
         return self._is_declared(entry)
 
     # Methods that inspect and change the state.
@@ -311,7 +313,10 @@ class TransitionalSchema:
         return elements
 
     def _get_restoring_order(self, key: ElementKey) -> tuple[bool, str]:
-        """Sort foreign keys last, since their targets have to be unique first."""
+        """Return a sort key that puts foreign keys after other fields and constraints.
+
+        A foreign key can only be restored once the column it refers to is unique again.
+        """
         declared = get_element(self.models, key)
         is_relation = isinstance(declared, Field) and declared.is_relation
         # Compare keys as strings, since a name may be either a str or a tuple.
@@ -386,8 +391,9 @@ def _get_field_operations(
 def _is_same_column(field: Field, other: Field) -> bool:
     """Return whether two fields match in every way a temporary change can affect.
 
-    Other differences, such as the field's class, are ignored. The journal doesn't
-    record them, so every command would detect them all over again.
+    Other differences, such as the field's class, are ignored because the journal
+    doesn't record them. If they counted, every command would find the same difference
+    and alter the column again.
     """
     if find_restrictions(field, other) or find_restrictions(other, field):
         return False

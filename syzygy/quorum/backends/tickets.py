@@ -1,4 +1,4 @@
-"""The base class for quorum backends, which counts callers with shared counters."""
+"""The base class for quorum backends, which groups waiting processes by ticket."""
 
 import math
 from threading import get_ident
@@ -10,8 +10,8 @@ class QuorumBase:
     """Base class for quorum backends.
 
     A custom backend overrides :meth:`join`, :meth:`poll`, and :meth:`sever`.
-    ``CacheQuorum`` inherits those and implements :meth:`read` and :meth:`increment`
-    instead.
+    ``CacheQuorum`` keeps the default versions of those methods, and instead implements
+    the two that they rely on: :meth:`read` and :meth:`increment`.
 
     Parties that wait for each other share a namespace, and each one takes a numbered
     ticket from a counter. With a quorum of 3, tickets 1 to 3 form the first group and

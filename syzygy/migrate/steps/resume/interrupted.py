@@ -244,7 +244,8 @@ def complete(database: Database, point: ResumePoint) -> Steps:
     The SQL comes from the journal entry, so ``point`` must have a valid signature.
     """
     statements = [Statement(sql) for sql in point.progress.remaining]
-    # Whether long locks are allowed comes from the migration file, not the journal.
+    # The journal entry doesn't record whether long locks are allowed, so use the
+    # allow_long_locks attribute in the migration's file.
     allow_long_locks = point.entry.owner in database.allow_long_locks_in
     is_guarded = partial(database.is_guarded, allow_long_locks=allow_long_locks)
 

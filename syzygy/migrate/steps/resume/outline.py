@@ -34,9 +34,11 @@ class Recovery(Enum):
 
     # Django's own SQL. Check the catalog to see whether its changes are still there.
     COMPARE = auto()
-    # Code that's safe to run twice and that no later operation depends on.
+    # Don't run it again. It would be harmless to repeat, but no later operation needs
+    # its results to be up to date.
     SKIP = auto()
-    # A backfill or conversion. Its results go stale, but it's safe to run again.
+    # Run it again. It's a backfill or conversion, which is safe to repeat, and clients
+    # may have written more rows since the interruption.
     REPEAT = auto()
     # The project's own code. Only the user knows whether it needs to run again.
     ASK = auto()
@@ -52,7 +54,8 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
             return Recovery.COMPARE
         precedes_drop = isinstance(operation, RevertConversion) == is_backward
         return Recovery.REPEAT if precedes_drop else Recovery.SKIP
-    # Look at the class, because the instance's methods are wrapped while it runs.
+    # Ask the user about operations whose methods come from an unknown package. Get the
+    # methods from the class, because the instance's are wrapped while it runs.
     operation_class = type(operation)
     methods = operation_class.database_forwards, operation_class.database_backwards
     if (
@@ -64,7 +67,8 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
         return Recovery.REPEAT
     if isinstance(operation, RunPython):
         function = operation.reverse_code if is_backward else operation.code
-        # A Strategy method is Syzygy's own code for filling a new column with defaults.
+        # If the function is a method of a Strategy, it isn't the project's code. Syzygy
+        # added this RunPython itself, to fill a new column with default values.
         is_own = isinstance(getattr(function, "__self__", None), Strategy)
         return Recovery.SKIP if is_own or function is RunPython.noop else Recovery.ASK
     if isinstance(operation, (RunSQL, SeparateDatabaseAndState)):

@@ -31,7 +31,7 @@ _DIGEST_LENGTH = 32
 # This looks like a module path, but don't update it. Existing entries are signed with
 # it, so changing it would keep interrupted migrations from being resumed.
 _SALT = "syzygy.steps.resume.progress"
-# Two attributes of Progress are stored in the entry under different names.
+# Maps attributes of Progress to their keys in the journal entry, where the two differ.
 _STORED_KEYS = {"before_piece": "before_part", "piece_count": "part_count"}
 _TEMPORARY = "alter a temporary change"
 
@@ -365,9 +365,10 @@ def make_digest(*values: object) -> str:
 def read_history(journal: Journal) -> str:
     """Return a digest of the migration history and the latest deployment's status.
 
-    The digest changes whenever a migration is recorded or a deployment advances.
-    Storing the digest in a signed journal entry shows whether the entry is out of date.
-    The signature alone wouldn't catch someone putting back an earlier command's entry.
+    The digest changes whenever a migration is recorded or a deployment advances. It's
+    stored in the journal entry, so that a later command can tell whether the entry is
+    out of date. The entry's signature isn't enough for that: if someone put an old
+    entry back in the journal, its signature would still be valid.
     """
     recorder = MigrationRecorder(journal.connection)
     records = None

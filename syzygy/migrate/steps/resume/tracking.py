@@ -114,7 +114,8 @@ class Tracker:
             point.save(point.progress)
 
     def _run_untracked(self, run: _Run) -> None:
-        # Give each operation its own editor so that its deferred SQL runs right away.
+        # Open a new schema editor for each operation. An editor runs its deferred SQL
+        # when it exits, so that SQL runs now rather than at the end of the migration.
         with self.connection.schema_editor() as editor:
             run(editor)
 
@@ -239,8 +240,9 @@ def run_statements(point: ResumePoint, progress: Progress) -> None:
             if point.target.key is not None or not is_expected:
                 raise
             # A statement in a temporary change failed because of existing rows or a
-            # duplicate foreign key. Skip it, but run the remaining statements. They
-            # restore anything that was dropped to make way for the failed one.
+            # duplicate foreign key. Skip it, but run the remaining statements before
+            # raising the error. Earlier statements may have dropped something, such as
+            # a foreign key, that the remaining ones add back.
             point.progress = replace(progress, done=progress.done + 1)
             run_statements(point, point.progress)
             # Don't report a duplicate foreign key. A many-to-many table has two foreign

@@ -41,8 +41,9 @@ class Adapter:
         self.is_backward = is_backward
         self.piece_counts: list[int] = []
         self.destructive_operations: list[str] = []
-        # Temporary changes made by the database operations in a
-        # SeparateDatabaseAndState, which don't show up in the states.
+        # The temporary changes made by a SeparateDatabaseAndState's database
+        # operations. They're tracked here because those operations don't update
+        # context.declared or context.actual.
         self._database_only: TemporaryChanges = {}
 
     @property
@@ -105,7 +106,8 @@ class Adapter:
         """Adapt the nested database operations and track their temporary changes."""
         if not only_runs_nested(operation):
             self.piece_counts.append(1)
-        # As in Django, the database operations have a state of their own.
+        # Use a second adapter so that, as in Django, the nested database operations
+        # work on a copy of the state and don't affect the migration's own.
         inner = Adapter(self.context, is_backward=self.is_backward)
         changes_before = inner.changes
         adapted = copy(operation)

@@ -91,7 +91,7 @@ class AlterUniqueTogetherStrategy(Strategy):
         return elements
 
     def contract(self, context: StrategyContext) -> list[Operation]:
-        """Return the operation without any items that are temporarily dropped."""
+        """Return the operation, minus any temporarily dropped ``unique_together``."""
         declared = get_unique_together(context.declared, self.model)
         actual = get_unique_together(context.actual, self.model)
         dropped = declared - actual

@@ -21,7 +21,7 @@ from syzygy.migrate.transitional.translation import find_temporary_changes
 
 
 class RunSQLStrategy(Strategy):
-    """Runs SQL, which may replace a temporary default."""
+    """Runs ``RunSQL`` as written, and notices if it overwrites a temporary default."""
 
     operation: ops.RunSQL
 
@@ -95,9 +95,10 @@ def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> No
     also includes later migrations that were applied out of order.
 
     Nothing is added to ``historical``. Whatever the later migrations added stays hidden
-    from the data migration, just as it is from the old release. For example, the new
-    release may have created rows that use a new foreign key. Code that merges
-    duplicates then fails on that key's constraint, instead of deleting those rows.
+    from the data migration, just as it is from the old release. For example, suppose
+    that a later migration added a foreign key from Review to Book, and the new release
+    has created some reviews. If the data migration deletes a duplicate book, it fails
+    on the foreign key constraint instead of deleting that book's reviews too.
     """
     for key in historical.models.keys() & current.models.keys():
         # Compare columns rather than names, since a renamed field keeps its column.
@@ -111,7 +112,11 @@ def remove_dropped_fields(historical: ProjectState, current: ProjectState) -> No
 def _bind_operations(
     operations: Iterable[Operation], app_label: str, state: ProjectState
 ) -> list[Operation]:
-    """Return the operations, with each ``RunPython`` bound to the state before it."""
+    """Return the operations, with each ``RunPython`` set up to use historical models.
+
+    A ``RunPython`` gets its models from ``state``, updated by the earlier operations in
+    the list.
+    """
     state = copy_models(state)
     bound_operations = []
     for operation in operations:
