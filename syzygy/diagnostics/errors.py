@@ -20,8 +20,8 @@ class DiagnosedError(CommandError):
     with "CommandError:".
     """
 
-    # The migration and operation that were rejected. These are set when the error's
-    # traceback doesn't show which ones caused it.
+    # The migration and operation that were rejected. Syzygy normally finds them in the
+    # error's traceback, so these attributes are only set if they don't appear there.
     migration: Migration | None = None
     operation: Operation | None = None
 

@@ -15,7 +15,8 @@ from syzygy.diagnostics.parts import (
     join_prose,
 )
 
-# Longer lines are hard to read, even on a wide terminal.
+# The maximum width to wrap text to. Longer lines are hard to read, even on a wide
+# terminal.
 MAX_WIDTH = 100
 # How far the reason and the advice are indented relative to the headline.
 DETAILS_INDENT = 4

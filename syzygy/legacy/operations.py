@@ -39,7 +39,7 @@ class AddField(operations.AddField):
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
         """Optimize this operation as if it were Django's ``AddField``.
 
-        Squashing migrations replaces it with Django's operation.
+        As a result, squashing replaces this operation with Django's ``AddField``.
         """
         plain = operations.AddField(
             model_name=self.model_name,

@@ -66,10 +66,11 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Preserve two 1.x behaviors. first_part lists the operations that may run ahead
-        # of the rest, so clearing it keeps each migration in a single stage. The
-        # verdict's code is how make_schedule() recognizes a data migration, so clearing
-        # that keeps data migrations from being unapplied before the rollout.
+        # Clear two attributes to preserve the behavior of Syzygy 1.x:
+        # - first_part lists the operations that may run ahead of the rest of their
+        #   migration. Without it, each migration stays in a single stage.
+        # - The verdict's code is how make_schedule() recognizes a data migration.
+        #   Without it, data migrations aren't unapplied before the rollout.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first_part=[], verdict=verdict))
 

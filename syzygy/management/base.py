@@ -72,7 +72,7 @@ class _Screen(OutputWrapper):
 
 
 class SyzygyCommand(BaseCommand):
-    """A command that formats long errors readably and can print any character."""
+    """A command that wraps long errors and escapes characters it can't encode."""
 
     # True if run from the command line rather than through call_command().
     is_own_process = False
@@ -85,9 +85,12 @@ class SyzygyCommand(BaseCommand):
             self.stdout.flush()
         except BrokenPipeError as error:
             if find_origin(error).operation is not None:
-                raise  # The pipe may belong to a data migration rather than stdout.
-            # Python flushes the output again when it exits. See "Note on SIGPIPE" in
-            # the documentation of the signal module.
+                # The error came from a migration operation, so the broken pipe may be
+                # one that a data migration opened rather than stdout.
+                raise
+            # Point stdout at /dev/null. Python flushes it again on exit, which would
+            # raise another BrokenPipeError. See "Note on SIGPIPE" in the documentation
+            # of the signal module.
             os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
             sys.exit("The command stopped because its output was closed.")
 
@@ -97,8 +100,8 @@ class SyzygyCommand(BaseCommand):
         Table names and row values can be in any language, so characters that a stream
         can't encode are escaped.
         """
-        # Start from the plain streams, in case this instance ran before with different
-        # options.
+        # Remove any _Screen wrappers left by an earlier run of this command instance,
+        # which may have had different options.
         self.stdout = _unwrap(self.stdout)
         self.stderr = _unwrap(self.stderr)
         stdout = _get_stream(options.get("stdout"), default=self.stdout)
@@ -165,7 +168,7 @@ class InterruptibleCommand(SyzygyCommand):
 
 
 class ValidatingCommand(SyzygyCommand):
-    """A command that also validates the keyword arguments of ``call_command()``."""
+    """A command that validates options passed as ``call_command()`` keywords."""
 
     # The "dest" of every option that Syzygy adds, except for boolean flags.
     own_options: tuple[str, ...] = ()
@@ -216,7 +219,7 @@ class OptionalCommand(BaseCommand):
     """
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
-        """Return the other app's command if there is one, and otherwise Syzygy's."""
+        """Return another app's version of this command, or Syzygy's if none exists."""
         own_app, _, name = cls.__module__.partition(".management.commands.")
         if own_app == "syzygy":  # A project's own subclass is always used as is.
             installed = find_apps_with_command(name)

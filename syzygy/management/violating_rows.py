@@ -157,8 +157,8 @@ def _validates_rows(migration: Migration, info: OperationInfo) -> bool:
     """Return whether the existing rows are checked when an operation is applied."""
     if info.is_instance("AddConstraintNotValid"):
         return False
-    # Only count the operation if it really runs. An operation in state_operations never
-    # runs, and the SQL that replaces it may or may not check the rows.
+    # Return False for an operation in SeparateDatabaseAndState's state_operations. It
+    # never runs, and the SQL that replaces it may or may not check the rows.
     return any(
         running.operation is info.operation
         for outer in analyze(migration.operations, migration.app_label)

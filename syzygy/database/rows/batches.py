@@ -31,13 +31,14 @@ from syzygy.utils.output import format_duration, show_progress
 # The target duration of a batch. This is also how long a client may have to wait for a
 # row that the batch has locked.
 BATCH_SECONDS = 0.1
-# The minimum batch size. Even a tiny batch needs the same round trips to the database.
+# The minimum number of rows in a batch. Smaller batches would be inefficient, because
+# each one takes the same number of round trips to the database whatever its size.
 SMALLEST_BATCH = 100
 # The largest factor by which one batch can be bigger than the last. Growth is limited
 # because the last batch may have been fast by chance.
 GROWTH = 1.2
-# Search for the next batch in stretches of this many rows, so that no single query is
-# slow even if only a few rows in the table need updating.
+# How many of the table's rows one query may scan when looking for the next batch. This
+# keeps each query fast, even if only a few rows in a large table need updating.
 STRETCH = 50_000
 
 
@@ -241,7 +242,10 @@ def run_in_batches(  # noqa: PLR0913 - all but the first two are optional
 def _raise_for_single_row(
     error: DatabaseError, table: str, keys: Sequence[object]
 ) -> None:
-    """Raise an error naming the rejected row once the batch is down to that row."""
+    """Raise an error naming the row if a rejected batch contains only one row.
+
+    Do nothing for a larger batch, since it isn't known yet which row is at fault.
+    """
     if len(keys) == 1:
         key = format_key(keys[0])
         headline = f"Row {key} of {table} can't be changed: {error}"
@@ -330,8 +334,10 @@ def _process_without_waiting(process: Callable[[Rows], object], batch: Rows) -> 
     try:
         with backend.rows.refusing_row_waits():
             if backend.features.always_waits_for_rows:
-                # Lock the rows with NOWAIT, then select them by exact primary key. A
-                # range scan or another index could run into other, locked rows.
+                # On MySQL, an UPDATE always waits for a locked row, so lock the rows
+                # with NOWAIT first. Then restrict the batch to exactly those primary
+                # keys. If the UPDATE scanned a key range or another index, it could
+                # still run into a row that a client has locked.
                 keys = _lock_keys(select_for_update(batch))
                 if not keys:
                     return None
@@ -383,13 +389,16 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
     """Return a queryset that takes the same row locks on a batch as an UPDATE would.
 
     On PostgreSQL, clients can still insert rows that reference the locked ones. If the
-    field ``name`` is in a parent model's table, the parent rows are locked too. Unless
-    ``waits`` is true, use NOWAIT on databases that would otherwise always wait.
+    field ``name`` is in a parent model's table, the parent rows are locked too.
+
+    MySQL's lock timeout can't be set below one second, so on MySQL the query uses
+    NOWAIT to fail right away on a locked row. Pass ``waits=True`` to wait instead.
     """
     connection = connections[batch.db]
     features = connection.features
     tables = []
-    # The OF clause doesn't accept schema-qualified table names.
+    # FOR UPDATE OF doesn't accept schema-qualified table names, so leave out the OF
+    # clause if db_table includes a schema.
     schema, _ = split_identifier(get_db_table(batch))
     if features.has_select_for_update_of and not schema:
         tables.append("self")

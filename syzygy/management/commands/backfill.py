@@ -79,8 +79,9 @@ class Command(InterruptibleCommand, ValidatingCommand):
                     self.stdout.write(f"\n{reason}")
                     return
                 # Don't start the next backfill if this one left any NULLs. "migrate"
-                # will rerun this backfill on the NULL rows, and those rows mustn't
-                # contain values from a later Backfill by then.
+                # will rerun this backfill on the rows that are still NULL. If a later
+                # Backfill had already updated those rows, the two would be applied in
+                # the wrong order.
                 if job is not jobs[-1] and job.find_rows() is not None:
                     why_unfinished = f'NULLs remain after "{job.operation.describe()}".'
                     break

@@ -147,7 +147,8 @@ class Builder:
         statements.append(build.validation)
         step = self._make_step(description, statements, build.table)
         if build.partitions:
-            # Each partition has been validated by now, so this step doesn't scan.
+            # Each partition has been validated by now, so validating the constraint on
+            # the parent table doesn't need to scan any rows.
             validation = replace(step.statements[0], needs_no_scan=True)
             step = replace(step, statements=[validation])
         run = partial(self._scan, build)
@@ -258,9 +259,9 @@ class Builder:
         statements = [addition.sql, online.get_mark_column_sql(addition)]
 
         def attempt() -> None:
-            # Create the column, its COMMENT and its journal entry in one transaction.
-            # Without the comment and the entry, the column would look like one that
-            # holds real data.
+            # Add the column, the COMMENT that marks it as prebuilt, and its journal
+            # entry in one transaction. If an interruption left the column without the
+            # other two, it would look like an ordinary column that holds real data.
             with transaction.atomic(self.connection.alias):
                 self.backend.execute_all(statements)
                 self.database.journal.put_entry(replace(entry, status=EntryStatus.DONE))

@@ -17,8 +17,9 @@ from syzygy.analysis.sql.text import unquote
 from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.records import Entry, EntryKind
 
-# This deliberately matches inside string literals too, since they may hold a function
-# body or dynamic SQL that gets executed.
+# Matches SQL that creates, alters or drops a table. It deliberately matches inside
+# string literals too, since they may hold a function body or dynamic SQL that gets
+# executed.
 _TABLE_DDL = re.compile(r"\b(CREATE|ALTER|DROP)\s+TABLE\b", re.IGNORECASE)
 
 
@@ -91,11 +92,11 @@ def invalidates_object(
 def _conflicts_with_column(
     editor: BaseDatabaseSchemaEditor, statement: Statement, entry: Entry
 ) -> bool:
-    """Return whether a statement reuses a prebuilt column's name or renames its table.
+    """Return whether a prebuilt column has to be dropped before a statement runs.
 
-    A prebuilt column is one that was added ahead of its migration. It may hold real
-    data if someone finished that migration by hand, so no other kind of statement
-    causes it to be dropped.
+    A prebuilt column is one that was added ahead of its migration. It's only dropped if
+    the statement renames its table or gives its name to another column. Otherwise it's
+    kept, since it may hold real data if someone finished its migration by hand.
     """
     if statement.table != entry.key.table:
         return False
