@@ -39,7 +39,8 @@ class AddField(operations.AddField):
     def reduce(self, operation: Operation, app_label: str) -> bool | list[Operation]:
         """Optimize this operation as if it were Django's ``AddField``.
 
-        As a result, squashing replaces this operation with Django's ``AddField``.
+        For example, squashing merges this operation and its :class:`PostAddField` into
+        a single Django ``AddField``.
         """
         plain = operations.AddField(
             model_name=self.model_name,

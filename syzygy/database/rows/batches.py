@@ -32,7 +32,8 @@ from syzygy.utils.output import format_duration, show_progress
 # row that the batch has locked.
 BATCH_SECONDS = 0.1
 # The minimum number of rows in a batch. Smaller batches would be inefficient, because
-# each one takes the same number of round trips to the database whatever its size.
+# each one takes the same number of round trips to the database whatever its size. A
+# batch can still shrink below this to isolate a locked or rejected row.
 SMALLEST_BATCH = 100
 # The largest factor by which one batch can be bigger than the last. Growth is limited
 # because the last batch may have been fast by chance.
