@@ -42,8 +42,8 @@ def make_alteration(
     precedes_dropped_column = database.is_in_use and overtakes_dropped_column(
         loader.graph, get_graph_key(migration), loader.applied_migrations
     )
-    # If the app has applied migrations that this release doesn't know, another release
-    # may have added columns. SQLite must keep them when it rebuilds the table.
+    # When unapplying, look for applied migrations of this app that this release doesn't
+    # have. They may have added columns, which SQLite must keep if it rebuilds a table.
     has_other_release = is_backward and bool(loader.get_unknown(migration.app_label))
     return Alteration(
         description="; ".join([first, *others]),
