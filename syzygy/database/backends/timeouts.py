@@ -52,8 +52,8 @@ IDLE_SECONDS = 25
 _MAX_PAUSE = 2
 # A statement is reported as slow this many seconds after its lock timeout has passed.
 _SLOW_AFTER = 0.3
-# If a migration fails to get a lock within this many seconds of starting, its next
-# attempt takes that lock first. See LockTimeouts._reorder().
+# If an atomic migration fails to get a lock within this many seconds of starting, its
+# next attempt takes that lock first. See LockTimeouts._reorder().
 #
 # Slower migrations aren't reordered, since the table would stay locked during their
 # slow work. PostgreSQL also checks for deadlocks once a client has waited for a second,

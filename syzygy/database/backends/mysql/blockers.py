@@ -98,8 +98,8 @@ class _Candidates(Blocker):
 
     def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
         if attempts == 1:
-            # Retry without waiting. This early on, the blocking transaction may not be
-            # noticeably older than the others.
+            # Don't wait beyond the usual pause between attempts. This early on, the
+            # blocking transaction may not be noticeably older than the others.
             return
         # Watch the transactions that are old enough to have blocked our statement. A
         # newer one may just have been queued behind the statement, so only watch it if

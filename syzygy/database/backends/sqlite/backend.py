@@ -127,9 +127,9 @@ class SQLiteCatalog(Catalog):
             return column
         if not _LITERAL.fullmatch(column.default):
             return column
-        # If the default is a literal, return it as a Python value. Otherwise, it would
-        # later be restored as an SQL expression and gain parentheses: DEFAULT 0 would
-        # become DEFAULT (0).
+        # The default is a literal, so return it as a Python value. If it were restored
+        # as an SQL expression, it would gain parentheses: DEFAULT 0 would become
+        # DEFAULT (0).
         value = self.backend.query_value(f"SELECT {column.default}")
         return replace(column, default=value, is_sql=False)
 
