@@ -218,8 +218,9 @@ def _matters(
         has_same_removal = other.removal is replacement.removal
         has_same_addition = other.addition is replacement.addition
         # Suppose a constraint is removed and an equal one is added, as in a rename. The
-        # removal or the addition may also be paired with a different constraint on the
-        # same column. Ignore that extra pair, which isn't a real replacement.
+        # removal or the addition may also be paired with a different constraint that
+        # shares a column or a name. Ignore that extra pair, since the renamed
+        # constraint isn't really being replaced.
         is_renamed = other.is_equal and (has_same_removal or has_same_addition)
         if is_renamed and not replacement.is_equal:
             return False
