@@ -3,8 +3,9 @@
 These rules don't query the database, so they don't know which server is in use or what
 character set a column has. ``check_migrations`` reports their predictions as is. When
 ``migrate`` builds a plan, it asks the server whether the table will be copied, and only
-takes the explanation and advice from here. If this user isn't allowed to test
-statements, ``probe_fallback.py`` relies on these rules instead.
+takes the explanation and advice from here. Asking means testing the statement on an
+empty copy of the table. If the database user isn't allowed to do that,
+``probe_fallback.py`` relies on these rules instead.
 
 The rules are based on "Online DDL Operations" in the MySQL manual, and the tests check
 them against both servers.
@@ -246,8 +247,10 @@ def _advise_on_type(change: AlteredColumn) -> Prose:
     """
     old = change.old
     new = change.new
-    # When planning, either field may have a temporary default. Ignore it, since it
-    # doesn't prevent a conversion.
+    # Check whether ConvertFields could copy the values to a new column. can_compute()
+    # rejects any db_default, so remove it first. While a plan is being built, it may
+    # just be a temporary default that Syzygy added, which doesn't prevent a conversion.
+    # A db_default that the model declares is handled below.
     plain_fields = [
         with_options(field, db_default=NOT_PROVIDED) for field in (old, new)
     ]

@@ -192,8 +192,9 @@ def _read_definition(backend: Backend, quoted_table: str) -> str:
 def _replace_foreign_key(sql: str) -> str:
     """Replace the foreign key in an ADD COLUMN with a plain index, for testing.
 
-    The server won't check this foreign key against the existing rows, so adding it
-    costs no more than adding the index.
+    This is for a new column that's NULL in every row. Syzygy adds such a column with
+    foreign_key_checks off, so the server doesn't check the existing rows, and adding
+    the foreign key costs no more than adding the index.
     """
     relation = _NEW_COLUMN_WITH_FOREIGN_KEY.fullmatch(sql)
     if relation is None:
@@ -218,11 +219,12 @@ def _run(session: Backend, sql: str) -> Result:
     try:
         answer = _alter(session, sql)
     except DatabaseError as error:
-        # Tolerate an error saying that the object already exists or is already gone. A
-        # statement can repeat the work of an earlier step in the plan, because Django
-        # finds indexes by introspection, which can't see planned steps. During the real
-        # migration, such a statement is either never sent or fails immediately, so
-        # treat it as instant.
+        # Tolerate an error saying that the object already exists or is already gone.
+        # Django decides which indexes to add or drop by introspecting the real table,
+        # where the plan's earlier steps haven't run yet. So it may, for example, drop
+        # an index that an earlier step has already dropped from the scratch table.
+        # During the real migration, such a statement is either never sent or fails
+        # immediately, so treat it as instant.
         if errors.get_code(error) not in errors.ALREADY_DONE:
             raise
         answer = Algorithm.INSTANT

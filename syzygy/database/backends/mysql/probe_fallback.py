@@ -37,8 +37,9 @@ _FIND_ENGINE = """
     SELECT engine FROM information_schema.tables
     WHERE table_schema = database() AND table_name = %s
 """
-# Get a column's type and its bytes per character. Return nothing if the column has its
-# own collation, since MODIFY would remove that collation.
+# Get a column's type and its bytes per character. Return nothing if the column's
+# collation differs from the table's. A MODIFY without COLLATE would reset it to the
+# table's, so matching types wouldn't prove that the column's storage stays the same.
 _FIND_TYPE = """
     SELECT column_type, character_octet_length / nullif(character_maximum_length, 0)
     FROM information_schema.columns
