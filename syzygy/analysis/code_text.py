@@ -176,8 +176,9 @@ def read_nodes(function: FunctionType) -> list[ast.AST]:
     return sorted(nodes, key=lambda node: getattr(node, "lineno", 0))
 
 
-# Cached because a database router's source is read once per migration. The source text
-# is the key, so entries can't go stale.
+# Cached because the same module may be parsed many times. For example, a database
+# router's allow_migrate() is inspected once per migration to see whether it uses the
+# "model" hint. The source text is the key, so entries can't go stale.
 @lru_cache(maxsize=16)
 def _find_definitions(source: str) -> dict[tuple[str, int], list[ast.AST]]:
     """Return a module's function definitions, keyed by name and first line number."""

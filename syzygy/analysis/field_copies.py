@@ -58,8 +58,9 @@ class _WithOptions(Field):
     ) -> None:
         """Add the field to a model, replacing any existing field with the same name.
 
-        The model may already have such a field if a custom field's own
-        ``contribute_to_class()`` added it as a companion.
+        Some custom fields add a second field to their model automatically, e.g. a
+        ``price`` field whose ``contribute_to_class()`` adds ``price_currency``. If this
+        is a copy of that second field, the model may already have the original.
         """
         if self.unbound is None:
             self.unbound = deepcopy(self)
@@ -113,7 +114,9 @@ def get_class(field: Field) -> type:
 def restore_classes(model: type[Model]) -> None:
     """Restore the original class of any field that :func:`with_options` created.
 
-    This matters because Django's expressions compare field classes.
+    :func:`with_options` gives each copy its own subclass. Django compares field classes
+    to work out an expression's output type, so it could treat a copied ``CharField``
+    and an ordinary one as mixed types.
     """
     for field in model._meta.local_concrete_fields:
         field.__class__ = get_class(field)

@@ -78,11 +78,11 @@ class Reversal:
 class RestrictionLog:
     """Track the restrictions, such as NOT NULL, that a deployment adds and lifts.
 
-    Operations are recorded in the order Django applies them. If an operation adds a
-    restriction that the new release doesn't have, ``reversals`` maps it to the
-    :class:`Reversal` that lifts the restriction. If an ``AlterField`` brings back a
-    lifted restriction, ``reinstated`` maps the ``AlterField`` to the operation that had
-    lifted the restriction.
+    Operations are recorded in the order Django applies them. ``reversals`` maps each
+    operation that adds a restriction the new release doesn't have to the
+    :class:`Reversal` that lifts that restriction. ``reinstated`` covers the opposite
+    order: it maps each ``AlterField`` that brings back a restriction to the earlier
+    operation that lifted it.
     """
 
     def __init__(self) -> None:
@@ -171,9 +171,10 @@ class RestrictionLog:
     def _remove_field(self, removal: OperationInfo, life: Life) -> None:
         history = self._fields.pop(life, {})
         for earlier, added in history.items():
-            # The new release doesn't have this field, so it omits the column from its
-            # INSERTs. That may violate any restriction (NOT NULL, UNIQUE, etc.) except
-            # a smaller type, since the column's default always fits its type.
+            # The new release doesn't have this field, so its INSERTs omit the column,
+            # which gets its database default or NULL. That may violate a restriction:
+            # NULL fails NOT NULL, a repeated default fails UNIQUE, and so on. A smaller
+            # type is the exception, since the column's default always fits its type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
                 self._record_reversal(earlier, removal, is_complete=False)
