@@ -94,9 +94,9 @@ class LintedOperation:
 
     @property
     def _recorded_info(self) -> OperationInfo:
-        # The history of renames doesn't include operations nested in a custom
-        # operation. For such a nested operation, use the names that fields and models
-        # have at the custom operation that contains it.
+        # The operation at which to look up names in the lineage, which tracks renames.
+        # The lineage includes the operations inside a SeparateDatabaseAndState, but not
+        # those inside a custom operation, so for those use the custom operation itself.
         outer = self.judged.operations[self.position].info
         return self.info if outer.is_separate else outer
 

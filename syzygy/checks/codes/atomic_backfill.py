@@ -22,8 +22,8 @@ from syzygy.operations import (
     is_atomic_backfill,
 )
 
-# Naming the migration in MIGRATION_STAGES_OVERRIDE doesn't turn this error into a
-# warning, since the migration can't run at all.
+# Naming a migration in MIGRATION_STAGES_OVERRIDE normally turns the errors about its
+# operations into warnings. This one stays an error, since the migration can't run.
 ATOMIC_BACKFILL = "atomic-backfill"
 
 
