@@ -127,7 +127,8 @@ def parse_query(text: str) -> Query:
     The result is empty for a statement that neither reads nor writes rows.
     """
     text = " ".join(remove_comments(text).split())
-    # The Performance Schema puts spaces around each token.
+    # MySQL's Performance Schema puts spaces around each token, so "book.title" is
+    # reported as "book . title".
     quoted_text = text.replace(" . ", ".")
     text = _QUOTES.sub("", quoted_text)
     if not _USES_ROWS.match(text):

@@ -115,8 +115,8 @@ def get_build_plan(
         raise ValueError(f"Nothing can be built for {statement.sql}")
     build = build_plan.build
     if not build.is_index:
-        # Keep the plan's final rename, which gives the partition's foreign key the same
-        # name as the parent table's.
+        # A foreign key is built under a temporary name. Keep the plan's ``finish`` SQL,
+        # which renames it to match the parent table's foreign key.
         return build_plan
     if statement.template != editor.sql_create_unique:
         return BuildPlan(build, finish=[])

@@ -139,8 +139,8 @@ def rules_out_shadow_column(change: TableChange, name: str) -> bool:
     if isinstance(change, AlteredColumn):
         return change.name == name and _alters_column(change)
     if isinstance(change, NewColumn | RetypedReference):
-        # Never match an empty name. Both foreign keys in an auto-created through table
-        # are named "", so there's no telling which of them was changed.
+        # Never match an empty name. Syzygy records both foreign keys of an auto-created
+        # many-to-many table under the name "", so it can't tell which one was changed.
         return bool(name) and change.name == name
     return False
 
@@ -151,10 +151,10 @@ def _alters_column(change: AlteredColumn) -> bool:
     new = change.new
     if needs_online_ddl(change):
         return True
+    # Count a type change that needs no rewrite, such as a longer varchar. Leave out
+    # integer fields, where such a change (PositiveIntegerField to IntegerField, say)
+    # only drops a check constraint.
     if get_kind(old) != "integer" and not has_same_type(old, new):
-        # The type changed without a rewrite, as with a longer varchar. Integer fields
-        # don't count here. If an integer field changes type without a rewrite, as from
-        # PositiveIntegerField to IntegerField, it only loses a check constraint.
         return True
     options = ("null", "db_default", "db_collation", "db_comment")
     return any(getattr(old, name, None) != getattr(new, name, None) for name in options)

@@ -137,9 +137,10 @@ class PostgreSQLLocks(Locks):
             cursor.execute("ROLLBACK")
 
     def limit_idle_time(self, seconds: int) -> None:
-        # Use SHOW and SET because, unlike SELECT, they don't take a snapshot. Under
-        # REPEATABLE READ, a snapshot taken before LOCK TABLE would hide the changes
-        # committed while waiting for the lock.
+        # Use SHOW and SET because, unlike SELECT, they don't take a snapshot. This may
+        # run just before a LOCK TABLE in the same transaction. Under REPEATABLE READ,
+        # taking the snapshot now would hide any changes that other sessions commit
+        # while that statement waits for its lock.
         setting = self.backend.query_value(f"SHOW {_IDLE_TIMEOUT}")
         if not 0 < _parse_seconds(setting) <= seconds:
             self.backend.execute(f"SET LOCAL {_IDLE_TIMEOUT} = '{seconds}s'")

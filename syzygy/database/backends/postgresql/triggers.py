@@ -38,9 +38,9 @@ _REFRESH = (
 # The body of a sync trigger. ``old`` and ``new`` are SyncedSide objects, which hold the
 # SQL fragments for the old and the new release's columns.
 #
-# Neither release writes both sets of columns. So if an UPDATE changed both sets, one of
-# the project's own triggers must have changed the old columns. In that case, the values
-# in the new columns take precedence.
+# Neither release writes both sets of columns, but an UPDATE can still change both: the
+# new release writes the new columns, and then one of the project's own triggers changes
+# the old ones. So if both sets changed, the values in the new columns take precedence.
 _SYNC_TRIGGER_CODE = (
     "IF {old.is_erased} OR {new.is_erased} THEN RAISE not_null_violation "
     "USING MESSAGE = 'A required column cannot be set to NULL.'; END IF; "
