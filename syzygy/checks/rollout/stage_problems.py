@@ -26,9 +26,10 @@ _UPGRADE_WITH_DOWNTIME = (
 def report_kept_fields(
     graph: MigrationGraph, rollout: Iterable[JudgedMigration]
 ) -> Iterator[Finding]:
-    """Yield an error for each conversion whose old field is never removed.
+    """Yield an error for each ``ConvertFields`` whose old field is never removed.
 
-    Such a conversion would overwrite a field that's still in use.
+    A conversion syncs the old and new fields in both directions. If the new release
+    keeps the old field, every write to the new field would overwrite it.
     """
     for judged in rollout:
         kept = [
