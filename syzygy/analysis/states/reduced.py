@@ -138,7 +138,8 @@ def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
     """Return the models that point to model ``key`` through a custom relation field.
 
     Only fields that customize ``contribute_to_class()`` or
-    ``contribute_to_related_class()`` count, since they may add a field to that model.
+    ``contribute_to_related_class()`` count, since rendering such a field may add
+    another field to the model it points to.
     """
     relations = [
         (referrer, field)
@@ -161,9 +162,10 @@ def _find_custom_referrers(state: ProjectState, key: ModelKey) -> set[ModelKey]:
 class _ReducedApps(StateApps):
     """The app registry of a state in which only some of the models are rendered."""
 
-    # Give this method its own cache. Django shares one cache between all registries and
-    # clears it whenever a model is registered, so each relation field would have to
-    # search the installed models again every time the field is cloned.
+    # Cloning a relation field calls this method on the global registry, which searches
+    # the installed models and caches the result. Django shares that cache between all
+    # registries and clears it whenever one of them registers a model. Give this class
+    # its own cache, so that rendering doesn't keep forcing the search to be repeated.
     get_swappable_settings_name = cache(
         inspect.unwrap(StateApps.get_swappable_settings_name)
     )
@@ -295,9 +297,9 @@ def _make_outline(model: ModelState, referenced_names: set[str]) -> ModelState:
 
     If custom code is involved in building the model, return the model unchanged.
     """
-    # Don't check relation fields for custom code, since their code only affects the
-    # model that they point to. Besides, a project may have a custom relation field on
-    # most of its models, and then hardly any model could be cut down.
+    # Custom code in a relation field affects the model it points to rather than this
+    # one, so it's no reason to keep all of this model's fields. Besides, if a project
+    # had such a field on most of its models, hardly any of them could be cut down.
     columns = [field for field in get_fields(model) if not field.is_relation]
     if fallback.has_custom_class(model) or fallback.select_custom_rendering(columns):
         return model

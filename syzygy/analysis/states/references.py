@@ -46,7 +46,9 @@ def affects_referrers(
     if isinstance(operation, ops.AlterField):
         fields = [(operation.name, operation.field)]
     elif isinstance(operation, ops.RenameField):
-        # Use a dummy field to check the new name. The existing field is added below.
+        # The field also counts as a key if something like a to_field already uses its
+        # new name. Only the name matters for that, so pair it with a dummy field. The
+        # real field is added below, under its old name.
         fields = [(operation.new_name, Field())]
     else:
         return isinstance(operation, ops.RenameModel)
