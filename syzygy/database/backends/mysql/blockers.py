@@ -1,8 +1,9 @@
 """Find the sessions that block a statement, and wait for them outside the lock queue.
 
-Whenever DDL queues for a table, any transaction that has read the table and then writes
-to it fails with a deadlock. A retry that's bound to fail therefore harms clients, and
-it's better to wait until the blocking session has finished.
+While a DDL statement is waiting for a table's lock, any transaction that has read the
+table and then writes to it fails with a deadlock. Each retry puts the statement back in
+the queue and can break more of the application's transactions, so it's better not to
+retry until the blocking session has finished.
 
 Only the Performance Schema knows who holds a metadata lock, and on MariaDB it doesn't
 track that by default. Without it, every open transaction on the server is a candidate.
@@ -98,12 +99,14 @@ class _Candidates(Blocker):
 
     def wait(self, backend: Backend, attempts: int, deadline: float) -> None:
         if attempts == 1:
-            # Don't wait beyond the usual pause between attempts. This early on, the
-            # blocking transaction may not be noticeably older than the others.
+            # Candidates are picked by age, but after only one attempt, the blocking
+            # transaction may not be noticeably older than the others. Retry without
+            # waiting, since the caller has already paused briefly.
             return
-        # Watch the transactions that are old enough to have blocked our statement. A
-        # newer one may just have been queued behind the statement, so only watch it if
-        # it's still open now, after the pause between attempts.
+        # Our statement waited for the whole lock timeout, so watch the transactions
+        # that are older than that. A newer one may have been open only because it was
+        # stuck behind our statement, so watch it only if it's still open now that the
+        # statement has stopped waiting.
         min_age = max(1, backend.locks.get_lock_timeout() or 0) + 1
         watched = {txn for txn in self.transactions if txn.seconds >= min_age}
         if not watched:
@@ -120,8 +123,9 @@ class _Candidates(Blocker):
                 return
             has_clients = any(txn.is_local for txn in transactions - watched)
             if has_likely_holder and has_clients:
-                # Other clients are using this database, so wait longer. An early retry
-                # would probably fail, and cause deadlocks for those clients.
+                # The lock is probably still held, and other transactions are running in
+                # this database. A retry would likely fail and could make them deadlock
+                # while it waits for the lock, so put it off for longer.
                 seconds = _MAX_WAIT_FOR_CANDIDATES
             time.sleep(_POLL_SECONDS)
 
@@ -133,8 +137,9 @@ def find_blocker(backend: Backend, statement: str) -> Blocker:
     transactions = _read_transactions(backend)
     locks = _read_locks(backend, tables)
     if locks:
-        # Clients that were queued behind the statement hold the table briefly, so look
-        # again and keep only the locks that are still there.
+        # When our statement timed out, the queries waiting behind it got their locks.
+        # They didn't block it and will soon finish, so look again after a moment and
+        # keep only the locks that are still held.
         time.sleep(_POLL_SECONDS)
         locks &= _read_locks(backend, tables)
     if locks:

@@ -184,7 +184,8 @@ def _is_cut_off(digest_text: str, max_length: int) -> bool:
     """
     room = max_length - _measure(digest_text)
     if _LAST_TOKEN.search(digest_text):
-        # The text ends like a complete ORM query. The longest name that could still
-        # follow is one of the ORM's table aliases, so check whether that would fit.
+        # The text ends where an ORM query could end, such as after a table name. At
+        # such a point, the ORM never continues with a long name, only with a keyword, a
+        # symbol or a table alias like T10. The alias takes the most room in a digest.
         return room < _measure("`T10`")
     return room < _NAME_OVERHEAD_BYTES + _LONGEST_NAME_BYTES
