@@ -72,8 +72,9 @@ def _check_rounding(subject: LintedOperation) -> Iterator[Finding]:
     for column in subject.altered_columns:
         old, new = column.old, column.new
         if subject.verdict.is_declared and "text" in {get_kind(old), get_kind(new)}:
-            # Declaring a stage on the operation itself, with Syzygy's AlterField, is
-            # the author's promise that the text fits.
+            # The old or new type is a text type, and the author passed a stage to
+            # Syzygy's AlterField rather than setting it on the migration. Take that as
+            # a promise that the values fit in the column without being truncated.
             continue
         if subject.stage is Stage.POST_DEPLOY:
             release = "new"

@@ -13,7 +13,10 @@ class PostDeployChecks(Checks):
     def find_late_warnings(self) -> Iterable[Diagnostic]:
         """Return warnings about rows that a data migration missed.
 
-        This is the time to look for them: the old release has stopped inserting rows,
-        and the temporary database defaults that those rows got are still in place.
+        If a pre-deploy data migration fills in a new field, rows that the old release
+        inserts later get the column's default instead, so they're found by searching
+        for that value. This is the time to do it: the old release has stopped inserting
+        rows, and a temporary default can still be read from the database because
+        ``migrate`` hasn't removed it yet.
         """
         return diagnose_missed_rows(self.planner)

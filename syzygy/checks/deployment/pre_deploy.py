@@ -116,7 +116,8 @@ def find_refusal(connection: BaseDatabaseWrapper) -> list[Finding] | Exception:
     """Return the errors that would stop ``migrate --pre-deploy``, without running it.
 
     If the checks pass but planning fails, return that exception instead. None of the
-    plan's steps are run, so this doesn't try converting any rows.
+    plan's steps are run, so this won't find errors that only come up when a step tries
+    out a ``ConvertFields`` on the existing rows.
     """
     planner = make_planner(connection, Request())
     try:

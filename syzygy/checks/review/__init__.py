@@ -312,9 +312,10 @@ class _Review:
             # Don't report locks yet, since fixing the migration may change them.
             findings = [finding for finding in findings if not finding.locked_table]
         else:
-            # Mention the columns that would be changed online through a shadow column.
-            # Skip tables with a long lock. Planning may have ruled out a shadow column
-            # for such a table, for example because of its triggers.
+            # Mention the type changes that would avoid a long lock by using a shadow
+            # column (a copy with the new type). ``shadowed`` is only a prediction, and
+            # planning may have ruled one out, for example because of the table's
+            # triggers. So skip any table that turns out to get a long lock.
             locked_tables = {finding.locked_table for finding in findings}
             for table, column in shadowed:
                 if table not in locked_tables:

@@ -330,8 +330,9 @@ def _find_accepted_errors(
         if is_ignored(finding.code, subject.migration, subject.position):
             continue
         # Most errors are about applying the migration, so they don't matter in a
-        # rollback. Still report errors about rounded values, and those that the
-        # declared stage overrules.
+        # rollback. Two kinds still do: a column that may round what a release writes,
+        # and an error that's only a warning because the author declared the stage, such
+        # as an operation that runs in the wrong stage.
         is_relevant = finding.rounds_values or not is_backward
         if is_overruled(finding, subject.judged) or (finding.is_error and is_relevant):
             yield finding

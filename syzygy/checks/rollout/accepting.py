@@ -80,8 +80,9 @@ def find_acceptances(
     edits also cover any errors that the new stages cause.
 
     Return an empty list unless every error is in ``OFFERED_CODES``. Do the same if the
-    edits would bypass a required stop or move a data-only post-deploy migration before
-    the rollout, since that would risk incorrect data rather than just failed requests.
+    edits would bypass a ``RequiredStop`` (which holds a release back until the previous
+    one is fully deployed) or move a data-only post-deploy migration before the rollout.
+    Either would risk incorrect data rather than just failed requests.
     """
     if any(has_stop(problem.error.migration) for problem in schedule.problems):
         return []
@@ -212,12 +213,13 @@ def _find_risks(
 def find_stage_offers(
     loader: MigrationLoader, schedule: Schedule, connection: BaseDatabaseWrapper
 ) -> list[Diagnostic]:
-    """Suggest making a migration pre-deploy where that alone fixes several conflicts.
+    """Suggest making a migration pre-deploy where that alone fixes several errors.
 
-    This is for migrations that are postponed only because they add a restriction, such
-    as a constraint. The old release may already satisfy it. Migration files don't show
-    that, but their author may know. Unlike :func:`find_acceptances`, this returns its
-    notes regardless of any other errors.
+    This is for a migration that's postponed only because it adds a restriction, such as
+    a constraint, and so holds up several migrations that have to run before the
+    rollout. The old release may already satisfy the restriction. Migration files don't
+    show that, but their author may know. Unlike :func:`find_acceptances`, this returns
+    its notes regardless of any other errors.
     """
     results = examine(loader, schedule, connection)
     offers = []
@@ -247,10 +249,11 @@ def _only_restricts(judged: JudgedMigration) -> bool:
 
 
 def _is_solved_by_stage(judged: JudgedMigration, results: RolloutFindings) -> bool:
-    """Return whether making a migration pre-deploy resolves the conflicts it causes.
+    """Return whether making a migration pre-deploy unblocks the ones it holds up.
 
-    Doing so mustn't cause any new errors, or move a drop or a post-deploy data
-    migration to before the rollout.
+    While it's postponed, it blocks pre-deploy migrations that have to run after it.
+    Making it pre-deploy mustn't cause any new errors, or move a drop or a post-deploy
+    data migration to before the rollout.
     """
     schedule = results.schedule
     declared = _declare(schedule, {judged.key})

@@ -116,7 +116,8 @@ class RolloutFindings:
     def third_party_copies(self) -> list[Finding]:
         """The errors about copying data and then dropping it, which may lose writes.
 
-        This covers the cases where either migration belongs to a third-party app.
+        This only covers cases where the migration that copies the data, or the one that
+        drops it, belongs to a third-party app.
         """
         loader, schedule = self.loader, self.schedule
         return list(report_third_party_copies(loader, schedule, self.connection))
@@ -125,7 +126,8 @@ class RolloutFindings:
     def early_drops(self) -> list[Finding]:
         """The warnings about data that's both copied and dropped before the rollout.
 
-        This covers the cases where either migration belongs to a third-party app.
+        This only covers cases where the migration that copies the data, or the one that
+        drops it, belongs to a third-party app.
         """
         if self.schedule.is_backward:
             return []
