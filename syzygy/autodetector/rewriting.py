@@ -99,7 +99,7 @@ def refuse_updates(
 def _judge(migration: Migration, state: ProjectState) -> JudgedMigration:
     """Work out a migration's stage and safety as if it were deployed alone.
 
-    The system check makes the same assumption.
+    ``manage.py check`` also looks at each migration on its own.
     """
     [judged] = judge_migrations([migration], state)
     return judged
