@@ -1,9 +1,11 @@
-"""Update rows in batches so that clients never wait long for a row lock.
+"""Update rows in batches so that other sessions never wait long for a row lock.
+
+Those sessions, such as the running application's, are called *clients* here.
 
 Each batch runs in its own transaction, so finished batches survive an interruption.
 
-A batch never waits for one row while holding locks on others. That could cause a
-deadlock, which the database might resolve by aborting the client's transaction.
+A batch never waits for one row while holding locks on others. That could deadlock with
+a client, and the database might resolve it by aborting the client's transaction.
 Instead, a batch that runs into a locked row is rolled back and retried at half the
 size. Only single-row batches wait.
 """
@@ -319,8 +321,9 @@ def _process_batch(
     locks_rows: bool,
 ) -> object:
     """Return the result of ``process`` for a batch, or raise :class:`_RowIsLocked`."""
-    # Inside an outer transaction, row locks are held until it ends. Retrying with a
-    # smaller batch wouldn't help there, so wait for locked rows up to the lock timeout.
+    # A batch normally shrinks to one row before it waits for a lock, so that it holds
+    # no other locks while waiting. That's pointless inside an outer transaction, which
+    # still holds the locks of earlier batches, so just wait up to the lock timeout.
     if not locks_rows or connections[batch.db].in_atomic_block:
         return _run_with_lock_timeout(batch, partial(process, batch))
     if len(keys) == 1:
@@ -389,11 +392,12 @@ def _run_with_lock_timeout(batch: Rows, run: Callable[[], object]) -> object:
 def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Rows:
     """Return a queryset that takes the same row locks on a batch as an UPDATE would.
 
-    On PostgreSQL, clients can still insert rows that reference the locked ones. If the
-    field ``name`` is in a parent model's table, the parent rows are locked too.
+    On PostgreSQL, other sessions can still insert rows that reference the locked ones.
+    If the field ``name`` is in a parent model's table, the parent rows are locked too.
 
-    MySQL's lock timeout can't be set below one second, so on MySQL the query uses
-    NOWAIT to fail right away on a locked row. Pass ``waits=True`` to wait instead.
+    A batch should fail right away if one of its rows is already locked. Other databases
+    use a tiny lock timeout for that, but MySQL's can't be set below one second, so on
+    MySQL the query uses NOWAIT. Pass ``waits=True`` to wait instead.
     """
     connection = connections[batch.db]
     features = connection.features
