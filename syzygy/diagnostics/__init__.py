@@ -4,7 +4,7 @@ Every diagnostic is printed like this::
 
     level[code]: What is wrong, in one sentence.
       --> path:line: The operation
-        Why, with the names.
+        Why it's wrong, naming the models, fields, or releases involved.
         help: The safest action.
                 Code or SQL, on lines of its own.
         note: Anything else.

@@ -37,7 +37,7 @@ def divide(rows: Rows) -> list[KeyRange]:
             remaining_rows = rows.filter(pk__gt=bounds[-1])
         with backend.rows.reading_all_rows():
             bound = batches.find_nth_key(remaining_rows, range_size)
-        # There may be no such row if clients have deleted some since the count.
+        # Too few rows may be left if other connections deleted some after the count.
         if bound is not None:
             bounds.append(bound)
     # Tasks receive their arguments as JSON, so convert the bounds to JSON values. For
