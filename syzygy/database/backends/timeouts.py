@@ -56,8 +56,9 @@ _SLOW_AFTER = 0.3
 # next attempt takes that lock first. See LockTimeouts._reorder().
 #
 # Slower migrations aren't reordered, since the table would stay locked during their
-# slow work. PostgreSQL also checks for deadlocks once a client has waited for a second,
-# and would abort that client as the deadlock victim.
+# slow work. Reordering could also make the application's queries fail: once a query has
+# waited a second for that table, PostgreSQL checks for a deadlock, and aborts the query
+# if the migration is in turn waiting for a lock that the query's transaction holds.
 _REORDER_WITHIN = 0.7
 
 
@@ -166,8 +167,9 @@ class OwnTransactions:
         if self.backend.locks.reports_own_transactions:
             return run()
         if control.commits_midway:
-            # Any statement in the script could fail, so assume up front that everything
-            # it opens is left open.
+            # The SQL could fail partway through, such as after its BEGIN but before its
+            # COMMIT. Record what it opens now, since an error would skip the update at
+            # the end of this method.
             self._open_scopes |= control.opens
         result = run()
         if control.commits_midway and (has_timeout or control.opens):
@@ -596,11 +598,14 @@ class LockTimeouts:
     def retry(self, run: Callable[[], T]) -> T:
         """Call ``run`` until it gets its locks, and return its result.
 
-        Raise :class:`LockNotGranted` after ``give_up_after`` seconds. A transaction
-        that has already run the project's code can't be restarted, so in that case
-        ``run`` must use a savepoint. The transaction then keeps its locks between
-        attempts, and the ``OperationalError`` is re-raised as soon as further waiting
-        would harm clients.
+        Raise :class:`LockNotGranted` after ``give_up_after`` seconds.
+
+        A transaction that has already run the project's code (such as a ``RunPython``)
+        can't be restarted. In that case, ``run`` must use a savepoint, so that a
+        timeout only rolls back the blocked statement. The transaction then keeps its
+        earlier locks between attempts, so the ``OperationalError`` is re-raised if
+        those locks block the application's queries, if there's a deadlock, or after
+        ``GIVE_UP_AFTER_CODE`` seconds.
         """
         was_retrying = self._is_retrying
         self._is_retrying = True

@@ -88,9 +88,11 @@ class SQLiteTriggers(Triggers):
     def find_conflicting(
         self, table: str, old_columns: Sequence[str], new_columns: Sequence[str]
     ) -> list[str]:
-        # On SQLite, a trigger changes a row by running its own UPDATE, which the sync
-        # trigger can't tell from one sent by the application. So a trigger conflicts if
-        # it assigns to either the old or the new columns.
+        # On SQLite, one of the project's triggers changes a row by running its own
+        # UPDATE. The sync trigger takes that for a write by the application and copies
+        # it to the other release's columns, which may overwrite what the application
+        # just wrote there. This can happen in both directions, so a trigger conflicts
+        # if it assigns to either the old or the new columns.
         names = "|".join(map(re.escape, [*old_columns, *new_columns]))
         event = r"\bUPDATE\s+(OF|ON)\b"
         update = rf'\bUPDATE\s+"?{re.escape(self.backend.unquote(table))}"?\s+SET\b'
