@@ -1,9 +1,10 @@
 """Backward compatibility for Syzygy 1.x. The deprecated names will be removed in 3.0.
 
 Each module that used to define a deprecated name now provides it through a module-level
-``__getattr__`` created by :func:`make_getattr`. Modules that also define current names
-hide that function behind a ``TYPE_CHECKING`` test. If type checkers could see it, they
-would accept any attribute of the module.
+``__getattr__`` created by :func:`make_getattr`. Type checkers assume that a module with
+a ``__getattr__`` has every attribute, even a misspelled one. To keep their names
+checked, modules that also define current names only set ``__getattr__`` when
+``TYPE_CHECKING`` is false.
 """
 
 import warnings

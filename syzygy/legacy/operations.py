@@ -69,8 +69,10 @@ class PostAddField(operations.AlterField):
 class PreRemoveField(operations.AlterField):
     """Prepare a field for removal, so the new release can insert and delete rows.
 
-    The column becomes nullable or gets a database default, and any foreign key
-    constraint is dropped.
+    The new release doesn't know about the column, which remains until after the
+    rollout. The column becomes nullable or gets a database default, so that inserts can
+    omit it. Any foreign key constraint is dropped, so that the rows it refers to can be
+    deleted.
     """
 
     __module__ = "syzygy.operations"

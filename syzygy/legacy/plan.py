@@ -66,11 +66,11 @@ def get_pre_deploy_plan(plan: MigrationPlan) -> MigrationPlan:
 
     judged_migrations = []
     for judged in judge_migrations(migrations, None):
-        # Clear two attributes to preserve the behavior of Syzygy 1.x:
-        # - first_part lists the operations that may run ahead of the rest of their
-        #   migration. Without it, each migration stays in a single stage.
-        # - The verdict's code is how make_schedule() recognizes a data migration.
-        #   Without it, data migrations aren't unapplied before the rollout.
+        # Turn off two features of make_schedule() that Syzygy 1.x didn't have:
+        # - Splitting a migration across both stages. Clear first_part, which lists the
+        #   operations that may run ahead of the rest of their migration.
+        # - Unapplying a data migration before the rollout. Clear the verdict's code,
+        #   which is how make_schedule() recognizes a data migration.
         verdict = judged.verdict._replace(code="")
         judged_migrations.append(judged._replace(first_part=[], verdict=verdict))
 

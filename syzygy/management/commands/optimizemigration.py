@@ -33,8 +33,9 @@ class Command(DropInCommand, optimizemigration.Command):
             self._original = type(migration)(migration.name, migration.app_label)
             refuse_optimization(self._original, migration)
         else:
-            # Django calls this again if functions have to be ported by hand, this time
-            # with a new migration that doesn't have the original's attributes.
+            # If the migration uses functions defined in its own file, as with
+            # RunPython, Django can't rewrite it in place. It calls this method again
+            # with a new "_optimized" migration, which lacks "stage" and "atomic".
             migration.stage = getattr(self._original, "stage", None)  # type: ignore[attr-defined]
             migration.atomic = self._original.atomic  # type: ignore[misc]
         return StageWriter(migration)
