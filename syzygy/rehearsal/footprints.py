@@ -91,8 +91,9 @@ def _list_objects(state: ProjectState) -> Iterator[tuple[ColumnOrTable, _TableOb
         unique_sets = get_unique_sets(options.get("unique_together"))
         for name, field in model_state.fields.items():
             own_sets = {names for names in unique_sets if name in names}
-            # The two states share a field instance unless the operation replaced it, so
-            # comparing identities is enough.
+            # find_footprint() compares this value before and after an operation to see
+            # whether the field was altered. id() is enough for that, since both project
+            # states hold the same Field instance unless the operation replaced it.
             definition = id(field), own_sets
             place = _locate(state, model, name, field)
             if place.table:

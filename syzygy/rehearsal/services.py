@@ -1,8 +1,8 @@
 """Stop rehearsed data migrations from touching real files, email, and task queues.
 
-The migrations run on generated rows whose primary keys may also belong to real rows, so
-their side effects could hit real data. Static files aren't redirected, since they're
-part of the code.
+The migrations run on generated rows whose primary keys may also belong to real rows.
+For example, a migration that writes ``invoices/<pk>.pdf`` for each row could overwrite
+a real invoice. Static files aren't redirected, since they're part of the code.
 """
 
 import gc

@@ -53,9 +53,11 @@ def advise_on_file(
         return verdict.advice
     if Trait.NAME_TAKEN in verdict.traits:
         # The operation reuses the name of something that was removed, possibly in an
-        # earlier file. The verdict's advice offers a choice of fixes, so it can't be
-        # used as one of the steps for replacing the file. Show those steps after it.
-        # Don't suggest deploying with downtime, since the data would be lost anyway.
+        # earlier file. Normally, the verdict's advice becomes one step in a list such
+        # as "delete the migration, edit the model, run makemigrations". Here it offers
+        # a choice of fixes, which doesn't fit in one step, so show it before the list.
+        # Also skip with_installed_case(), which suggests deploying with downtime. That
+        # wouldn't save the data in the removed column or table.
         return verdict.advice, _REPLACE_FILES
     fix = verdict.advice
     if Trait.FIXED_IN_FILE not in verdict.traits:
@@ -112,9 +114,9 @@ def with_undeployed_case(
 def with_installed_case(fix: Prose, app_label: str, options: str = "") -> Prose:
     """If the app is an installed package, lead with a fix that doesn't edit its files.
 
-    An installed package's apps normally count as third-party. But if the settings
-    module is installed along with them, they count as the project's own, so ``fix`` may
-    tell the user to edit installed files.
+    A project can itself be installed in ``site-packages``, with its settings module and
+    apps in one distribution. Syzygy treats those apps as the project's own rather than
+    third-party, so ``fix`` may tell the user to edit a file in ``site-packages``.
     """
     if not conf.is_installed(app_label):
         return fix

@@ -1,9 +1,11 @@
 """Messages for when ``migrate --pre-deploy`` can't run a ``RequiredStop``.
 
-``classifier.py`` detects a stop that would be postponed by its own file, and
-``schedule.py`` detects one that depends on a postponed migration. These messages must
-never suggest a way to bypass the stop: running a plain ``migrate`` from the blocked
-release would lose data written by the old one.
+A ``RequiredStop`` operation (a "stop") keeps a new release from going out until the
+previous one is fully deployed. ``classifier.py`` detects a stop that would be postponed
+by its own file, and ``schedule.py`` detects one that depends on a postponed migration.
+
+These messages must never suggest a way to bypass the stop. A plain ``migrate`` ignores
+stops, but running it from the new release would lose data written by the old one.
 """
 
 from django.db.migrations import Migration

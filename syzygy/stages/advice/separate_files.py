@@ -87,7 +87,13 @@ def separate(
 def _needs_new_file(
     migration: Migration, file: list[int], apart: Collection[str]
 ) -> bool:
-    """Return whether the last operation of a file conflicts with an earlier one."""
+    """Return whether the last operation in ``file`` has to start a new file instead.
+
+    ``file`` holds the operations' positions. Python, SQL, and concurrent operations
+    can't share a file with anything. A slow operation, such as building an index, can't
+    share one with the operation classes named in ``apart``. If it adds a foreign key,
+    it also can't share one with the operation that creates the key's target.
+    """
     if runs_as_written(migration, file):
         return True
     infos = analyze(migration.operations, migration.app_label)
