@@ -112,8 +112,10 @@ def _find_default(
 ) -> _NoRows | None:
     """Explain why a backfill has no NULLs to fill, if its new field has a default.
 
-    Adding such a field gives existing rows the default rather than NULL. Return
-    ``None`` for older fields, since clients may have written NULL despite the default.
+    Adding such a field gives existing rows the default rather than NULL. A field counts
+    as new if it's added by the backfill's migration, a direct dependency of it, or the
+    same deployment. Return ``None`` for older fields, since the application may have
+    stored NULL in them despite the default.
     """
     if backfill.where is not None:
         return None
