@@ -187,8 +187,9 @@ class Collector:
 
         Each statement gets the ``TableChange`` for its own table, if there is one.
         """
-        # If a table has a foreign key to itself, altering the referenced key produces
-        # two changes to that table. Keep the first, which causes the second.
+        # A table can have two changes. For example, changing the type of a primary key
+        # also changes the type of a foreign key to "self". Keep the first change (the
+        # primary key's), since the second is only a consequence of it.
         changes_by_table: dict[str, TableChange] = {}
         for change in changes:
             changes_by_table.setdefault(change.table, change)
@@ -237,7 +238,9 @@ class Collector:
 
 
 def _without_own_code(migration: Migration) -> Migration:
-    # Unwrap the methods in case the project has patched Django's Migration class too.
+    # Rebuild the migration with Django's own apply() and unapply() in place of any
+    # custom ones. The project may have patched those methods on Django's Migration
+    # class itself, so unwrap them to get the originals.
     methods = {name: unwrap(getattr(Migration, name)) for name in ("apply", "unapply")}
     plain_class = type("Migration", (Migration,), methods)
     plain: Migration = plain_class(migration.name, migration.app_label)

@@ -118,9 +118,10 @@ def _may_be_referenced(name: str, field: Field, state: ProjectState) -> bool:
 def _find_tables(info: OperationInfo, state: ProjectState) -> Iterator[str]:
     """Yield the table of an operation's model and the tables it's related to.
 
-    ``state`` may not include the effects of earlier operations, so a table that one of
-    them introduced can be missed here. That's fine, because the caller also passes that
-    earlier operation to this function.
+    ``state`` may not include the effects of earlier operations. For example, if an
+    earlier ``CreateModel`` set a custom ``db_table``, an ``AddField`` on that model
+    won't yield the right name. That's fine, because the caller combines the results for
+    all of the operations, and the ``CreateModel`` does yield it.
     """
     operation = info.operation
     model = info.added.model if info.added else info.model

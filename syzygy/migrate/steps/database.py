@@ -88,7 +88,7 @@ class Database:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the database may have clients and data to protect (it isn't new)."""
+        """Whether the database may have data and traffic to protect (it isn't new)."""
         return self.use is not DatabaseUse.NEW
 
     @property

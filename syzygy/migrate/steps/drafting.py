@@ -25,9 +25,10 @@ def draft_journal(
     if not alteration.is_backward:
         return
     # The code above recorded every temporary change that unapplying is expected to
-    # make. But if the SQL never touches a column, it can't have made the change to that
-    # column. Mark such changes as unconfirmed (INTENDED), so that they're checked
-    # against the database's catalog.
+    # make, but reverse SQL and custom operations may not do what the migration state
+    # says. If no statement touches a change's column, the SQL can't have made that
+    # change. Mark it as unconfirmed (INTENDED), so that it's checked against the
+    # database's catalog.
     for key in alteration.new_changes:
         if _is_touched(database, key, statements):
             continue

@@ -1,9 +1,11 @@
 """Keep duplicates out of a MySQL table while one of its constraints is replaced.
 
-MySQL drops the old constraint and adds the new one in separate statements. If a
-statement timed out in that gap, clients could write duplicates before the retry. To
-prevent this, turn off the lock timeout for that table and let clients queue, as they
-would under Django. Other tables keep their timeout, since blocking them wouldn't help.
+MySQL drops the old constraint and adds the new one in separate statements. While a
+statement waits for its lock, the application's queries on that table queue behind it.
+If it timed out in the gap between the two constraints, those queries would go through
+and could write duplicates before the retry. To prevent this, turn off the lock timeout
+for that table and let the queries wait, as they would without Syzygy. Other tables keep
+their timeout, since blocking queries on them wouldn't keep any duplicates out.
 """
 
 import re
@@ -18,8 +20,9 @@ from syzygy.stages.ordering.replaced_constraints import Replacement, find_replac
 from syzygy.stages.unsupported import is_unsupported
 
 QUEUEING = "Clients may queue: there is no lock timeout while a constraint is replaced."
-# Match single statements only. A multi-statement script leaves unread results on the
-# connection, so it isn't safe to run another query right after one.
+# Matches DDL that may add or drop a constraint. After such a statement, guarding()
+# queries the table to see which constraints it has. Don't match a multi-statement
+# script: it leaves unread results on the connection, so that query wouldn't be safe.
 _TABLE_DDL = re.compile(r"(ALTER TABLE|CREATE UNIQUE INDEX|DROP INDEX) [^;]*")
 
 

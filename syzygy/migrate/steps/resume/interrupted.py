@@ -200,8 +200,9 @@ def _refuse_abandoned_drop(
     progress = progress or point.progress
     if not progress.has_begun_to_drop and not may_have_dropped:
         return
-    # Don't refuse a newer release that still includes the interrupted migration. That
-    # release's pre-deploy stage just postpones the migration again.
+    # It's fine to deploy a newer release that still includes the interrupted migration.
+    # Its pre-deploy stage just postpones the migration again, so the drop isn't
+    # abandoned: it's finished after the rollout.
     is_known = point.entry.owner in loader.get_known()
     if withdraws or not is_known or point.target.is_backward:
         raise advice.refuse_abandoned_drop(point, progress)

@@ -126,10 +126,12 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
     """Return whether custom code has run but the migration still has work left to do.
 
     The database's catalog can't show whether that code needs to run again, so the user
-    has to decide. Skipping code that copies data would lose whatever clients have
-    written since. Repeating an update like "n = n * 10" would corrupt the data.
+    has to decide. If the code copies data, skipping it would lose whatever the
+    application has written since the interruption. If it runs an update like
+    "n = n * 10", repeating it would corrupt the data.
 
-    Operations that have since been removed from the file still count as work left.
+    An operation that hadn't run yet counts as work left to do, even if it has since
+    been removed from the migration file.
     """
     if progress.backfill and progress.statements:
         return True
@@ -140,8 +142,8 @@ def _may_be_stale(progress: Progress, outline: Outline) -> bool:
 def _before_filling_nulls(progress: Progress) -> Progress:
     """Return progress that repeats the last statement if it was an UPDATE of NULLs.
 
-    Django replaces a column's NULLs before making it NOT NULL. Clients may have written
-    more NULLs since the interruption, so that UPDATE has to run again.
+    Django replaces a column's NULLs before making it NOT NULL. The application may have
+    written more NULLs since the interruption, so that UPDATE has to run again.
     """
     if not progress.done:
         return progress
@@ -170,9 +172,9 @@ def _take_users_word(
         get_recovery(operation, is_backward=outline.is_backward)
         for operation in outline.operations[:position]
     }
-    # Remember whether any skipped operation is custom code or a backfill. If the
-    # migration is interrupted again, the user has to be asked whether to rerun that
-    # operation.
+    # The operations before the chosen place won't run now. Remember whether any of them
+    # is custom code or a backfill: if the migration is interrupted again, that
+    # operation's results may go stale, so the user has to be asked whether to rerun it.
     has_run_code = bool(recoveries & {Recovery.ASK, Recovery.REPEAT})
     progress = replace(
         progress,

@@ -37,8 +37,8 @@ class Recovery(Enum):
     # Don't run it again. It would be harmless to repeat, but no later operation needs
     # its results to be up to date.
     SKIP = auto()
-    # Run it again. It's a backfill or conversion, which is safe to repeat, and clients
-    # may have written more rows since the interruption.
+    # Run it again. It's a backfill or conversion, which is safe to repeat, and the
+    # application may have written more rows since the interruption.
     REPEAT = auto()
     # The project's own code. Only the user knows whether it needs to run again.
     ASK = auto()
@@ -55,7 +55,8 @@ def get_recovery(operation: Operation, *, is_backward: bool) -> Recovery:
         precedes_drop = isinstance(operation, RevertConversion) == is_backward
         return Recovery.REPEAT if precedes_drop else Recovery.SKIP
     # Ask the user about operations whose methods come from an unknown package. Get the
-    # methods from the class, because the instance's are wrapped while it runs.
+    # methods from the class: while a migration runs, Syzygy replaces the instance's
+    # methods with its own wrappers, which hide where the originals came from.
     operation_class = type(operation)
     methods = operation_class.database_forwards, operation_class.database_backwards
     if (
@@ -105,8 +106,10 @@ class Outline:
         for operation, count in counted:
             position = len(self.operations)
             self._places += [Place(position, piece) for piece in range(count)]
-            # Django only injects RenameContentType when it's about to run a migration,
-            # so don't give it a position. It runs whenever the next operation does.
+            # RenameContentType isn't in the migration file. Django inserts it after a
+            # RenameModel just before migrating, so counting it would shift the later
+            # positions. It shares the next operation's position instead, so a resumed
+            # migration runs it again if it starts at that operation.
             if not isinstance(operation, RenameContentType):
                 self.operations.append(operation)
                 self._piece_counts.append(count)

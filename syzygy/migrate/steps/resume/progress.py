@@ -155,9 +155,9 @@ class Progress:
     # code sets this earlier, just before it sends SQL that drops a column or a table.
     has_dropped: bool = False
     # The place of a finished Backfill or ConvertFields to run again when resuming.
-    # Clients may have written more rows in the meantime, and both operations are safe
-    # to repeat. If several have finished, this is the first. It's reset to None once a
-    # later piece has changed the database.
+    # The application may have written more rows since the interruption, and both
+    # operations are safe to repeat. If several have finished, this is the first. It's
+    # reset to None once a later piece has changed the database.
     backfill: Place | None = None
     # A hash of the migration history and the latest deployment's status, taken just
     # before a temporary schema change runs. If either has changed by the time this
