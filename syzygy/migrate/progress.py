@@ -59,8 +59,9 @@ class _ProgressWatcher:
                     self._poll(get_backend(connection))
                     self.has_ended.wait(POLL_SECONDS)
         except Error as error:
-            # Ignore errors that arrive after the step is over. A connection pool may
-            # not respond until the step has released its own connection.
+            # Don't report an error once the step is over, since the message says that
+            # it's still running. Errors can arrive that late because a connection pool
+            # may keep this thread waiting until the step releases its own connection.
             if not self.has_ended.is_set():
                 message = "Can't show this step's progress, but it's still running"
                 say_once("progress", f"{message}: {get_reason(error)}")

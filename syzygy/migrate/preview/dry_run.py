@@ -135,10 +135,11 @@ class PlannedStep:
 
     @property
     def is_non_blocking(self) -> bool:
-        """Whether clients can keep writing to every table if the step is slow.
+        """Whether other connections can keep writing to every table during a slow step.
 
-        This is false for a step that does nothing but take a brief blocking lock, since
-        any delay there would hold up clients.
+        This is false for a step whose only work needs a blocking lock, such as adding a
+        column. That's normally quick, but if it does turn out to be slow, writes to the
+        table have to wait for it.
         """
         if self.step.runs_python or not self.effects:
             return False
@@ -606,8 +607,9 @@ def _explain_long_lock(backend: Backend, step: Step, scanned: TableEffect) -> Ob
     This is the fallback for when analyzing the step's statements didn't give a reason.
     """
     statement = scanned.statement
-    # First look for a cause in the statement itself, which would make it block even in
-    # a migration of its own.
+    # First check whether the statement itself can't run online. Prefer that reason to
+    # step.obstacle (such as "its migration also runs Python code or SQL"), since moving
+    # such a statement to a separate migration wouldn't avoid the lock.
     obstacle = None
     if statement and statement.change:
         obstacle = backend.analyzer.predict_obstacle(statement.change)
