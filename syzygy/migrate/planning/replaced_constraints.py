@@ -63,8 +63,9 @@ def find_kept(history: History, schedule: Schedule) -> list[Constraint]:
             if is_added_soon or replacement.keeps_old:
                 kept.append(replacement.old)
         elif schedule.is_backward and removing not in pending:
-            # Both migrations are still applied, so keep the new constraint. It may have
-            # the same name as the old one, and mustn't be dropped in its place.
+            # The rollback hasn't yet unapplied the old constraint's removal or the new
+            # one's addition, so the table has the new constraint. Keep it. If the two
+            # share a name, a temporary drop meant for the old one would remove it.
             kept.append(replacement.new)
     return kept
 
@@ -157,10 +158,13 @@ def check_rows(
 ) -> Generator[Step, None, list[Constraint]]:
     """Check the rows, and return the old constraints that can be restored right away.
 
-    If rows may violate an old constraint, it's restored last so that it doesn't make
-    the rollback fail. The exception is when the rollback's second command (the one
-    without ``--pre-deploy``) finds duplicates. In that case, raise ``CommandError`` so
-    that the table keeps the new constraint.
+    Each of ``exchanges`` replaced an old constraint with a new one, and a rollback is
+    swapping them back. If rows may violate the old constraint, adding it now could make
+    the rollback fail, so print a warning and leave it until the end of the rollback.
+
+    The exception is when the rollback's second command (the one without
+    ``--pre-deploy``) finds duplicates. In that case, raise ``CommandError`` so that the
+    table keeps the new constraint.
     """
     satisfied = []
     for replacement in exchanges:

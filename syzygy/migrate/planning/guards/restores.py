@@ -222,8 +222,9 @@ def _make_mismatch_error(problems: Iterable[str], advice: Prose) -> CommandError
 def _advise_on_partial(part: _DamagedPart) -> str:
     """Return advice for a partially applied migration with only some of its columns.
 
-    The operations that are recorded as having run can't be treated as either applied or
-    pending, so the tables need fixing by hand.
+    Correcting the journal wouldn't help. If the operations that added the columns stay
+    recorded as having run, the missing ones are never created. If they're marked as
+    pending, they fail on the columns that exist. So the tables need fixing by hand.
     """
     return (
         f"Otherwise, the database only has some of the columns from "
