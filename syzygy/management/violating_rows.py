@@ -36,7 +36,10 @@ from syzygy.operations import Backfill, is_backfill_of
 
 
 def diagnose_violating_rows(planner: Planner, *, has_run: bool) -> Iterator[Diagnostic]:
-    """Yield warnings and notes about rows that a postponed migration rejects or rounds.
+    """Yield warnings and notes about rows that are a problem for postponed migrations.
+
+    These are existing rows that would make a migration fail, or whose values it would
+    round.
 
     ``planner`` belongs to ``migrate --pre-deploy``. ``has_run`` is true if that command
     has actually run, and false if it's only being previewed.

@@ -86,8 +86,9 @@ class Job:
         journal = self.loader.journal
         check = partial(require_postponed, journal, get_key(self.migration))
         operation = copy(self.operation)
-        # Skip rows that the earlier backfills haven't filled in, such as those inserted
-        # since they ran. "migrate" will run all the backfills on those rows in order.
+        # This backfill may read values that the earlier ones set, so skip rows where
+        # those values are still NULL, such as rows inserted since the earlier backfills
+        # ran. "migrate" will later run all the backfills on those rows in order.
         operation.where = Q((f"{operation.name}__isnull", True))
         fields = self.state.models[self.model].fields
         for other in self.earlier:

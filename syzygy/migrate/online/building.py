@@ -178,7 +178,11 @@ class Builder:
             raise IntegrityError(message) from error
 
     def _wait_for_earlier_build(self, build: Build) -> None:
-        """Wait if the server is still building this index for a killed command."""
+        """Wait until the server is no longer building this index for an earlier run.
+
+        If ``migrate`` is killed while it builds an index, PostgreSQL may carry on with
+        the build.
+        """
         try:
             with self.backend.optional():
                 pid = online.find_building_process(self.backend, build)

@@ -78,7 +78,8 @@ def invalidates_object(
     if kind is EntryKind.PREBUILT_COLUMN:
         return _conflicts_with_column(editor, statement, entry)
     if redefines_table(editor, statement, table):
-        # The object has to go. A prebuilt index could end up being used for the wrong
+        # After the statement, the table and column names that the object was built with
+        # may refer to something else. A prebuilt index could then be used for the wrong
         # column, and a shadow column's sync trigger would fail.
         return True
     if kind is EntryKind.SHADOW_COLUMN:
@@ -122,7 +123,8 @@ def _may_drop_original(statement: Statement, entry: Entry) -> bool:
     if entry.key.kind is EntryKind.PREBUILT_INDEX:
         name = unquote(statement.get_placeholder("name"))
         return statement.drops_by_name and name == original
-    # The copy of a foreign key isn't named after the original, so treat any DROP
-    # CONSTRAINT on the table as a match.
+    # For a foreign key, the name in ``entry`` may not be that of the original
+    # constraint. Since the names can't be compared, assume that any DROP CONSTRAINT on
+    # the table may drop the original.
     is_same_table = statement.table == entry.key.table
     return is_same_table and statement.matches(r"\bDROP CONSTRAINT\b")

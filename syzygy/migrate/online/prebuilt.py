@@ -284,5 +284,7 @@ def _get_drop_sql(database: Database, entry: Entry) -> list[str]:
     kind, table, name = entry.key
     if kind is EntryKind.PREBUILT_COLUMN:
         return ddl.get_drop_prebuilt_column_sql(table, name)
-    # database/journal/validation.py has already checked that this is a temporary name.
+    # A forged journal entry can't make this drop one of the project's own objects.
+    # database/journal/validation.py has already checked that ``name`` has the form of
+    # Syzygy's temporary names.
     return ddl.get_drop_prebuilt_sql(table, name)
