@@ -145,16 +145,19 @@ class Tracker:
         return [sql.strip().removesuffix(";") for sql in editor.collected_sql]
 
     def _run_code(self, operation: Operation, run: _Run) -> None:
-        """Run custom code, and mark it as started before the schema editor sends SQL.
+        """Run custom code, such as a ``RunPython`` or ``RunSQL`` operation.
 
-        Queries that bypass the editor, such as the ORM's, don't mark it as started.
+        Just before the code first sends SQL through the schema editor, record in the
+        journal that it has started, so that a later command knows it may have partly
+        run. Queries that bypass the editor, such as the ORM's, don't trigger this.
         """
         point = self.point
         has_drop = False
         if isinstance(operation, RunSQL):
             sql = operation.reverse_sql if self.outline.is_backward else operation.sql
-            # Progress isn't saved in the middle of a script, so check the whole script
-            # now for statements that drop a column or a table.
+            # After an interruption, the next command needs to know whether a column or
+            # table may have been dropped. Progress isn't saved in the middle of a
+            # script, so check the whole script for such statements now.
             has_drop = drops_data(list(get_scripts(sql or "")))
         with self.connection.schema_editor() as editor:
             execute = partial(self._execute, editor.execute, has_drop=has_drop)
@@ -211,9 +214,10 @@ class Tracker:
 def _attempting(point: ResumePoint, progress: Progress) -> Iterator[None]:
     """Save ``progress`` before the ``with`` block attempts to run a statement.
 
-    If the database rejects the statement, restore the previous progress. The journal
-    then shows that the statement didn't run, even if its table changes later. If the
-    connection is lost, the outcome is unknown, so leave ``progress`` in the journal.
+    If the connection is lost, the outcome is unknown, so leave ``progress`` in the
+    journal. The next command then infers whether the statement ran from how its table
+    has changed. If the database rejects the statement, restore the previous progress,
+    so that a later change to the table can't be mistaken for the statement's work.
     """
     before = point.progress
     point.save(progress)
