@@ -4,8 +4,9 @@ Scheduling is left to the task queue, and the journal doesn't track the tasks. T
 remaining work is simply whichever rows are still NULL.
 
 Don't rename this module to ``tasks``. Celery and Huey automatically import the
-``tasks`` module of every installed app. Django 5.2 has no ``django.tasks``, so that
-import would fail there unless the ``django-tasks`` package is installed.
+``tasks`` module of every installed app, and this module needs Django's task framework.
+On Django 5.2, which has no ``django.tasks``, importing it would fail in any project
+that hasn't installed the ``django-tasks`` package.
 """
 
 import inspect
