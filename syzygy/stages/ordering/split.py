@@ -1,8 +1,9 @@
 """Run a migration in two parts, one before the rollout and one after.
 
-This is only done for third-party migrations and those that convert fields. The first
-part appears in the graph as a separate migration, but doesn't get a row in
-``django_migrations``. Its operations are recorded in the journal instead.
+Only third-party migrations and those that contain ``ConvertFields`` are split. The
+first part appears in the graph as a separate migration, but doesn't get a row in
+``django_migrations``. Its operations are recorded in Syzygy's own tables (the journal)
+instead.
 """
 
 from collections.abc import Collection, Container
@@ -22,7 +23,8 @@ _PREFIX = "first part of "
 class FirstPart(Migration):
     """The pre-deploy part of the migration ``whole``."""
 
-    # Declare a stage so that the part isn't split again when it's unapplied.
+    # A migration that declares its stage is never split. Declare one here so that this
+    # part isn't split again when it's unapplied.
     stage = "pre_deploy"
 
     def __init__(self, whole: Migration, positions: Collection[int]) -> None:

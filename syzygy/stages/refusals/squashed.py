@@ -113,12 +113,14 @@ def _runs_too_early(squashed: JudgedMigration, original: JudgedMigration) -> boo
         if item.verdict.required_stage is Stage.POST_DEPLOY and not is_by_rule:
             return True
     if conf.is_third_party(squashed.migration.app_label):
-        # Users can't edit a third-party migration, so don't reject it. It runs in the
-        # fallback setting's stage, with a warning.
+        # Users can't edit a third-party migration, so don't reject it. If it isn't safe
+        # in either stage, it runs with a warning in the stage given by a setting such
+        # as MIGRATION_THIRD_PARTY_STAGES_FALLBACK.
         return False
     # In the remaining cases, an operation is post-deploy because of what it does, such
-    # as removing a field. It gets the same stage in the squashed migration, unless the
-    # optimizer removed it. So look for one among the operations that are about to run.
+    # as removing a field. Unless the optimizer removed it, it's still post-deploy in
+    # the squashed migration. So check whether any of the squashed migration's
+    # operations that are about to run is post-deploy.
     positions = squashed.first_part or range(len(squashed.operations))
     stages = {squashed.operations[position].verdict.stage for position in positions}
     return Stage.POST_DEPLOY in stages
