@@ -1,8 +1,9 @@
-"""Relax the verdicts on unique constraints that the database doesn't support.
+"""Allow either stage for unique constraints that the database doesn't support.
 
-The rules are the same for every database, but Django silently skips unique constraints
-that a database doesn't support, such as conditional ones on MySQL. Adding or removing
-one of those is safe in either stage, so its usual stage becomes just a preference.
+Syzygy normally assigns an operation the same stage on every database. But Django
+silently skips unique constraints that a database doesn't support, such as conditional
+ones on MySQL. Adding or removing one of those can't break either release, so the
+operation still defaults to its usual stage but is allowed to run in the other.
 """
 
 from collections.abc import Iterator, Sequence
@@ -27,10 +28,11 @@ def judge_for_server(
     connection: BaseDatabaseWrapper,
     begun: Sequence[Migration] = (),
 ) -> list[JudgedMigration]:
-    """Like ``judge_migrations()``, but allow for constraints the database will skip.
+    """Work out each migration's stage, allowing for constraints that Django will skip.
 
-    For example, MySQL has no conditional unique constraints, so adding one is safe in
-    either stage. ``state`` and ``begun`` are passed on to ``judge_migrations()``.
+    For example, MySQL has no conditional unique constraints, so adding one there does
+    nothing and is safe in either stage. See ``judge_migrations()`` for the meaning of
+    ``state`` and ``begun``.
     """
     rollout = judge_migrations(migrations, state, begun)
     omitted = set(_find_omitted(rollout, state, connection))
@@ -79,8 +81,9 @@ def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigra
     support.
     """
     if judged.verdict.safe:
-        # If the deployment both adds and removes a constraint, leave those operations
-        # alone. The scheduler skips them.
+        # If the deployment adds a constraint and later removes it, both operations keep
+        # their usual stages. The scheduler already handles such a pair, by skipping a
+        # post-deploy addition that a later pre-deploy operation removes.
         reversals = judged.new_release.restrictions.reversals
         removals = [reversal.lifting for reversal in reversals.values()]
         omitted = omitted.difference(reversals, removals)
