@@ -395,9 +395,9 @@ def select_for_update(batch: Rows, name: str = "", *, waits: bool = False) -> Ro
     On PostgreSQL, other sessions can still insert rows that reference the locked ones.
     If the field ``name`` is in a parent model's table, the parent rows are locked too.
 
-    A batch should fail right away if one of its rows is already locked. Other databases
-    use a tiny lock timeout for that, but MySQL's can't be set below one second, so on
-    MySQL the query uses NOWAIT. Pass ``waits=True`` to wait instead.
+    A batch should fail right away if one of its rows is already locked. PostgreSQL uses
+    a tiny lock timeout for that, but MySQL's can't be set below one second, so on MySQL
+    the query uses NOWAIT. Pass ``waits=True`` to wait instead.
     """
     connection = connections[batch.db]
     features = connection.features
