@@ -56,9 +56,9 @@ _SLOW_AFTER = 0.3
 # next attempt takes that lock first. See LockTimeouts._reorder().
 #
 # Slower migrations aren't reordered, since the table would stay locked during their
-# slow work. Reordering could also make the application's queries fail: once a query has
-# waited a second for that table, PostgreSQL checks for a deadlock, and aborts the query
-# if the migration is in turn waiting for a lock that the query's transaction holds.
+# slow work. Holding it that long could also make the application's queries fail: once a
+# query has waited a second for the table, PostgreSQL checks for a deadlock, and aborts
+# the query if the migration is in turn waiting for a lock that its transaction holds.
 _REORDER_WITHIN = 0.7
 
 

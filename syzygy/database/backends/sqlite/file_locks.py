@@ -113,8 +113,8 @@ def try_to_lock(path: Path) -> Iterator[bool]:
 def _remove_locked_file(file: TextIO, path: Path) -> None:
     """Remove a lock file that this process has locked.
 
-    On Windows, the file stays if another process has it open. If it were removed, that
-    process could lock the removed file while a third one locked a new file at the same
+    On Windows, the file stays if another process has it open. That process may already
+    have locked it, so removing it would let a third process lock a new file at the same
     path, and both would think they held the lock.
     """
     if sys.platform == "win32":
