@@ -222,9 +222,9 @@ class TransitionalSchema:
     def forget_ended(self, is_own: Callable[[Entry], bool]) -> None:
         """Delete the entries for changes that are gone or are no longer temporary.
 
-        A change is gone if its table or sync trigger has been dropped. It's no longer
-        temporary if the models now declare it, e.g. because the migration that makes a
-        column nullable was recorded with ``--fake``.
+        A change is gone if its table, column or sync trigger has been dropped. It's no
+        longer temporary if the models now declare it, e.g. because the migration that
+        makes a column nullable was recorded with ``--fake``.
 
         ``is_own`` returns whether the current command is responsible for an entry, and
         only those entries are deleted. The exception is a missing sync trigger, whose
