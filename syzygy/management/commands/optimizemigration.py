@@ -35,7 +35,7 @@ class Command(DropInCommand, optimizemigration.Command):
         else:
             # If the migration uses functions defined in its own file, as with
             # RunPython, Django can't rewrite it in place. It calls this method again
-            # with a new "_optimized" migration, which lacks "stage" and "atomic".
+            # with a new "_optimized" migration that has no "stage" or "atomic".
             migration.stage = getattr(self._original, "stage", None)  # type: ignore[attr-defined]
             migration.atomic = self._original.atomic  # type: ignore[misc]
         return StageWriter(migration)
