@@ -678,3 +678,22 @@ def test_no_warning_if_a_second_fill_finds_the_rows(
 ) -> None:
     assert CODE not in fill_twice(shop, addition, refill)
     assert column("slug") == column("title")
+
+
+@pytest.mark.parametrize("files", [[f"{ADD}, {PYTHON}"], [ADD, FILL]], ids=len)
+def test_rows_are_named_when_a_reverted_commit_is_merged_again(
+    shop: Books, files: list[str]
+) -> None:
+    pre_deploy(shop, *files)
+    folder = shop.project.path("shop", "0001_step").parent
+    sources = {path: path.read_text() for path in folder.glob("000[23]*.py")}
+    for path in sources:
+        path.unlink()
+    shop.project.add("press", "0001_empty", [])
+    assert CODE not in migrate(PRE) + migrate()
+    insert("later")
+    for path, source in sources.items():
+        path.write_text(source)
+    assert CODE not in migrate(PRE)
+    assert find_missed(migrate()) == ["late", "later"]
+    assert CODE not in migrate()
