@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 from django.db import DatabaseError, connection
-from django.db.migrations import CreateModel
+from django.db.migrations import AddField, CreateModel
 from django.db.models import UUIDField
 
 from syzygy.database.rows import violations
@@ -697,3 +697,19 @@ def test_rows_are_named_when_a_reverted_commit_is_merged_again(
     assert CODE not in migrate(PRE)
     assert find_missed(migrate()) == ["late", "later"]
     assert CODE not in migrate()
+
+
+def test_merging_a_commit_again_does_not_repeat_another_apps_warning(
+    shop: Books,
+) -> None:
+    key = "id", UUIDField(primary_key=True)
+    shop.project.add("press", "0001_post", [CreateModel("Post", [key])])
+    migrate()
+    shop.project.add("press", "0002_tag", [AddField("Post", "tag", char(default="a"))])
+    pre_deploy(shop, ADD_NULLABLE, FILL_ALL)
+    path = shop.project.path("press", "0002_tag")
+    path.rename(path.with_suffix(".txt"))
+    migrate(PRE)
+    assert find_missed(migrate()) == ["late"]
+    path.with_suffix(".txt").rename(path)
+    assert CODE not in migrate(PRE) + migrate()
