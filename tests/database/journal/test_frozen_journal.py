@@ -140,7 +140,8 @@ def upgraded(books: Books, request: pytest.FixtureRequest) -> Books:
     for table in JOURNAL:
         execute(f"DROP TABLE {table}")
     create_frozen_journal(frozen["rollouts"], frozen["changes"])
-    execute("UPDATE django_migrations SET applied = '2026-01-01 00:00:00'")
+    # Match the time of the frozen rollouts, or the rows would look rewritten.
+    execute("UPDATE django_migrations SET applied = '2026-06-01 12:00:00'")
     return books
 
 
