@@ -133,6 +133,7 @@ def test_lock_file_that_was_just_removed_is_created_again(
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
+@pytest.mark.usefixtures("database")
 @pytest.mark.parametrize("looks", [1, 2])
 @pytest.mark.parametrize("arguments", [[], ["--status"]], ids=["migrate", "status"])
 def test_lock_file_may_vanish_while_a_command_looks_at_it(
