@@ -10,6 +10,7 @@ import pytest
 
 from tests.settings import VENDOR
 from tests.support import ROOT
+from tests.support.sampling import Examples
 
 pytestmark = pytest.mark.slow
 
@@ -60,9 +61,10 @@ def play(*arguments: str) -> list[str]:
     return process.stdout.splitlines()
 
 
-def test_fixed_faults_stay_fixed() -> None:
-    *lines, _ = play(*HISTORIES)
-    assert lines == [f"{history}: right." for history in HISTORIES]
+def test_fixed_faults_stay_fixed(examples: Examples) -> None:
+    histories = examples.choose(HISTORIES, 4)
+    *lines, _ = play(*histories)
+    assert lines == [f"{history}: right." for history in histories]
 
 
 # A test with this mark is written for the server, and so no sample thins it out.
