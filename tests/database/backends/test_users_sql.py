@@ -62,7 +62,7 @@ def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     assert query(SHOW_TIMEOUT) == timeout
 
 
-def add_each(books: Books, scripts: list[str], **attributes: object) -> None:
+def add_each(books: Books, scripts: list[str], **attributes: Any) -> None:
     """Write a migration in which each script is an operation, and is sent whole."""
     books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
 
