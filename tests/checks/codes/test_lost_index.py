@@ -1,0 +1,354 @@
+"""A field can't take over a name that an index or a constraint still uses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.db import connection, migrations, models
+from django.db.migrations.operations.base import Operation
+from django.db.models import F, Q
+from django.db.models.functions import Abs, Cast
+
+from syzygy import Stage
+from syzygy.operations import ConvertFields
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    migrate,
+    only_postgresql,
+    roll_out,
+)
+from tests.support.commands import run
+from tests.support.diagnostics import find_codes, refused_with
+from tests.support.rollbacks import old_release
+from tests.support.schema import schema
+
+INDEX_ON_SIZE = models.Index(fields=["title", "size"], name="by_size")
+
+
+def convert_size_to_text() -> list[Operation]:
+    """Return the conversion that "check_migrations --explain alter-type" shows."""
+    old = models.IntegerField(null=True, db_column="size")
+    new = models.CharField(max_length=20, null=True, db_column="size_char")
+    return [
+        migrations.AlterField("book", "size", old),
+        migrations.RenameField("book", "size", "size_before"),
+        migrations.AddField("book", "size", new),
+        ConvertFields(
+            "book",
+            forwards={"size": Cast("size_before", models.TextField())},
+            backwards={"size_before": Cast("size", models.IntegerField())},
+        ),
+        migrations.RemoveField("book", "size_before"),
+    ]
+
+
+def multiple_of_pages(factor: int) -> models.Field:
+    return models.GeneratedField(
+        expression=F("pages") * factor,
+        output_field=models.BigIntegerField(),
+        db_persist=True,
+    )
+
+
+def find_indexed_columns(name: str) -> list[str]:
+    with connection.cursor() as cursor:
+        constraints = connection.introspection.get_constraints(cursor, "shop_book")
+    return list(constraints[name]["columns"])
+
+
+@pytest.mark.parametrize(
+    ("option", "definition"),
+    [
+        ("indexes", models.Index(fields=["title", "-size"], name="lost")),
+        ("indexes", models.Index(Abs("size").desc(), name="lost")),
+        ("indexes", models.Index(fields=["id"], condition=Q(size=1), name="lost")),
+        ("indexes", models.Index(fields=["id"], include=["size"], name="lost")),
+        ("constraints", models.UniqueConstraint(fields=["size"], name="lost")),
+        ("constraints", models.CheckConstraint(condition=Q(size__gt=0), name="lost")),
+        (
+            "constraints",
+            models.CheckConstraint(
+                condition=Q(pages__range=(0, F("size"))), name="lost"
+            ),
+        ),
+    ],
+    ids=["descending", "expression", "partial", "include", "unique", "check", "range"],
+)
+def test_conversion_that_leaves_a_definition_behind_is_rejected(
+    books: Books, option: str, definition: Any
+) -> None:
+    books.deploy(
+        size=models.IntegerField(null=True),
+        pages=models.IntegerField(null=True),
+        options={option: [definition]},
+    )
+    before = schema()
+    books.add(*convert_size_to_text())
+
+    report = run("check_migrations", status=1)
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+    assert "lost was created for the field that had this name before" in report
+    assert schema() == before
+
+
+@only_postgresql
+def test_exclusion_constraint_counts(books: Books) -> None:
+    from django.contrib.postgres.constraints import ExclusionConstraint
+    from django.contrib.postgres.fields import IntegerRangeField
+
+    apart = ExclusionConstraint(name="apart", expressions=[("span", "&&")])
+    books.deploy(
+        span=IntegerRangeField(db_column="span"), options={"constraints": [apart]}
+    )
+    books.add(
+        migrations.RenameField("book", "span", "old_span"),
+        migrations.AddField(
+            "book", "span", IntegerRangeField(null=True, db_column="s")
+        ),
+    )
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"indexes": [INDEX_ON_SIZE]}, {"unique_together": {("title", "size")}}],
+    ids=["index", "unique_together"],
+)
+@pytest.mark.parametrize(
+    "rename",
+    [
+        migrations.RenameField("book", "text", "size"),
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.RenameField("book", "text", "size")]
+        ),
+    ],
+    ids=["plain", "state-only"],
+)
+def test_new_field_that_gets_the_name_last_is_rejected(
+    books: Books, options: dict[str, Any], rename: Operation
+) -> None:
+    books.deploy(size=models.IntegerField(null=True), options=options)
+    books.add(
+        migrations.AddField(
+            "book", "text", models.CharField(max_length=20, null=True, db_column="text")
+        ),
+        ConvertFields(
+            "book",
+            forwards={"text": Cast("size", models.TextField())},
+            backwards={"size": Cast("text", models.IntegerField())},
+        ),
+        migrations.RemoveField("book", "size"),
+        rename,
+    )
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+def test_swapped_names_are_rejected(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(db_column="a"),
+        pages=models.IntegerField(db_column="b"),
+        options={"indexes": [INDEX_ON_SIZE]},
+    )
+    books.add(
+        migrations.RenameField("book", "size", "spare"),
+        migrations.RenameField("book", "pages", "size"),
+        migrations.RenameField("book", "spare", "pages"),
+    )
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+def test_name_that_an_earlier_deployment_freed_is_rejected(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(db_column="a"), options={"indexes": [INDEX_ON_SIZE]}
+    )
+    books.add(migrations.RenameField("book", "size", "old_size"))
+    roll_out()
+    books.add(migrations.AddField("book", "size", models.IntegerField(null=True)))
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+def test_index_may_name_a_foreign_key_by_its_id(books: Books) -> None:
+    index = models.Index(fields=["title", "sequel_id"], name="by_sequel")
+    books.deploy(
+        sequel=models.ForeignKey("shop.Book", models.CASCADE, db_column="a"),
+        options={"indexes": [index]},
+    )
+    books.add(
+        migrations.RenameField("book", "sequel", "old_sequel"),
+        migrations.AddField(
+            "book", "sequel", models.ForeignKey("shop.Book", models.CASCADE, null=True)
+        ),
+    )
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+def test_accepting_a_regenerated_field_does_not_accept_losing_its_index(
+    books: Books,
+) -> None:
+    books.deploy(
+        pages=models.IntegerField(),
+        size=multiple_of_pages(2),
+        options={"indexes": [INDEX_ON_SIZE]},
+    )
+    books.add(
+        migrations.RemoveField("book", "size"),
+        migrations.AddField("book", "size", multiple_of_pages(3)),
+        stage=Stage.PRE_DEPLOY,
+        ignore="replace-field, wrong-stage",
+    )
+
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+
+def test_regenerated_field_keeps_an_index_that_is_added_again(books: Books) -> None:
+    books.deploy(
+        pages=models.IntegerField(),
+        size=multiple_of_pages(2),
+        options={"indexes": [INDEX_ON_SIZE]},
+    )
+    books.insert(title="Emma", pages=5)
+    books.add(
+        migrations.RemoveIndex("book", "by_size"),
+        migrations.RemoveField("book", "size"),
+        migrations.AddField("book", "size", multiple_of_pages(3)),
+        migrations.AddIndex("book", INDEX_ON_SIZE),
+        stage=Stage.PRE_DEPLOY,
+        ignore="replace-field, wrong-stage",
+    )
+
+    roll_out()
+
+    assert column("size") == [15]
+    assert find_indexed_columns("by_size") == ["title", "size"]
+
+
+def test_conversion_keeps_an_index_that_is_added_again(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(null=True), options={"indexes": [INDEX_ON_SIZE]}
+    )
+    books.insert(title="Emma", size=7)
+    books.add(
+        migrations.RemoveIndex("book", "by_size"),
+        *convert_size_to_text(),
+        migrations.AddIndex("book", INDEX_ON_SIZE),
+    )
+
+    roll_out()
+
+    assert find_indexed_columns("by_size") == ["title", "size_char"]
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--rollback-to", old_release())
+
+    assert find_indexed_columns("by_size") == ["title", "size"]
+    assert column("size") == [7]
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [
+            migrations.RenameField("book", "size", "spare"),
+            migrations.RenameField("book", "spare", "size"),
+        ],
+        [
+            migrations.SeparateDatabaseAndState(
+                state_operations=[migrations.RemoveField("book", "size")]
+            ),
+            migrations.SeparateDatabaseAndState(
+                state_operations=[
+                    migrations.AddField(
+                        "book", "size", models.IntegerField(null=True, db_column="size")
+                    )
+                ]
+            ),
+        ],
+    ],
+    ids=["renamed-back", "state-only"],
+)
+def test_field_that_keeps_its_column_is_accepted(
+    books: Books, operations: list[Operation]
+) -> None:
+    books.deploy(
+        size=models.IntegerField(null=True, db_column="size"),
+        options={"indexes": [INDEX_ON_SIZE]},
+    )
+    books.add(*operations)
+
+    roll_out()
+
+    assert find_indexed_columns("by_size") == ["title", "size"]
+
+
+def test_column_and_index_may_follow_their_state(books: Books) -> None:
+    add_field = migrations.AddField("book", "size", models.IntegerField(null=True))
+    add_index = migrations.AddIndex("book", INDEX_ON_SIZE)
+    books.deploy()
+    books.add(
+        migrations.SeparateDatabaseAndState(state_operations=[add_field, add_index]),
+        migrations.SeparateDatabaseAndState(database_operations=[add_field, add_index]),
+    )
+
+    assert "lost-index" not in run("check_migrations")
+
+
+def test_new_field_may_be_named_like_a_value_in_a_constraint(books: Books) -> None:
+    known = models.CheckConstraint(condition=Q(title__in=["name", "size"]), name="size")
+    books.deploy(options={"constraints": [known]})
+    books.add(
+        migrations.AddField("book", "name", models.IntegerField(null=True)),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    )
+
+    assert find_codes(run("check_migrations"), "error", "warning") == []
+
+
+def test_deployed_history_is_reported_but_blocks_nothing(books: Books) -> None:
+    """A version of Syzygy without this check has applied the migration."""
+    books.deploy(
+        size=models.IntegerField(db_column="a"), options={"indexes": [INDEX_ON_SIZE]}
+    )
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    )
+    migrate()
+
+    assert "error[lost-index]" in run("check_migrations", "--all", status=1)
+    run("check", "--tag", "migrations")
+    run("check_migrations")
+    migrate("--pre-deploy", "--rollback-to", old_release())
+
+
+def test_empty_database_is_migrated(books: Books) -> None:
+    fields: list[tuple[str, models.Field]] = [
+        ("id", models.BigAutoField(primary_key=True)),
+        ("title", models.CharField(max_length=20)),
+        ("size", models.IntegerField(db_column="a")),
+    ]
+    books.add(migrations.CreateModel("Book", fields))
+    books.add(migrations.AddIndex("book", INDEX_ON_SIZE))
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    )
+
+    migrate("--pre-deploy")
+
+    assert applied() == ["0001", "0002", "0003"]
