@@ -1,0 +1,76 @@
+"""The cluster that ran a failed migration reports it as it would without a quorum."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from django.core.management import call_command
+from django.db import migrations, models
+
+from syzygy import Stage
+from syzygy.exceptions import QuorumDissolved
+from syzygy.quorum.membership import Party
+from tests.support.books import Books, migrate
+from tests.support.commands import run
+from tests.support.diagnostics import refused_with
+
+
+def find_others_waiting(party: Party) -> None:
+    party.has_quorum = True
+
+
+@pytest.fixture(autouse=True)
+def _quorum_is_met(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
+    monkeypatch.setattr(Party, "check_in", find_others_waiting)
+
+
+def look_up_missing_key(apps: Any, schema_editor: Any) -> None:
+    raise KeyError("shelf")
+
+
+def test_bug_in_a_data_migration_keeps_its_traceback(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.RunPython(look_up_missing_key))
+
+    output = run("migrate", "--quorum=2", status=4)
+
+    assert f'File "{__file__}", line' in output
+    assert "in look_up_missing_key" in output
+    assert output.endswith("\nKeyError: 'shelf'\n")
+
+
+def test_python_caller_gets_the_original_error(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.RunPython(look_up_missing_key))
+
+    with pytest.raises(KeyError) as raised:
+        call_command("migrate", quorum=2, verbosity=0)
+
+    assert "Traceback" not in str(getattr(raised.value, "__notes__", []))
+
+
+def test_database_error_reads_as_without_a_quorum(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.RunSQL("DELETE FROM missing"), stage=Stage.POST_DEPLOY)
+
+    with pytest.raises(QuorumDissolved) as raised:
+        migrate("--quorum=2")
+
+    assert "missing" in str(raised.value)
+    assert "\n" in str(raised.value)
+    assert "Traceback" not in str(raised.value)
+
+
+def test_refusal_reads_as_without_a_quorum(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.add(migrations.AlterField("Book", "pages", models.DateField(null=True)))
+
+    with refused_with("ambiguous-stage") as alone:
+        migrate("--pre-deploy")
+    with refused_with("ambiguous-stage") as in_quorum:
+        migrate("--pre-deploy", "--quorum=2")
+
+    assert str(in_quorum.value) == str(alone.value)
+    assert in_quorum.value.returncode == 4
