@@ -63,13 +63,28 @@ def test_database_error_reads_as_without_a_quorum(books: Books) -> None:
     assert "Traceback" not in str(raised.value)
 
 
-def test_refusal_reads_as_without_a_quorum(books: Books) -> None:
+def test_unsafe_operation_reads_as_without_a_quorum(books: Books) -> None:
     books.deploy(pages=models.IntegerField(null=True))
     books.add(migrations.AlterField("Book", "pages", models.DateField(null=True)))
 
-    with refused_with("ambiguous-stage") as alone:
+    with refused_with("alter-type") as alone:
         migrate("--pre-deploy")
-    with refused_with("ambiguous-stage") as in_quorum:
+    with refused_with("alter-type") as in_quorum:
+        migrate("--pre-deploy", "--quorum=2")
+
+    assert str(in_quorum.value) == str(alone.value)
+    assert in_quorum.value.returncode == 1  # It didn't wait for the others.
+
+
+def test_error_from_a_check_reads_as_without_a_quorum(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.add(migrations.AddField("Book", "total", models.IntegerField(null=True)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET total = pages"))
+    books.add(migrations.RemoveField("Book", "pages"))
+
+    with refused_with("copy-then-drop") as alone:
+        migrate("--pre-deploy")
+    with refused_with("copy-then-drop") as in_quorum:
         migrate("--pre-deploy", "--quorum=2")
 
     assert str(in_quorum.value) == str(alone.value)
