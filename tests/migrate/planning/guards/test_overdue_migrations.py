@@ -1,0 +1,239 @@
+"""``migrate --pre-deploy`` points out what an earlier deployment left pending."""
+
+import json
+
+import pytest
+from django.db import migrations, models
+
+from syzygy import Stage
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    read_status,
+)
+from tests.support.commands import run
+
+NOTE = (
+    "note: An earlier deployment left shop.0002_remove_pages pending. Make sure your "
+    "pipeline runs the post-deploy stage after each rollout."
+)
+ADD_NULLABLE_TOTAL = migrations.AddField(
+    "Book", "total", models.IntegerField(null=True)
+)
+
+
+@pytest.fixture
+def unfinished(books: Books) -> Books:
+    """A release that removes "pages" has gone out, but nobody has run ``migrate``."""
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")
+    return books
+
+
+@pytest.mark.parametrize("options", [[], ["-v", "0"], ["--plan"]], ids=str)
+def test_next_release_prints_one_line(unfinished: Books, options: list[str]) -> None:
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    output = migrate("--pre-deploy", *options)
+
+    assert NOTE in output.splitlines()
+    assert output.count("earlier deployment") == 1
+    assert column("pages") == [474]
+
+
+def test_post_deploy_stage_after_the_rollout_catches_up(unfinished: Books) -> None:
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    first_output = migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title) VALUES ('From the old release')")
+    execute("INSERT INTO shop_book (title, total) VALUES ('From the new release', 1)")
+    second_output = migrate()
+
+    assert first_output.endswith('Roll out the new release, then run "migrate".\n')
+    assert "earlier deployment" not in second_output
+    assert unfinished.column_names() == {"id", "title", "total"}
+    assert column("total") == [None, None, 1]
+
+
+def test_json_plan_includes_the_note(unfinished: Books) -> None:
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    plan = json.loads(migrate("--pre-deploy", "--plan", "--format", "json"))
+
+    assert NOTE in [
+        f"{item['level']}: {item['message']}" for item in plan["diagnostics"]
+    ]
+
+
+def test_check_is_silent_and_previews_do_not_count_as_a_first_try(
+    unfinished: Books,
+) -> None:
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    check_output = run("migrate", "--pre-deploy", "--check", status=1)
+    migrate("--pre-deploy", "--plan")
+
+    assert not check_output
+    assert NOTE in migrate("--pre-deploy")
+
+
+def test_release_without_new_migrations_is_quiet(unfinished: Books) -> None:
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_second_pod_and_older_releases_are_quiet(unfinished: Books) -> None:
+    unfinished.add(ADD_NULLABLE_TOTAL, name="total")
+    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
+    assert NOTE in migrate("--pre-deploy")
+
+    second_pod = migrate("--pre-deploy")
+    unfinished.delete("0003_total", "0004_remove_title")
+    old_release = migrate("--pre-deploy")
+    unfinished.delete("0002_remove_pages")
+    oldest_release = migrate("--pre-deploy")
+
+    assert "earlier deployment" not in second_pod + old_release + oldest_release
+
+
+def test_retry_after_a_failure_is_quiet(unfinished: Books) -> None:
+    unfinished.project.add(
+        "press",
+        "0001_empty_shelf",
+        [migrations.RunSQL("DELETE FROM shelf")],
+        stage=Stage.PRE_DEPLOY,
+    )
+
+    failure = run("migrate", "--pre-deploy", status=1)
+    execute("CREATE TABLE shelf (id integer)")
+    retry = migrate("--pre-deploy")
+
+    assert NOTE in failure
+    assert "earlier deployment" not in retry
+
+
+def test_failed_pre_deploy_stage_is_not_an_earlier_deployment(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.add(migrations.RunSQL("DELETE FROM shelf"), stage=Stage.PRE_DEPLOY)
+    books.add(migrations.RemoveField("Book", "pages"))
+    run("migrate", "--pre-deploy", status=1)
+    execute("CREATE TABLE shelf (id integer)")
+    books.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_each_later_release_lists_everything_that_is_overdue(unfinished: Books) -> None:
+    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
+    second_release = migrate("--pre-deploy")
+    unfinished.add(ADD_NULLABLE_TOTAL)
+    third_release = migrate("--pre-deploy")
+
+    assert NOTE in second_release
+    assert (
+        "left shop.0002_remove_pages, shop.0003_remove_title pending" in third_release
+    )
+
+
+def test_finished_deployment_is_not_mentioned(unfinished: Books) -> None:
+    migrate()
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_deployment_that_postponed_nothing_is_not_mentioned(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(default=0)))
+    migrate("--pre-deploy")
+    books.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_withdrawn_migration_is_not_mentioned(unfinished: Books) -> None:
+    unfinished.delete("0002_remove_pages")
+    unfinished.add(ADD_NULLABLE_TOTAL, name="total")
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_rollback_is_quiet_and_leaves_the_migration_overdue(unfinished: Books) -> None:
+    old_release = read_status()["release"]["fingerprint"]
+    unfinished.add(ADD_NULLABLE_TOTAL)
+    migrate("--pre-deploy")
+
+    first_output = migrate("--pre-deploy", "--rollback-to", old_release)
+    second_output = migrate("--rollback-to", old_release)
+
+    assert "earlier deployment" not in first_output + second_output
+    assert applied() == ["0001"]
+    assert NOTE in migrate("--pre-deploy")
+
+
+def test_rolled_back_deployment_is_not_mentioned(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    old_release = read_status()["release"]["fingerprint"]
+    books.add(migrations.RemoveField("Book", "pages"))
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", "--rollback-to", old_release)
+    migrate("--rollback-to", old_release)
+    books.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_each_database_has_its_own_deployments(unfinished: Books) -> None:
+    migrate("--pre-deploy", "--database", "other")
+    migrate()
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert NOTE in migrate("--pre-deploy", "--database", "other")
+
+
+def test_squashing_an_overdue_migration_does_not_make_it_new(unfinished: Books) -> None:
+    unfinished.add(
+        migrations.RemoveField("Book", "pages"),
+        replaces=[("shop", "0002_remove_pages")],
+        dependencies=[("shop", "0001_step")],
+    )
+
+    assert "earlier deployment" not in migrate("--pre-deploy", "--plan")
+
+
+def test_squash_of_an_overdue_and_a_new_migration_is_noted_once(
+    unfinished: Books,
+) -> None:
+    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
+    unfinished.add(
+        migrations.RemoveField("Book", "pages"),
+        migrations.RemoveField("Book", "title"),
+        replaces=[("shop", "0002_remove_pages"), ("shop", "0003_remove_title")],
+        dependencies=[("shop", "0001_step")],
+    )
+
+    assert NOTE in migrate("--pre-deploy")
+    assert "earlier deployment" not in migrate("--pre-deploy")
+
+
+def test_lost_journal_does_not_stop_the_deployment(unfinished: Books) -> None:
+    execute("DROP TABLE syzygy_rollout")
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    assert "earlier deployment" not in migrate("--pre-deploy")
+    assert applied() == ["0001", "0003"]
+
+
+def test_unreadable_journal_is_reported_without_the_note(unfinished: Books) -> None:
+    execute("UPDATE syzygy_rollout SET version = 99")
+    unfinished.add(ADD_NULLABLE_TOTAL)
+
+    output = run("migrate", "--pre-deploy", status=1)
+
+    assert "format version 99" in output
+    assert "earlier deployment" not in output
