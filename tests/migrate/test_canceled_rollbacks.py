@@ -1,0 +1,196 @@
+"""A forward ``migrate`` that cancels a rollback says how to start it again."""
+
+import shlex
+
+import pytest
+from django.db import migrations, models
+from django.test import override_settings
+
+from syzygy import Stage
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    read_status,
+    roll_out,
+)
+from tests.support.commands import run
+from tests.support.diagnostics import read_warnings, refused_with
+from tests.support.schema import schema
+
+CANCELED = "warning: This command has canceled an unfinished rollback."
+both_kinds_of_rollback = pytest.mark.parametrize(
+    "target", [["--rollback-to", "v1"], ["shop", "0001_step"]], ids=["release", "app"]
+)
+
+
+@pytest.fixture
+def deployed(books: Books) -> Books:
+    """Release v1 had "pages". The live release has replaced it with "total"."""
+    with override_settings(MIGRATION_RELEASE="v1"):
+        books.deploy(pages=models.IntegerField(default=0, db_index=True))
+    books.insert(title="Emma", pages=474)
+    total = models.IntegerField(default=1, db_index=True)
+    books.add(migrations.AddField("Book", "total", total), name="total")
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    roll_out()
+    return books
+
+
+def read_commands(output: str) -> list[list[str]]:
+    """Return the commands that the warnings show on lines of their own."""
+    lines = [line.strip() for line in read_warnings(output).splitlines()]
+    return [shlex.split(line) for line in lines if line.startswith("migrate ")]
+
+
+@both_kinds_of_rollback
+@pytest.mark.parametrize(
+    "forward",
+    [["--pre-deploy"], [], ["--pre-deploy", "-v", "0"], ["shop"], ["shop", "0003"]],
+    ids=str,
+)
+def test_printed_commands_roll_back_again(
+    deployed: Books, target: list[str], forward: list[str]
+) -> None:
+    migrate("--pre-deploy", *target)
+
+    output = migrate(*forward)
+    first, second = read_commands(output)
+    run(*first)
+    execute("INSERT INTO shop_book (title, pages) VALUES ('From the old release', 7)")
+    execute("INSERT INTO shop_book (title, total) VALUES ('From the new release', 2)")
+    run(*second)
+
+    assert output.count(CANCELED) == 1
+    assert first == ["migrate", "--pre-deploy", *target]
+    assert second == ["migrate", *target]
+    assert applied() == ["0001"]
+    assert schema() == schema("other")
+    assert column("pages") == [0, 7, 0]
+
+
+@both_kinds_of_rollback
+def test_printed_commands_also_roll_back_the_release_that_canceled(
+    deployed: Books, target: list[str]
+) -> None:
+    migrate("--pre-deploy", *target)
+    deployed.add(migrations.AddField("Book", "blurb", models.TextField(null=True)))
+
+    first, second = read_commands(migrate("--pre-deploy"))
+    run(*first)
+    run(*second)
+
+    assert applied() == ["0001"]
+    assert schema() == schema("other")
+
+
+@both_kinds_of_rollback
+def test_only_the_command_that_cancels_says_so(
+    deployed: Books, target: list[str]
+) -> None:
+    migrate("--pre-deploy", *target)
+
+    assert CANCELED in migrate("--pre-deploy")
+    assert CANCELED not in migrate("--pre-deploy") + migrate()
+
+
+def test_command_that_fails_after_canceling_still_says_so(deployed: Books) -> None:
+    migrate("--pre-deploy", "--rollback-to", "v1")
+    deployed.project.add(
+        "press",
+        "0001_empty_shelf",
+        [migrations.RunSQL("DELETE FROM shelf", migrations.RunSQL.noop)],
+        stage=Stage.PRE_DEPLOY,
+    )
+
+    output = run("migrate", "--pre-deploy", status=1)
+
+    assert CANCELED in output
+    with refused_with("stale-rollback"):
+        migrate("--rollback-to", "v1")
+
+
+def test_refused_command_cancels_nothing(deployed: Books) -> None:
+    migrate("--pre-deploy", "--rollback-to", "v1")
+    deployed.add(migrations.RenameField("Book", "title", "name"))
+
+    output = run("migrate", "--pre-deploy", status=1)
+    migrate("--rollback-to", "v1")
+
+    assert CANCELED not in output
+    assert applied() == ["0001"]
+
+
+@both_kinds_of_rollback
+def test_old_release_cancels_nothing(deployed: Books, target: list[str]) -> None:
+    migrate("--pre-deploy", *target)
+    deployed.delete("0002_total", "0003_remove_pages")
+
+    assert CANCELED not in migrate("--pre-deploy") + migrate()
+    assert shlex.join(["migrate", *target]) in read_status()["next"]
+
+
+def test_old_release_says_so_if_it_cancels_by_naming_a_target(deployed: Books) -> None:
+    migrate("--pre-deploy", "--rollback-to", "v1")
+    deployed.delete("0002_total", "0003_remove_pages")
+
+    assert CANCELED in migrate("shop", "0001")
+    assert "--rollback-to v1" not in read_status()["next"]
+
+
+@both_kinds_of_rollback
+def test_previews_cancel_nothing(deployed: Books, target: list[str]) -> None:
+    migrate("--pre-deploy", *target)
+
+    output = migrate("--plan") + migrate("--pre-deploy", "--plan")
+    output += migrate("--plan", "--format", "json")
+    output += run("migrate", "--check", status=1)
+
+    assert "canceled" not in output
+    assert shlex.join(["migrate", *target]) in read_status()["next"]
+
+
+@both_kinds_of_rollback
+def test_finished_rollback_is_not_canceled(deployed: Books, target: list[str]) -> None:
+    output = migrate("--pre-deploy", *target) + migrate("--pre-deploy", *target)
+    output += migrate(*target) + migrate(*target)
+    output += migrate("--pre-deploy") + migrate()
+
+    assert CANCELED not in output
+
+
+def test_second_command_with_nothing_to_unapply_cancels_nothing(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.add(migrations.RemoveField("Book", "pages"))
+    roll_out()
+    migrate("--pre-deploy", "shop", "0001")
+
+    assert CANCELED not in migrate("shop", "0001")
+
+
+def test_other_app_does_not_cancel_the_rollback_of_one_app(deployed: Books) -> None:
+    migrate("--pre-deploy", "shop", "0001")
+    deployed.project.add("press", "0001_nothing", [])
+
+    assert CANCELED not in migrate("--pre-deploy", "press")
+
+
+def test_printed_commands_keep_the_database_the_label_and_fake(books: Books) -> None:
+    books.deploy()
+    with override_settings(MIGRATION_RELEASE="spring sale"):
+        migrate("--database", "other")
+    books.add(migrations.AddField("Book", "total", models.IntegerField(null=True)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'Irreversible'"))
+    migrate("--database", "other")
+    arguments = ["--rollback-to", "spring sale", "--fake", "--database", "other"]
+    migrate("--pre-deploy", *arguments)
+
+    first, second = read_commands(migrate("--pre-deploy", "--database", "other"))
+    run(*first)
+    run(*second)
+
+    assert first == ["migrate", "--pre-deploy", *arguments]
+    assert second == ["migrate", *arguments]
+    assert schema("other") == schema()
