@@ -1,4 +1,4 @@
-"""Run the rollback scripts in ``docs/pipelines.rst`` against the example shop."""
+"""Run the scripts in ``docs/pipelines.rst`` against the example shop."""
 
 import os
 import shlex
@@ -40,7 +40,7 @@ def run_script(shop: Shop, name: str, **variables: str) -> int:
     stand_in = shlex.quote(str(ROOT / "tests" / "support" / "platforms.py"))
     functions = "".join(
         f'{program}() {{ {python} -P {stand_in} {program} "$@"; }}\n'
-        for program in ("kubectl", "heroku", "sleep")
+        for program in ("docker", "kubectl", "heroku", "sleep")
     )
     environment = {
         key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
@@ -55,8 +55,8 @@ def run_script(shop: Shop, name: str, **variables: str) -> int:
     )
 
 
-def deploy(folder: Path, processes: ForkServer, platform: str, *, labels: bool) -> Shop:
-    """Save the live release's name, deploy a new release, and return its checkout."""
+def build_releases(folder: Path, processes: ForkServer, *, labels: bool) -> Shop:
+    """Make the old release live, and return the checkout of an undeployed new one."""
     shop = Shop(EXAMPLES / "shop", folder, processes)
     shop.folder = shop.folder.rename(folder / "new")
     shutil.copytree(EXAMPLES / "kubernetes", shop.folder, dirs_exist_ok=True)
@@ -71,6 +71,12 @@ def deploy(folder: Path, processes: ForkServer, platform: str, *, labels: bool) 
     if labels:
         shop.write("config/settings.py", 'MIGRATION_RELEASE = "example.com/shop:2.0"')
     succeed(shop, "makemigrations --noinput")
+    return shop
+
+
+def deploy(folder: Path, processes: ForkServer, platform: str, *, labels: bool) -> Shop:
+    """Save the live release's name, deploy a new release, and return its checkout."""
+    shop = build_releases(folder, processes, labels=labels)
     assert run_script(shop, f"save-{platform}.sh") == 0
     succeed(shop, "migrate --pre-deploy")
     (folder / "live").write_text("new")
@@ -101,3 +107,48 @@ def test_heroku_script_drops_nothing_while_the_new_release_is_live(
     shop = deploy(tmp_path, processes, "heroku", labels=True)
     assert run_script(shop, "roll-back-heroku.sh", RELEASE_PHASE_FAILS="1") == 1
     assert get_columns(tmp_path) == {"id", "name", "phone", "email"}
+
+
+def test_compose_script_deploys_the_new_release(
+    tmp_path: Path, processes: ForkServer
+) -> None:
+    shop = build_releases(tmp_path, processes, labels=False)
+
+    assert run_script(shop, "deploy-compose.sh") == 0
+
+    assert (tmp_path / "live").read_text() == "new"
+    assert get_columns(tmp_path) == {"id", "name", "email"}
+
+
+@pytest.mark.parametrize(
+    ("step", "columns"),
+    [("pull", {"id", "name", "phone"}), ("up", {"id", "name", "phone", "email"})],
+)
+def test_compose_script_stops_when_docker_fails(
+    tmp_path: Path, processes: ForkServer, step: str, columns: set[str]
+) -> None:
+    shop = build_releases(tmp_path, processes, labels=False)
+
+    assert run_script(shop, "deploy-compose.sh", FAILING=step) == 1
+
+    assert (tmp_path / "live").read_text() == "old"
+    assert get_columns(tmp_path) == columns
+
+
+def test_compose_script_stops_when_the_pre_deploy_stage_fails(
+    tmp_path: Path, processes: ForkServer, capfd: pytest.CaptureFixture[str]
+) -> None:
+    shop = build_releases(tmp_path, processes, labels=False)
+    shop.write(
+        "shop/migrations/0004_unsafe_rename.py",
+        "from django.db import migrations\n"
+        "class Migration(migrations.Migration):\n"
+        "    dependencies = [('shop', '0003_remove_customer_phone')]\n"
+        "    operations = [migrations.RenameField('Product', 'name', 'title')]\n",
+    )
+
+    assert run_script(shop, "deploy-compose.sh") == 1
+
+    assert "error[rename-field]" in capfd.readouterr().err
+    assert (tmp_path / "live").read_text() == "old"
+    assert get_columns(tmp_path) == {"id", "name", "phone"}

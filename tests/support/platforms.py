@@ -1,4 +1,4 @@
-"""Stand in for ``kubectl`` and ``heroku`` in the scripts of ``docs/pipelines.rst``.
+"""Stand in for the platforms' programs in the scripts of ``docs/pipelines.rst``.
 
 Run this file from the new release's checkout, with the command line to imitate as its
 arguments. An image or a slug is a checkout next to that one, and the file ``../live``
@@ -14,12 +14,34 @@ from pathlib import Path
 import yaml
 
 LIVE = Path("../live")
+# This file exists once Docker has pulled the new image.
+PULLED = Path("../pulled")
+ADD_CUSTOMER = "from shop.models import Customer; Customer.objects.create(name='Ann')"
 VERSIONS = {"old": 7, "new": 8}
 
 
 def run(checkout: str, command: list[str]) -> None:
     if code := subprocess.call(command, cwd=Path("..", checkout)):
         sys.exit(code)
+
+
+def imitate_compose(arguments: list[str]) -> None:
+    """Imitate ``docker compose``. It fails in the subcommand that FAILING names."""
+    if arguments[0] == os.environ.get("FAILING"):
+        sys.exit(1)
+    image = "new" if PULLED.exists() else "old"
+    match arguments:
+        case ["pull", "web", "worker"]:
+            PULLED.touch()
+        case ["run", "--rm", "--no-deps", "--entrypoint", program, "web", *command]:
+            run(image, [program, *command])
+        case ["up", "-d", "--wait", "web", "worker"]:
+            # The old container's last request, and the new container's first.
+            for checkout in (LIVE.read_text(), image):
+                run(checkout, ["python", "manage.py", "shell", "-c", ADD_CUSTOMER])
+            LIVE.write_text(image)
+        case _:
+            sys.exit(f"Unexpected command: {arguments}")
 
 
 def imitate(arguments: list[str]) -> None:
@@ -64,4 +86,7 @@ def imitate(arguments: list[str]) -> None:
 
 
 if __name__ == "__main__":
-    imitate(sys.argv[1:])
+    if sys.argv[1:3] == ["docker", "compose"]:
+        imitate_compose(sys.argv[3:])
+    else:
+        imitate(sys.argv[1:])
