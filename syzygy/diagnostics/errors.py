@@ -70,6 +70,12 @@ class DiagnosedNote(str):
         return note
 
 
+class OutcomeNote(str):
+    """An exception note that says what state the database is in."""
+
+    __slots__ = ()
+
+
 def make_error(
     name: str, headline: str, advice: Prose = (), *, reason: Prose = ()
 ) -> DiagnosedError:

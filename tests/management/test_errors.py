@@ -73,7 +73,7 @@ def create_with_invalid_key(apps: Any, editor: Any) -> None:
 @pytest.mark.parametrize(
     ("code", "error", "message"),
     [
-        (create_without_title, CommandError, r"Raw Python operation \(.*\n.*title"),
+        (create_without_title, CommandError, r"py:\d+: Raw Python operation\n.*title"),
         (go_on_after_an_error, CommandError, "IntegrityError: .*title"),
         (create_with_invalid_key, ValueError, "expected a number"),
     ],
@@ -114,7 +114,7 @@ def test_blocked_deletion_names_the_foreign_key(
         arguments = ["shop", "0002"]
     else:
         books.add(m.RunPython(delete_books))
-    with pytest.raises(CommandError, match=r"\nCannot delete .* 'Loan\.book'\.\n"):
+    with pytest.raises(CommandError, match=r"\n +Cannot delete .* 'Loan\.book'\.\n"):
         migrate(*arguments)
     assert column("title") == ["a"]
 
@@ -122,7 +122,7 @@ def test_blocked_deletion_names_the_foreign_key(
 def test_error_of_the_server_is_printed_without_its_number(books: Books) -> None:
     books.deploy()
     books.add(m.RunSQL("UPDATE shop_missing SET id = 1"))
-    with pytest.raises(CommandError, match=r"\n[a-zA-Z][^(\n]*shop_missing"):
+    with pytest.raises(CommandError, match=r"\n +[a-zA-Z][^(\n]*shop_missing"):
         migrate()
 
 

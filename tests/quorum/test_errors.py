@@ -38,7 +38,7 @@ def test_bug_in_a_data_migration_keeps_its_traceback(books: Books) -> None:
 
     assert f'File "{__file__}", line' in output
     assert "in look_up_missing_key" in output
-    assert output.endswith("\nKeyError: 'shelf'\n")
+    assert "\nKeyError: 'shelf'\nshop.0002_step " in output
 
 
 def test_python_caller_gets_the_original_error(books: Books) -> None:
@@ -61,6 +61,17 @@ def test_database_error_reads_as_without_a_quorum(books: Books) -> None:
     assert "missing" in str(raised.value)
     assert "\n" in str(raised.value)
     assert "Traceback" not in str(raised.value)
+
+
+def test_failed_migration_has_the_same_message_and_outcome(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.RunSQL("DELETE FROM missing"), stage=Stage.POST_DEPLOY)
+
+    alone = run("migrate", "--verbosity=0", status=1)
+    in_quorum = run("migrate", "--verbosity=0", "--quorum=2", status=4)
+
+    assert alone.startswith("shop.0002_step failed with a database error.\n")
+    assert in_quorum.endswith(alone)
 
 
 def test_unsafe_operation_reads_as_without_a_quorum(books: Books) -> None:

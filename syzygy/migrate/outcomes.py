@@ -1,0 +1,102 @@
+"""Tell the user what state a failed step has left the database in."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from django.core.management import CommandError
+from django.db.migrations import Migration
+
+from syzygy.analysis.sql.transactions import get_control
+from syzygy.database.backends import errors
+from syzygy.diagnostics.errors import OutcomeNote
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.steps.step import Step
+from syzygy.stages.ordering.split import get_graph_key, get_key
+from syzygy.utils import internals
+
+
+class OutcomeWatcher:
+    """Follows a command's steps and adds an ``OutcomeNote`` if one of them fails."""
+
+    def __init__(self, planner: Planner) -> None:
+        self.planner = planner
+        self.connection = planner.connection
+        # The steps that have changed the database so far.
+        self._finished: list[Step] = []
+        # Whether the running step has sent SQL that ends its transaction, like COMMIT.
+        self._ends_transaction = False
+        # Whether it has registered on_commit() callbacks, which run after the commit.
+        self._has_callbacks = False
+
+    @contextmanager
+    def watching(self, step: Step) -> Iterator[None]:
+        """Watch ``step``, which runs inside the block."""
+        self._ends_transaction = self._has_callbacks = False
+        try:
+            with self.connection.execute_wrapper(self._inspect):
+                yield
+        except CommandError:
+            raise  # Syzygy's own errors already explain what happened.
+        except Exception as error:
+            # If the caller has opened a transaction, it decides what's committed.
+            if not self.connection.in_atomic_block:
+                sentences = self._describe(step, error), *self._describe_finished()
+                error.add_note(OutcomeNote(" ".join(sentences)))
+            raise
+        if step.is_pending_work:
+            self._finished.append(step)
+
+    def _inspect(
+        self, execute: Callable[..., object], sql: str, *args: object
+    ) -> object:
+        if self.connection.in_atomic_block:
+            control = get_control(str(sql), self.connection.vendor, in_transaction=True)
+            self._ends_transaction |= control.ends_transaction
+            self._has_callbacks |= internals.has_commit_callbacks(self.connection)
+        return execute(sql, *args)
+
+    def _describe(self, step: Step, error: Exception) -> str:
+        migration = self._find_unfinished(step)
+        if migration is None:
+            return f'The step "{step.description}" didn\'t finish.'
+        is_backward = self.planner.schedule.is_backward
+        done = "unapplied" if is_backward else "applied"
+        if self.planner.database.backend.features.resumes_operations:
+            return (
+                f"{migration} may be partially {done} because "
+                f"{self.connection.display_name} can't roll back schema changes. The "
+                "next command will resume it, or list what has already run."
+            )
+        if step.migration_run is None:
+            return f"{migration} wasn't {done} because a preparatory step failed."
+        if not step.is_atomic or self._ends_transaction:
+            return (
+                f"{migration} may be partially {done} because it doesn't run in a "
+                "single transaction. The next command will start it over, so first "
+                "reverse any of its changes that can't be repeated."
+            )
+        # A connection can be lost, and a callback can fail, after the commit.
+        if errors.is_cancellation(error) or self._has_callbacks:
+            return (
+                f"{migration} was either {done} in full or not at all. Run "
+                '"showmigrations" to see which.'
+            )
+        return f"{migration} wasn't {done}, and its transaction was rolled back."
+
+    def _find_unfinished(self, step: Step) -> Migration | None:
+        """Return the migration that a step runs or prepares for, if there is one."""
+        if step.migration_run:
+            return step.migration_run.migration
+        runs = filter(None, (other.migration_run for other in self._finished))
+        finished = {get_graph_key(run.migration) for run in runs}
+        for migration in self.planner.schedule.running:
+            if get_graph_key(migration) not in finished:
+                return migration if get_key(migration) == step.owner else None
+        return None
+
+    def _describe_finished(self) -> Iterator[str]:
+        if any(step.migration_run for step in self._finished):
+            done = "unapplied" if self.planner.schedule.is_backward else "applied"
+            yield f"The migrations that ran before it stay {done}."
+        if not all(step.migration_run for step in self._finished):
+            yield "Earlier steps were committed separately and weren't rolled back."
