@@ -1,0 +1,141 @@
+"""A new model's fixed rows need no stage, but rows from an existing table do."""
+
+from typing import Any
+
+import pytest
+from django.db import migrations, models
+
+from tests.support.books import Books, migrate, query
+from tests.support.commands import run
+from tests.support.diagnostics import find_warnings
+
+CREATE_SECRET = migrations.CreateModel(
+    "Secret",
+    [("id", models.AutoField(primary_key=True)), ("text", models.TextField())],
+)
+SELECT_KEYS = "SELECT text FROM keyring_key"
+
+
+def copy_with_a_literal(apps: Any, schema_editor: Any) -> None:
+    with schema_editor.connection.cursor() as cursor:
+        cursor.execute("SELECT text FROM keyring_key")
+        for (text,) in cursor.fetchall():
+            apps.get_model("shop", "Secret").objects.create(text=text)
+
+
+def copy_with_a_constant(apps: Any, schema_editor: Any) -> None:
+    with schema_editor.connection.cursor() as cursor:
+        cursor.execute(SELECT_KEYS)
+        for (text,) in cursor.fetchall():
+            apps.get_model("shop", "Secret").objects.create(text=text)
+
+
+@pytest.mark.parametrize(
+    "copy",
+    [
+        migrations.RunPython(copy_with_a_literal),
+        migrations.RunPython(copy_with_a_constant),
+        migrations.RunSQL(
+            "INSERT INTO shop_secret (text) SELECT text FROM keyring_key"
+        ),
+    ],
+)
+def test_copy_from_an_uninstalled_package_is_reported(books: Books, copy: Any) -> None:
+    books.deploy()
+    books.execute_in_both("CREATE TABLE keyring_key (text varchar(40))")
+    books.execute_in_both("INSERT INTO keyring_key VALUES ('early')")
+    books.add(CREATE_SECRET, copy)
+
+    report = run("check_migrations")
+    output = migrate("--pre-deploy")
+    books.execute_in_both("INSERT INTO keyring_key VALUES ('late')")
+    migrate()
+
+    assert find_warnings(report, "undeclared-stage")
+    assert find_warnings(output, "undeclared-stage")
+    assert query("SELECT text FROM shop_secret") == [("early",)]
+
+
+def test_copy_into_a_new_app_is_reported(books: Books) -> None:
+    books.deploy()
+    copy = "INSERT INTO press_secret (text) SELECT text FROM keyring_key"
+    books.project.add("press", "0001_initial", [CREATE_SECRET, migrations.RunSQL(copy)])
+
+    assert find_warnings(run("check_migrations"), "undeclared-stage")
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        'select text from "vault"."keyring_key" k',
+        "SELECT text FROM ONLY keyring_key",
+        "SELECT (SELECT max(text) FROM keyring_key)",
+        "SELECT EXTRACT(year FROM created) FROM keyring_key",
+        "SELECT k.text FROM shop_secret s JOIN keyring_key k ON k.id = s.id",
+        "SELECT text FROM generate_series(1, 3), keyring_key",
+        "SELECT text FROM shop_secret UNION SELECT text FROM keyring_key",
+        "WITH old AS (SELECT text FROM keyring_key) SELECT text FROM old",
+    ],
+)
+def test_table_is_found_anywhere_in_the_query(books: Books, select: str) -> None:
+    books.deploy()
+    books.add(CREATE_SECRET, migrations.RunSQL(f"INSERT INTO shop_secret {select}"))
+
+    assert find_warnings(run("check_migrations"), "undeclared-stage")
+
+
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT 'greetings from home' -- from home",
+        "SELECT 'a' WHERE NOT EXISTS (SELECT 1 FROM shop_secret)",
+        "SELECT text FROM shop_secret ORDER BY id, text",
+        "SELECT id FROM shop_secret_related",
+        "SELECT text IS DISTINCT FROM id FROM shop_secret",
+        "SELECT EXTRACT(year FROM current_date), TRIM(lower('A') FROM current_user)",
+        "SELECT n FROM generate_series(1, 3) AS numbers (n)",
+        "SELECT n FROM shop_secret, LATERAL unnest(ARRAY[1, 2]) n",
+        "SELECT n FROM (VALUES (1), (2)) AS numbers (n)",
+        "WITH a AS (SELECT 1 AS n), b (n) AS (SELECT n FROM a) SELECT n FROM b",
+        "SELECT 'a' FROM DUAL ON DUPLICATE KEY UPDATE id = 1, text = 'a'",
+        "SELECT 'a' FROM information_schema.tables",
+    ],
+)
+def test_query_without_an_existing_table_is_a_seed(books: Books, select: str) -> None:
+    books.deploy()
+    books.add(
+        CREATE_SECRET,
+        migrations.AddField("Secret", "related", models.ManyToManyField("shop.Secret")),
+        migrations.RunSQL(f"INSERT INTO shop_secret {select}"),
+    )
+
+    assert not find_warnings(run("check_migrations"), "undeclared-stage")
+
+
+def seed_with_the_orm(apps: Any, schema_editor: Any) -> None:
+    apps.get_model("shop", "Secret").objects.create(text="Select a plan from the list")
+
+
+def seed_with_a_parameter(apps: Any, schema_editor: Any) -> None:
+    schema_editor.execute(
+        "INSERT INTO shop_secret (text) VALUES (%s)", ["Select a plan from the list"]
+    )
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RunPython(seed_with_the_orm),
+        migrations.RunPython(seed_with_a_parameter),
+        migrations.RunSQL("CREATE VIEW old_keys AS SELECT text FROM keyring_key"),
+        migrations.RunSQL(
+            "CREATE TEMPORARY TABLE seeds (text text); INSERT INTO seeds VALUES ('a');"
+            "INSERT INTO shop_secret (text) SELECT text FROM seeds"
+        ),
+    ],
+)
+def test_code_that_copies_nothing_is_a_seed(books: Books, operation: Any) -> None:
+    books.deploy()
+    books.add(CREATE_SECRET, operation)
+
+    assert not find_warnings(run("check_migrations"), "undeclared-stage")
