@@ -1,0 +1,41 @@
+"""The number of rows in a batch adapts to what happened to earlier batches."""
+
+from typing import Any
+
+from django.db import connection, transaction
+from django.db.models import IntegerField
+
+from syzygy.database.rows import batches
+from syzygy.operations import Backfill
+from tests.support.books import Books, column, migrate
+
+duplicates: list[int] = []
+batch_starts: list[int] = []
+
+
+def number_book(book: Any) -> int:
+    """Return the book's key, but use up ``duplicates`` on the first book."""
+    if not connection.run_on_commit:
+        transaction.on_commit(lambda: batch_starts.append(book.pk))
+    if book.pk == 1 and duplicates:
+        return duplicates.pop()
+    return int(book.pk)
+
+
+def test_batches_grow_again_after_a_brief_unique_conflict(books: Books) -> None:
+    """The first two attempts fail, which halves the batch from four rows to one."""
+    books.deploy(number=IntegerField(null=True, unique=True))
+    for _ in range(10):
+        books.insert(title="Emma")
+    books.insert(title="Persuasion", number=0)
+    books.add(Backfill("Book", "number", from_row=number_book), atomic=False)
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 4)
+    books.monkeypatch.setattr(batches, "BATCH_SECONDS", 600)
+    books.monkeypatch.setattr("syzygy.database.rows.backfills.COMPUTING_SECONDS", 600)
+    duplicates[:] = [0, 0]
+    batch_starts.clear()
+
+    migrate()
+
+    assert batch_starts == [1, 2, 4, 7]
+    assert column("number") == [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 0]
