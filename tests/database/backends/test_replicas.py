@@ -17,7 +17,7 @@ from django.db import migrations as m
 from django.db.models import BigAutoField, IntegerField
 
 from syzygy.database.backends import replicas
-from syzygy.operations import Backfill
+from syzygy.operations import Backfill, for_each_batch
 from tests.settings import VENDOR
 from tests.support.books import only_mysql, only_postgresql, only_servers
 from tests.support.diagnostics import find_warnings, read_warnings
@@ -276,6 +276,26 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(
     site.on_primary("UPDATE shop_book SET code = NULL")
     site.configure(f"{IMPATIENT}; MIGRATION_BACKFILL_PAUSE = None")
     assert "Slowing down" not in site.run("backfill")
+
+
+def fill_codes(apps: Any, schema_editor: Any) -> None:
+    books = apps.get_model("shop", "Book").objects
+    for_each_batch(books.filter(code=None), lambda batch: batch.update(code="a"))
+
+
+def test_loop_in_batches_slows_down_while_the_replica_lags(
+    site: ReplicatedSite,
+) -> None:
+    site.replication.pause()
+    rows = ", ".join(["(NULL)"] * 500)
+    site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
+    site.project.add("shop", "0002_fill", [m.RunPython(fill_codes)], atomic=False)
+    site.configure(IMPATIENT)
+
+    output = site.run("migrate", "--wait", "0")
+
+    assert 'Slowing down for the replica "replica"' in output
+    assert site.on_primary("SELECT count(code) FROM shop_book") == 500
 
 
 @only_postgresql

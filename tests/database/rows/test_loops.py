@@ -1,0 +1,652 @@
+"""``for_each_batch()`` changes each row once, and refuses loops that might not.
+
+These tests call it directly. ``tests/migrate/test_loops.py`` runs it in migrations.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import pytest
+from django.db import (
+    DatabaseError,
+    IntegrityError,
+    connection,
+    migrations,
+    models,
+    transaction,
+)
+from django.db.migrations.loader import MigrationLoader
+from django.db.models import Count, F, Q, Window
+from django.db.models.lookups import GreaterThan
+from django.db.models.signals import post_save
+from django.db.transaction import TransactionManagementError
+from django.test import TestCase
+
+from syzygy.database.backends import get_backend
+from syzygy.database.rows import batches, loops
+from syzygy.operations import for_each_batch
+from tests.support.books import (
+    Books,
+    column,
+    execute,
+    migrate,
+    only_mysql,
+    only_servers,
+    query,
+)
+from tests.support.diagnostics import refused_with
+from tests.support.interference import before_statement, other_session
+
+LOCKS_BOOKS = r"SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
+
+
+def get_model(name: str) -> Any:
+    return MigrationLoader(None).project_state().apps.get_model("shop", name)
+
+
+@pytest.fixture
+def six_books(books: Books) -> Any:
+    """Return the manager of books 1 to 6, which are unfinished and have no copies.
+
+    They're all on shelf 1, which is open. A batch has at most four rows.
+    """
+    books.deploy(
+        copies=models.IntegerField(db_default=0),
+        is_done=models.BooleanField(db_default=False),
+        prequel=models.ForeignKey("shop.Book", models.SET_NULL, null=True),
+        options={"ordering": ["-id"]},
+    )
+    books.add(
+        migrations.CreateModel(
+            "Shelf",
+            [
+                ("id", models.IntegerField(primary_key=True)),
+                ("is_open", models.BooleanField(default=True)),
+                ("count", models.IntegerField(default=0)),
+            ],
+        ),
+        migrations.AddField(
+            "Book", "shelf", models.ForeignKey("shop.Shelf", models.CASCADE, null=True)
+        ),
+        migrations.CreateModel(
+            "Note",
+            [
+                ("id", models.AutoField(primary_key=True)),
+                ("book", models.ForeignKey("shop.Book", models.CASCADE)),
+            ],
+        ),
+    )
+    migrate()
+    get_model("Shelf").objects.create(pk=1)
+    manager = get_model("Book").objects
+    manager.bulk_create(manager.model(title="Emma", shelf_id=1) for _ in range(6))
+    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 4)
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 4)
+    books.monkeypatch.setattr(batches, "BATCH_SECONDS", 600)
+    return manager
+
+
+def add_copy(batch: Any) -> None:
+    """Finish each book in a way that would show if it happened twice."""
+    for book in batch:
+        book.copies += 1
+        book.is_done = True
+        book.save()
+
+
+def get_keys(batch: Any) -> list[int]:
+    return [row.pk for row in batch]
+
+
+@contextmanager
+def uncommitted(*statements: str, conflicts: int = 1) -> Iterator[None]:
+    """Run SQL in a client's transaction, and commit after it has caused lock errors."""
+    errors = []
+
+    def commit_after_errors(run: Any, *arguments: Any) -> Any:
+        try:
+            return run(*arguments)
+        except DatabaseError as error:
+            errors.append(error)
+            if len(errors) == conflicts:
+                client("COMMIT")
+            raise
+
+    with other_session() as client, connection.execute_wrapper(commit_after_errors):
+        for statement in ["BEGIN", *statements]:
+            client(statement)
+        yield
+    assert len(errors) >= conflicts
+
+
+# What a batch is.
+
+
+def test_batches_are_in_primary_key_order(six_books: Any) -> None:
+    six_books.filter(pk=2).update(is_done=True)
+    seen = []
+
+    def finish(batch: Any) -> None:
+        seen.append(get_keys(batch))
+        add_copy(batch)
+
+    for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert seen == [[1, 3, 4], [5, 6]]
+    assert column("copies") == [1, 0, 1, 1, 1, 1]
+
+
+def test_batch_has_at_most_a_thousand_rows(books: Books) -> None:
+    books.deploy()
+    manager = get_model("Book").objects
+    manager.bulk_create(manager.model(title="") for _ in range(2100))
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 5000)
+    books.monkeypatch.setattr(batches, "BATCH_SECONDS", 600)
+    sizes = []
+
+    for_each_batch(
+        manager.filter(title=""), lambda batch: sizes.append(batch.update(title="Emma"))
+    )
+
+    assert sizes == [1000, 1000, 100]
+
+
+SUPPORTED_QUERYSETS: dict[str, Callable[[Any], Any]] = {
+    "none": lambda books: books.none(),
+    "ordered by key": lambda books: books.order_by("id"),
+    "only": lambda books: books.only("title"),
+    "select_related": lambda books: books.select_related("shelf"),
+    "select_for_update": lambda books: books.select_for_update(),
+    "foreign key": lambda books: books.filter(shelf__is_open=True),
+    "no related rows": lambda books: books.filter(note=None),
+    "duplicates": lambda books: books.filter(note__isnull=False),
+    "distinct": lambda books: books.filter(note__isnull=False).distinct(),
+    "aggregate": lambda books: books.annotate(notes=Count("note")).filter(notes=2),
+    "or": lambda books: books.filter(pk=1) | books.filter(pk=6),
+}
+
+
+@pytest.mark.parametrize("name", SUPPORTED_QUERYSETS)
+def test_batches_add_up_to_the_queryset(six_books: Any, name: str) -> None:
+    execute("INSERT INTO shop_note (book_id) VALUES (2), (4), (4), (5), (5)")
+    queryset = SUPPORTED_QUERYSETS[name](six_books.filter(is_done=False))
+    with transaction.atomic():
+        expected = sorted(get_keys(queryset.all()))
+    seen = []
+
+    def finish(batch: Any) -> None:
+        seen.extend(get_keys(batch))
+        six_books.filter(pk__in=get_keys(batch)).update(is_done=True)
+
+    for_each_batch(queryset, finish)
+
+    assert seen == expected
+
+
+def test_composite_primary_key(books: Books) -> None:
+    books.deploy()
+    fields: list[Any] = [
+        ("pk", models.CompositePrimaryKey("volume", "number")),
+        ("volume", models.IntegerField()),
+        ("number", models.IntegerField()),
+        ("words", models.IntegerField(default=0)),
+    ]
+    books.add(migrations.CreateModel("Page", fields))
+    migrate()
+    pages = get_model("Page").objects
+    pages.bulk_create(pages.model(volume=key % 3, number=key) for key in range(1100))
+    books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 1000)
+
+    for_each_batch(pages.filter(words=0), lambda batch: batch.update(words=7))
+
+    assert query("SELECT DISTINCT words FROM shop_page") == [(7,)]
+
+
+def test_function_may_delete_its_rows(six_books: Any) -> None:
+    execute("INSERT INTO shop_note (book_id) VALUES (5)")
+
+    for_each_batch(six_books.filter(pk__isnull=False), lambda batch: batch.delete())
+
+    assert column("id") == []
+    assert query("SELECT id FROM shop_note") == []
+
+
+def test_function_may_finish_a_row_by_creating_a_related_one(six_books: Any) -> None:
+    def add_notes(batch: Any) -> None:
+        for book in batch:
+            book.note_set.create()
+
+    for_each_batch(six_books.filter(note=None), add_notes)
+
+    assert query("SELECT COUNT(*), COUNT(DISTINCT book_id) FROM shop_note") == [(6, 6)]
+
+
+def find_unlocked(batch: Any) -> list[int]:
+    """Return the keys of the batch's books that a client could change right now."""
+    with other_session() as client:
+        rows = client("SELECT id FROM shop_book FOR UPDATE SKIP LOCKED")
+    return [key for key in get_keys(batch) if (key,) in rows]
+
+
+@only_servers
+def test_each_batch_is_locked_and_committed_separately(six_books: Any) -> None:
+    unlocked, committed = [], []
+
+    def finish(batch: Any) -> None:
+        unlocked.append(find_unlocked(batch))
+        with other_session() as client:
+            committed.append(
+                client("SELECT id FROM shop_book WHERE is_done ORDER BY id")
+            )
+        add_copy(batch)
+
+    for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert unlocked == [[], []]
+    assert committed == [[], [(1,), (2,), (3,), (4,)]]
+
+
+@only_servers
+def test_writes_just_before_the_lock_are_kept(six_books: Any) -> None:
+    def write() -> None:
+        with other_session() as client:
+            client("UPDATE shop_book SET copies = 10 WHERE id = 1")
+            client("UPDATE shop_book SET is_done = TRUE WHERE id = 2")
+            client("DELETE FROM shop_book WHERE id = 3")
+
+    with before_statement(LOCKS_BOOKS, write):
+        for_each_batch(six_books.filter(is_done=False), add_copy)
+
+    assert column("id") == [1, 2, 4, 5, 6]
+    assert column("copies") == [11, 0, 1, 1, 1]
+
+
+@only_mysql
+def test_write_before_the_lock_is_kept_without_read_committed(
+    six_books: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A server with a statement-based binary log needs REPEATABLE READ."""
+    backend_class = type(get_backend(connection).rows)
+    monkeypatch.setattr(backend_class, "can_use_read_committed", lambda self: False)
+    execute("SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+    if query("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"):
+        execute("SET SESSION innodb_snapshot_isolation = OFF")
+
+    def write() -> None:
+        query("SELECT id FROM shop_book")  # The batch's transaction takes its snapshot.
+        with other_session() as client:
+            client("UPDATE shop_book SET copies = 10 WHERE id = 1")
+
+    with before_statement(LOCKS_BOOKS, write):
+        for_each_batch(six_books.filter(is_done=False), add_copy)
+
+    assert column("copies") == [11, 1, 1, 1, 1, 1]
+
+
+@only_servers
+def test_rows_of_a_parent_model_are_locked_too(books: Books, six_books: Any) -> None:
+    link = models.OneToOneField(
+        "shop.Book", models.CASCADE, parent_link=True, primary_key=True
+    )
+    books.add(
+        migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
+    )
+    migrate()
+    execute("INSERT INTO shop_novel VALUES (1), (2), (3)")
+    unlocked = []
+
+    def finish(batch: Any) -> None:
+        unlocked.extend(find_unlocked(batch))
+        add_copy(batch)
+
+    with uncommitted("UPDATE shop_book SET copies = 10 WHERE id = 2"):
+        for_each_batch(get_model("Novel").objects.filter(is_done=False), finish)
+
+    assert unlocked == []
+    assert column("copies") == [1, 11, 1, 0, 0, 0]
+
+
+# Each row has to leave the queryset.
+
+
+def test_function_that_would_repeat_is_rolled_back(six_books: Any) -> None:
+    with refused_with("unfinished-row") as raised:
+        for_each_batch(
+            six_books.filter(is_done=False),
+            lambda batch: batch.update(copies=F("copies") + 1),
+        )
+
+    assert "Row 1 of shop_book still matches" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+
+def test_skipped_row_in_a_later_batch_can_be_filtered_out(six_books: Any) -> None:
+    calls = []
+
+    def skip_the_last_book(batch: Any) -> None:
+        calls.append(get_keys(batch))
+        add_copy(batch.exclude(pk=6))
+
+    with refused_with("unfinished-row") as raised:
+        for_each_batch(six_books.filter(is_done=False), skip_the_last_book)
+
+    assert "Row 6 of shop_book still matches" in str(raised.value)
+    assert calls == [[1, 2, 3, 4], [5, 6]]
+    assert column("copies") == [1, 1, 1, 1, 0, 0]
+
+    for_each_batch(six_books.filter(is_done=False).exclude(pk=6), skip_the_last_book)
+
+    assert column("copies") == [1, 1, 1, 1, 1, 0]
+
+
+# Errors and retries.
+
+
+@only_servers
+def test_batch_with_a_locked_row_is_retried_in_halves(six_books: Any) -> None:
+    seen = []
+
+    def finish(batch: Any) -> None:
+        seen.append(get_keys(batch))
+        add_copy(batch)
+
+    with uncommitted("UPDATE shop_book SET copies = 10 WHERE id = 2", conflicts=2):
+        for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert seen == [[1], [2, 3, 4], [5, 6]]
+    assert column("copies") == [1, 11, 1, 1, 1, 1]
+
+
+@only_servers
+@pytest.mark.parametrize("caught", [KeyError, Exception])
+def test_lock_error_is_retried_even_if_the_function_catches_it(
+    six_books: Any, caught: type[Exception]
+) -> None:
+    shelves = get_model("Shelf").objects
+
+    def count_books(batch: Any) -> None:
+        with suppress(caught), transaction.atomic():
+            shelf = shelves.select_for_update(nowait=True).get()
+            shelf.count += len(batch)
+            shelf.save()
+        add_copy(batch)
+
+    with uncommitted("UPDATE shop_shelf SET count = 100"):
+        for_each_batch(six_books.filter(is_done=False), count_books)
+
+    assert shelves.get().count == 106
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
+def test_rejected_row_is_named(six_books: Any) -> None:
+    def misplace_a_book(batch: Any) -> None:
+        batch.filter(pk=3).update(shelf=99)
+        add_copy(batch)
+
+    with refused_with("rejected-row") as raised:
+        for_each_batch(six_books.filter(is_done=False), misplace_a_book)
+
+    assert "Row 3 of shop_book" in str(raised.value)
+    assert column("copies") == [1, 1, 0, 0, 0, 0]
+
+
+def test_other_exception_only_rolls_back_its_own_batch(six_books: Any) -> None:
+    def fail_in_the_second_batch(batch: Any) -> None:
+        add_copy(batch)
+        if 5 in get_keys(batch):
+            raise LookupError
+
+    with pytest.raises(LookupError):
+        for_each_batch(six_books.filter(is_done=False), fail_in_the_second_batch)
+
+    assert column("copies") == [1, 1, 1, 1, 0, 0]
+    assert connection.get_autocommit()
+
+
+def test_caught_error_that_breaks_the_transaction_is_not_silent(six_books: Any) -> None:
+    shelves = get_model("Shelf").objects
+
+    def finish(batch: Any) -> None:
+        add_copy(batch)
+        with suppress(IntegrityError):
+            shelves.create(pk=1)
+
+    with pytest.raises(TransactionManagementError):
+        for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+
+# Signals and commit hooks.
+
+
+def test_signals_repeat_on_a_retry_but_commit_hooks_do_not(six_books: Any) -> None:
+    """On PostgreSQL and SQLite, the missing shelf only fails the batch's commit."""
+    signaled, committed = [], []
+    shelf_keys = [99]
+
+    def receiver(instance: Any, **arguments: Any) -> None:
+        signaled.append(instance.pk)
+        transaction.on_commit(lambda: committed.append(instance.pk))
+
+    def fail_once(batch: Any) -> None:
+        add_copy(batch)
+        if shelf_keys:
+            six_books.filter(pk=1).update(shelf=shelf_keys.pop())
+
+    post_save.connect(receiver, six_books.model)
+    for_each_batch(six_books.filter(is_done=False), fail_once)
+    post_save.disconnect(receiver, six_books.model)
+
+    assert signaled == [1, 2, 3, 4, 1, 2, 3, 4, 5, 6]
+    assert committed == [1, 2, 3, 4, 5, 6]
+
+
+def test_database_error_in_a_commit_hook_stops_the_loop(six_books: Any) -> None:
+    shelves = get_model("Shelf").objects
+
+    def finish(batch: Any) -> None:
+        add_copy(batch)
+        transaction.on_commit(lambda: shelves.create(pk=1))
+
+    with pytest.raises(IntegrityError):
+        for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert column("copies") == [1, 1, 1, 1, 0, 0]
+
+
+def test_robust_commit_hook_does_not_stop_the_loop(six_books: Any) -> None:
+    shelves = get_model("Shelf").objects
+
+    def finish(batch: Any) -> None:
+        add_copy(batch)
+        transaction.on_commit(lambda: shelves.create(pk=1), robust=True)
+
+    for_each_batch(six_books.filter(is_done=False), finish)
+
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
+# The choice of database.
+
+
+class WritesToOther:
+    def db_for_read(self, model: Any, **hints: Any) -> str:
+        return "default"
+
+    def db_for_write(self, model: Any, **hints: Any) -> str:
+        return "other"
+
+
+def test_router_chooses_the_database_for_writes(books: Books, settings: Any) -> None:
+    books.deploy()
+    books.insert(title="draft")
+    settings.DATABASE_ROUTERS = [WritesToOther()]
+    manager = get_model("Book").objects
+    reads = []
+
+    def rename(batch: Any) -> None:
+        reads.append(manager.all().db)
+        batch.update(title="Emma")
+
+    for_each_batch(manager.filter(title="draft"), rename)
+
+    assert reads == ["other"]
+    assert column("title", "other") == ["Emma"]
+    assert column("title") == ["draft"]
+
+
+def test_database_of_the_queryset_beats_the_router(books: Books, settings: Any) -> None:
+    books.deploy()
+    books.insert(title="draft")
+    settings.DATABASE_ROUTERS = [WritesToOther()]
+    drafts = get_model("Book").objects.using("default").filter(title="draft")
+
+    for_each_batch(drafts, lambda batch: batch.update(title="Emma"))
+
+    assert column("title") == ["Emma"]
+    assert column("title", "other") == ["draft"]
+
+
+# Refusals that don't need any rows.
+
+
+def test_unsupported_querysets_are_refused_on_an_empty_table(books: Books) -> None:
+    books.deploy()
+    manager = get_model("Book").objects
+    drafts = manager.filter(title="draft")
+    rank = Window(Count("pk"))
+    refusals = [
+        (manager, "filters out the finished rows"),
+        (manager.all(), "filters out the finished rows"),
+        (manager.filter(Q()), "filters out the finished rows"),
+        (drafts[:5], "a slice"),
+        (drafts.order_by("title"), "any other order"),
+        (drafts.order_by("-pk"), "any other order"),
+        (drafts.order_by("pk").reverse(), "any other order"),
+        (drafts.extra(order_by=["title"]), "any other order"),
+        (drafts.values("title"), "values()"),
+        (drafts.values_list("pk", flat=True), "values_list()"),
+        (drafts.union(drafts), "union()"),
+        (drafts.annotate(rank=rank), "a window function"),
+        (drafts.filter(GreaterThan(rank, 1)), "a window function"),
+        (drafts.distinct("title"), "distinct() on fields"),
+    ]
+
+    for queryset, phrase in refusals:
+        with pytest.raises(ValueError, match="for_each_batch") as raised:
+            for_each_batch(queryset, add_copy)
+        assert phrase in str(raised.value)
+
+
+def test_list_is_refused() -> None:
+    rows: Any = []
+
+    with pytest.raises(TypeError, match="needs a queryset, but got 'list'"):
+        for_each_batch(rows, add_copy)
+
+
+def test_open_transaction_is_refused_on_an_empty_table(books: Books) -> None:
+    books.deploy()
+    drafts = get_model("Book").objects.filter(title="draft")
+
+    with refused_with("batches-in-transaction"), transaction.atomic():
+        for_each_batch(drafts, add_copy)
+
+
+def test_transaction_of_a_test_case_is_allowed(six_books: Any) -> None:
+    def finish(batch: Any) -> None:
+        add_copy(batch)
+        transaction.on_commit(print)
+
+    test_case: Any = TestCase
+    atomics = test_case._enter_atomics()
+    try:
+        with TestCase.captureOnCommitCallbacks() as hooks:
+            for_each_batch(six_books.filter(is_done=False), finish)
+
+        assert column("copies") == [1, 1, 1, 1, 1, 1]
+        assert hooks == [print, print]
+    finally:
+        test_case._rollback_atomics(atomics)
+
+
+# Refusals of functions that change which rows later batches select.
+
+
+@pytest.mark.parametrize("ignore_conflicts", [False, True])
+def test_insert_into_the_same_table_is_refused(
+    six_books: Any, ignore_conflicts: bool
+) -> None:
+    def add_sequels(batch: Any) -> None:
+        sequels = [six_books.model(title="Sequel", prequel=book) for book in batch]
+        six_books.bulk_create(sequels, ignore_conflicts=ignore_conflicts)
+        add_copy(batch)
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(six_books.filter(is_done=False), add_sequels)
+
+    assert "inserts into shop_book" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+
+def test_insert_is_noticed_if_the_table_name_has_a_space(books: Books) -> None:
+    books.deploy(options={"db_table": "old books"})
+    manager = get_model("Book").objects
+    manager.create(title="draft")
+
+    def replace(batch: Any) -> None:
+        batch.delete()
+        manager.create(title="Emma")
+
+    with refused_with("dependent-batches"):
+        for_each_batch(manager.filter(title="draft"), replace)
+
+
+def test_write_to_a_joined_table_is_refused(six_books: Any) -> None:
+    """Closing the shelf in the first batch would hide books 5 and 6."""
+    shelves = get_model("Shelf").objects
+
+    def close_shelves(batch: Any) -> None:
+        add_copy(batch)
+        shelves.update(is_open=False)
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(six_books.filter(shelf__is_open=True), close_shelves)
+
+    assert "writes to shop_shelf" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+    assert shelves.get().is_open
+
+    # As advised, this queryset doesn't depend on the shelves.
+    for_each_batch(
+        six_books.filter(is_done=False).select_related("shelf"), close_shelves
+    )
+
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
+def test_write_to_a_table_beyond_a_foreign_key_is_refused(six_books: Any) -> None:
+    """Every book's filter reads the notes of all the books on its shelf."""
+    execute("INSERT INTO shop_note (book_id) VALUES (1)")
+    notes = get_model("Note").objects
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(
+            six_books.filter(shelf__book__note__book__title="Emma"),
+            lambda batch: notes.all().delete(),
+        )
+
+    assert "writes to shop_note" in str(raised.value)
+    assert notes.count() == 1
+
+
+def test_write_to_a_table_that_joins_itself_is_refused(six_books: Any) -> None:
+    """Deleting book 1 would leave book 6 without a sequel, so it would go next."""
+    six_books.filter(pk=1).update(prequel=6)
+
+    with refused_with("dependent-batches"):
+        for_each_batch(six_books.filter(book=None), lambda batch: batch.delete())
+
+    assert column("id") == [1, 2, 3, 4, 5, 6]
