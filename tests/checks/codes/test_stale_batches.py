@@ -1,0 +1,126 @@
+"""The checks suggest ``for_each_batch()``, and know which rows it locks."""
+
+from textwrap import indent
+
+import pytest
+from django.db import models
+
+from tests.support.books import Books, column, roll_out
+from tests.support.commands import run
+from tests.support.diagnostics import read_warnings
+from tests.support.sources import write
+
+SOURCE = """
+from syzygy import operations
+from syzygy.operations import for_each_batch
+
+def rename(batch):
+{body}
+
+def code(apps, schema_editor):
+    books = apps.get_model("shop", "Book").objects.filter(title="draft")
+    {call}
+"""
+
+
+def check_loop(
+    books: Books,
+    body: str,
+    call: str = "for_each_batch(books, rename)",
+    attributes: str = "atomic = False; stage = Stage.POST_DEPLOY",
+) -> str:
+    """Write a migration whose ``rename(batch)`` has this body, and check it."""
+    source = SOURCE.format(body=indent(body, "    "), call=call)
+    write(books, 2, "m.RunPython(code, m.RunPython.noop)", attributes, source)
+    return run("check_migrations")
+
+
+@pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
+def test_saving_the_rows_of_a_batch_is_not_reported(books: Books, stage: str) -> None:
+    books.deploy()
+
+    for body in [
+        "for book in batch: book.save()",
+        "for book in batch.only('title').iterator(): book.save()",
+        "rows = list(batch)\nfor book in rows: book.save()",
+        "batch.bulk_update([book for book in batch if book.title], ['title'])",
+        "batch.model.objects.bulk_update(batch, ['title'])",
+        "rows = list(batch)\nbatch.model.objects.bulk_update(rows, fields=['title'])",
+    ]:
+        attributes = f"atomic = False; stage = Stage.{stage}"
+        report = check_loop(books, body, attributes=attributes)
+
+        assert not read_warnings(report, "stale-save"), body
+
+
+def test_each_way_to_call_the_function_is_recognized(books: Books) -> None:
+    books.deploy()
+
+    for call in [
+        "operations.for_each_batch(books, rename)",
+        "for_each_batch(books, function=rename)",
+        "for_each_batch(function=rename, queryset=books)",
+    ]:
+        report = check_loop(books, "for book in batch: book.save()", call)
+
+        assert "no errors or warnings" in report, call
+
+
+def test_saving_other_rows_is_reported(books: Books) -> None:
+    books.deploy(sequel=models.ForeignKey("shop.Book", models.CASCADE, null=True))
+
+    for body in [
+        "for book in batch: book.sequel.save()",
+        "for book in batch:\n    for prequel in book.book_set.all(): prequel.save()",
+        "for book in batch:\n    book = book.sequel\n    book.save()",
+        "for book in batch: pass\nfor book in batch.model.objects.all(): book.save()",
+        "batch = batch.model.objects.all()\nfor book in batch: book.save()",
+        "batch.model.objects.bulk_update([book.sequel for book in batch], ['title'])",
+    ]:
+        assert read_warnings(check_loop(books, body), "stale-save"), body
+
+
+def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
+    books.deploy()
+
+    report = check_loop(
+        books,
+        "for book in batch: book.save()",
+        call="for_each_batch(books, rename); books.first().save()",
+    )
+
+    assert read_warnings(report, "stale-save")
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "for book in batch: book.title = 'Emma'; book.save()",
+        "for book in batch: book.title = 'Emma'\nbatch.bulk_update(batch, ['title'])",
+    ],
+    ids=["save", "bulk_update"],
+)
+def test_stale_save_suggests_batches(books: Books, body: str) -> None:
+    books.deploy()
+    books.insert(title="draft")
+
+    report = check_loop(books, body, call="rename(books)")
+    assert "for_each_batch()" in read_warnings(report, "stale-save")
+
+    report = check_loop(books, body, call="for_each_batch(books, rename)")
+    assert "no errors or warnings" in report
+    roll_out()
+
+    assert column("title") == ["Emma"]
+
+
+def test_undeclared_stage_suggests_batches_for_an_atomic_loop(books: Books) -> None:
+    books.deploy()
+    body = "batch.update(title='Emma')"
+
+    atomic = check_loop(books, body, call="rename(books)", attributes="")
+    batched = check_loop(books, body, attributes="atomic = False")
+
+    assert "for_each_batch()" in read_warnings(atomic, "undeclared-stage")
+    assert read_warnings(batched, "undeclared-stage")
+    assert "for_each_batch()" not in batched
