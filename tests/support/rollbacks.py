@@ -2,11 +2,14 @@
 
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from django.db import connections
 
 from syzygy.database.journal import releases
 from syzygy.database.journal.loader import Loader
+from tests.support.books import Books
 
 
 def old_release(rollout: int | None = None, alias: str = "default") -> str:
@@ -39,3 +42,14 @@ def find_commands(text: str) -> list[list[str]]:
     """Return the arguments of each ``--rollback-to`` command that some text advises."""
     commands = re.findall(r'\bmigrate ([^"\n]*--rollback-to [^"\n]+)', text)
     return [shlex.split(command) for command in commands]
+
+
+@contextmanager
+def without(books: Books, *names: str) -> Iterator[None]:
+    """Check out a commit that doesn't have some migrations, like "shop.0002_step"."""
+    paths = [books.project.path(*name.split(".")) for name in names]
+    for path in paths:
+        path.rename(path.with_suffix(".txt"))
+    yield
+    for path in paths:
+        path.with_suffix(".txt").rename(path)
