@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from django.db import migrations, models
+import re
+
+from django.db import connection, migrations, models
+from django.db.migrations.executor import MigrationExecutor
 from django.test import override_settings
 
-from tests.support.books import Books, migrate, query, roll_out
+from tests.support.books import Books, execute, migrate, query, roll_out
 from tests.support.commands import run
+from tests.support.diagnostics import refused_with
 from tests.support.rollbacks import without
 
 
@@ -26,3 +30,51 @@ def test_right_name_in_the_old_code_is_sent_to_the_newer_code(books: Books) -> N
 
     assert "Run the command from the newer release's code" in error
     assert query("SELECT * FROM shop_book") == [(1, "Emma")]
+
+
+def test_refusal_names_every_migration_of_a_reverted_feature(books: Books) -> None:
+    """The feature went live, was reverted in Git alone, and was merged again."""
+    key = "id", models.BigAutoField(primary_key=True)
+    books.project.add("press", "0001_post", [migrations.CreateModel("Post", [key])])
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "price", models.IntegerField(null=True)))
+    likes = migrations.AddField("Post", "likes", models.IntegerField(null=True))
+    books.project.add("press", "0002_likes", [likes])
+    roll_out()
+    execute("INSERT INTO shop_book (title, pages, price) VALUES ('Emma', 474, 9)")
+    execute("INSERT INTO press_post (likes) VALUES (3)")
+    with (
+        without(books, "shop.0002_step", "shop.0003_step", "press.0002_likes"),
+        override_settings(MIGRATION_RELEASE="revert"),
+    ):
+        roll_out()
+    books.add(migrations.AddField("Book", "stock", models.IntegerField(null=True)))
+    roll_out()
+
+    with refused_with("rollback-of-older") as refusal:
+        migrate("--pre-deploy", "--rollback-to", "revert")
+    for command in re.findall(r"migrate (.*APP NAME)", str(refusal.value)):
+        migrate(*command.replace("APP NAME", "shop 0003_step").split())
+
+    names = "press.0002_likes, shop.0002_step, shop.0003_step"
+    assert f"would unapply {names}, which could" in str(refusal.value)
+    assert query("SELECT * FROM shop_book") == [(1, "Emma", 474, 9)]
+    assert query("SELECT likes FROM press_post") == [(3,)]
+
+
+def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
+    roll_out()
+    with without(books, "shop.0002_step"), override_settings(MIGRATION_RELEASE="v2"):
+        roll_out()
+    books.add(migrations.AddField("Book", "price", models.IntegerField(null=True)))
+    executor = MigrationExecutor(connection)
+    executor.migrate([("shop", "0003_step")])
+
+    with refused_with("rollback-of-unrecorded") as refusal:
+        migrate("--pre-deploy", "--rollback-to", "v2")
+
+    assert "would unapply shop.0002_step, shop.0003_step," in str(refusal.value)
+    assert "no record of deploying shop.0003_step" in str(refusal.value)
