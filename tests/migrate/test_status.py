@@ -182,7 +182,7 @@ def read_advice(books: Books, reader: str) -> Advice | None:
     """Return what ``--status`` advises with the code of a release, if anything."""
     check_out(books, reader)
     text = read_status()["next"]
-    if text == "Nothing." or is_undeployed(text):
+    if text.startswith(("Nothing.", "There's nothing to run")) or is_undeployed(text):
         return None
     arguments = read_next_command(text)
     assert arguments is not None, text
