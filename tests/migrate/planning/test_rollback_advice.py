@@ -8,7 +8,7 @@ from django.db import connection, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 from django.test import override_settings
 
-from tests.support.books import Books, execute, migrate, query, roll_out
+from tests.support.books import Books, execute, migrate, query, read_status, roll_out
 from tests.support.commands import run
 from tests.support.diagnostics import refused_with
 from tests.support.rollbacks import without
@@ -78,3 +78,31 @@ def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> Non
 
     assert "would unapply shop.0002_step, shop.0003_step," in str(refusal.value)
     assert "no record of deploying shop.0003_step" in str(refusal.value)
+
+
+def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -> None:
+    with override_settings(MIGRATION_RELEASE="v1"):
+        books.deploy(pages=models.IntegerField(null=True))
+    books.add(migrations.RemoveField("Book", "pages"))
+    roll_out()
+    migrate("--pre-deploy", "--rollback-to", "v1")
+    assert books.column_names() == {"id", "title", "pages"}
+
+    migrate()
+
+    assert books.column_names() == {"id", "title"}
+
+
+def test_revert_that_was_never_deployed_is_named_by_fingerprint(books: Books) -> None:
+    books.deploy()
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
+    roll_out()
+    with without(books, "shop.0002_step"), override_settings(MIGRATION_RELEASE="v3"):
+        fingerprint = read_status()["release"]["fingerprint"]
+
+    with refused_with("unknown-release"):
+        migrate("--pre-deploy", "--rollback-to", "v3")
+    migrate("--pre-deploy", "--rollback-to", fingerprint)
+    migrate("--rollback-to", fingerprint)
+
+    assert books.column_names() == {"id", "title"}
