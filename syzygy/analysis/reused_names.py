@@ -3,7 +3,7 @@
 ``RemoveField`` and ``RenameField`` leave the old name in ``Meta.indexes`` and
 ``Meta.constraints``, and ``RemoveField`` leaves it in ``unique_together`` too. If
 another field then takes the name, the state looks right, but the database has nothing
-on that field's column.
+on that field's column. The same goes for a generated field's expression.
 """
 
 from collections.abc import Iterator
@@ -12,7 +12,7 @@ from django.db.migrations import AddField
 from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
-from syzygy.analysis.constraints import find_definitions
+from syzygy.analysis.constraints import Definition, find_definitions
 from syzygy.analysis.fields import find_field, has_table
 from syzygy.analysis.lineage import Lineage
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
@@ -20,8 +20,8 @@ from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 
 def find_lost_definitions(
     info: OperationInfo, state: ProjectState, lineage: Lineage
-) -> Iterator[str]:
-    """Yield the indexes and constraints that already use a name the operation assigns.
+) -> Iterator[Definition]:
+    """Yield the definitions that already use a name that the operation gives a field.
 
     ``state`` and ``lineage`` are from before the operation. A field that's only added
     to the state doesn't count, since its column may have been there all along.
@@ -39,7 +39,9 @@ def find_lost_definitions(
             yield from _find_uses(new, field, state)
 
 
-def _find_uses(new: FieldOrModel, field: Field, state: ProjectState) -> Iterator[str]:
+def _find_uses(
+    new: FieldOrModel, field: Field, state: ProjectState
+) -> Iterator[Definition]:
     """Yield the definitions that use the new name while no field answers to it."""
     model_state = state.models.get(new.model)
     if model_state is None or not has_table(model_state.options):
@@ -47,7 +49,7 @@ def _find_uses(new: FieldOrModel, field: Field, state: ProjectState) -> Iterator
     unused_names = _get_names(new.name, field)
     for name, other in model_state.fields.items():
         unused_names -= _get_names(name, other)
-    yield from find_definitions(unused_names, model_state.options)
+    yield from find_definitions(unused_names, model_state)
 
 
 def _get_names(name: str, field: Field) -> set[str]:

@@ -238,6 +238,23 @@ def test_regenerated_field_keeps_an_index_that_is_added_again(books: Books) -> N
     assert find_indexed_columns("by_size") == ["title", "size"]
 
 
+def test_conversion_of_the_source_of_a_generated_field_is_rejected(
+    books: Books,
+) -> None:
+    """On PostgreSQL, Django 5.2 would drop the generated column with its source."""
+    double = models.GeneratedField(
+        expression=F("size") * 2, output_field=models.BigIntegerField(), db_persist=True
+    )
+    books.deploy(size=models.IntegerField(null=True), twice=double)
+    books.add(*convert_size_to_text())
+
+    report = run("check_migrations", status=1)
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+    assert "twice is computed from the field that had this name" in report
+
+
 def test_conversion_keeps_an_index_that_is_added_again(books: Books) -> None:
     books.deploy(
         size=models.IntegerField(null=True), options={"indexes": [INDEX_ON_SIZE]}
