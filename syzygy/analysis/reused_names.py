@@ -13,7 +13,7 @@ from django.db.migrations.state import ProjectState
 from django.db.models import Field
 
 from syzygy.analysis.constraints import Definition, find_definitions
-from syzygy.analysis.fields import find_field, has_table
+from syzygy.analysis.fields import find_field, get_names, has_table
 from syzygy.analysis.lineage import Lineage
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 
@@ -46,12 +46,7 @@ def _find_uses(
     model_state = state.models.get(new.model)
     if model_state is None or not has_table(model_state.options):
         return
-    unused_names = _get_names(new.name, field)
+    unused_names = get_names(new.name, field)
     for name, other in model_state.fields.items():
-        unused_names -= _get_names(name, other)
+        unused_names -= get_names(name, other)
     yield from find_definitions(unused_names, model_state)
-
-
-def _get_names(name: str, field: Field) -> set[str]:
-    """Return a field's name and, for a foreign key, its name with "_id"."""
-    return {name, f"{name}_id"} if field.is_relation else {name}
