@@ -6,15 +6,21 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.db import migrations, models
+from django.db import IntegrityError, migrations, models
 from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import F, Func, Q
 from django.db.models.expressions import RawSQL
-from django.db.models.functions import Abs
+from django.db.models.functions import Abs, Cast
 
-from tests.support.books import Books, column, roll_out
+from syzygy.operations import ConvertFields
+from tests.support.books import Books, column, execute, migrate, roll_out
 from tests.support.commands import run
+from tests.support.diagnostics import refused_with
+from tests.support.interference import after_each_statement
+from tests.support.rollbacks import old_release
+from tests.support.schema import schema
 
 
 def make_migrations(name: str, field: models.Field, *, status: int = 0) -> str:
@@ -132,3 +138,115 @@ def test_target_of_a_foreign_key_is_not_converted(books: Books) -> None:
     output = make_migrations("size", text(unique=True), status=3)
 
     assert "refers to this field" in output
+
+
+def follow_recipe(
+    removal: Operation, addition: Operation, *, unique: bool = False
+) -> list[Operation]:
+    """Return the migration that "check_migrations --explain alter-type" describes."""
+    old = models.IntegerField(null=True, db_column="size", unique=unique)
+    return [
+        migrations.AlterField("book", "size", old),
+        removal,
+        migrations.RenameField("book", "size", "size_before"),
+        migrations.AddField("book", "size", text(null=True)),
+        addition,
+        ConvertFields(
+            "book",
+            forwards={"size": Cast("size_before", models.TextField())},
+            backwards={"size_before": Cast("size", models.IntegerField())},
+        ),
+        migrations.RemoveField("book", "size_before"),
+    ]
+
+
+def assert_seven_is_taken(*column_names: str) -> None:
+    for name in column_names:
+        with pytest.raises(IntegrityError):
+            execute(f"INSERT INTO shop_book (title, {name}) VALUES ('Copy', '7')")
+        with pytest.raises(IntegrityError):
+            execute(f"UPDATE shop_book SET {name} = '7' WHERE title = 'Persuasion'")
+
+
+@pytest.mark.parametrize("db_column", [None, "as_text"])
+def test_advice_for_a_constrained_field_leads_to_the_recipe(
+    books: Books, db_column: str | None
+) -> None:
+    unique = models.UniqueConstraint(fields=["size"], name="one_size")
+    books.deploy(size=models.IntegerField(), options={"constraints": [unique]})
+
+    new = models.CharField(max_length=20, db_column=db_column)
+    output = make_migrations("size", new, status=3)
+    recipe = " ".join(run("check_migrations", "--explain", "alter-type").split())
+
+    assert 'yourself, following "check_migrations --explain alter-type"' in output
+    assert "will then write" not in output
+    assert "just before the RenameField" in recipe
+    assert "just after the AddField" in recipe
+    assert "add unique=True to old" in recipe
+
+
+def test_recipe_keeps_both_releases_from_writing_duplicates(books: Books) -> None:
+    unique = models.UniqueConstraint(fields=["size"], name="one_size")
+    books.deploy(size=models.IntegerField(null=True), options={"constraints": [unique]})
+    books.insert(title="Emma", size=7)
+    books.insert(title="Persuasion", size=8)
+    books.count_as_large()
+    before = schema()
+    books.add(
+        *follow_recipe(
+            migrations.RemoveConstraint("book", "one_size"),
+            migrations.AddConstraint("book", unique),
+            unique=True,
+        )
+    )
+    # MySQL commits each of these, so a client can write between any two.
+    table_changes = r"ALTER TABLE .shop_book. (ADD CONSTRAINT|DROP (INDEX|COLUMN))"
+
+    assert "constraint-gap" not in run("check_migrations")
+    with after_each_statement(table_changes, lambda: assert_seven_is_taken("size")):
+        migrate("--pre-deploy")
+    assert_seven_is_taken("size", "as_text")
+    execute("INSERT INTO shop_book (title, size) VALUES ('Old', 9)")
+    execute("INSERT INTO shop_book (title, as_text) VALUES ('New', '10')")
+    with after_each_statement(table_changes, lambda: assert_seven_is_taken("as_text")):
+        migrate()
+    assert_seven_is_taken("as_text")
+    assert column("as_text") == ["7", "8", "9", "10"]
+    assert "No changes detected" in make_migrations("size", text(null=True))
+
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    assert_seven_is_taken("size", "as_text")
+    with after_each_statement(table_changes, lambda: assert_seven_is_taken("size")):
+        migrate("--rollback-to", old_release())
+    assert_seven_is_taken("size")
+    assert column("size") == [7, 8, 9, 10]
+    assert schema() == before
+
+
+def test_constraint_on_two_columns_is_not_enforced_during_the_rollout(
+    books: Books,
+) -> None:
+    unique = models.UniqueConstraint(fields=["title", "size"], name="one_size")
+    books.deploy(size=models.IntegerField(null=True), options={"constraints": [unique]})
+    books.insert(title="Emma", size=7)
+    operations = follow_recipe(
+        migrations.RemoveConstraint("book", "one_size"),
+        migrations.AddConstraint("book", unique),
+    )
+    books.add(*operations)
+
+    report = run("check_migrations", status=1)
+    with refused_with("constraint-gap"):
+        migrate("--pre-deploy")
+    assert "only write valid rows, and accept the gap" in report
+
+    books.correct(*operations, ignore="constraint-gap")
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, size) VALUES ('Emma', 7)")
+    run("migrate", status=1)
+    execute("DELETE FROM shop_book WHERE id > 1")
+    migrate()
+
+    with pytest.raises(IntegrityError):
+        execute("INSERT INTO shop_book (title, as_text) VALUES ('Emma', '7')")
