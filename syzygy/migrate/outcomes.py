@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from django.core.management import CommandError
 from django.db.migrations import Migration
 
+from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.transactions import get_control
 from syzygy.database.backends import errors
 from syzygy.diagnostics.errors import OutcomeNote
@@ -21,8 +22,8 @@ class OutcomeWatcher:
     def __init__(self, planner: Planner) -> None:
         self.planner = planner
         self.connection = planner.connection
-        # The steps that have changed the database so far.
-        self._finished: list[Step] = []
+        # The migrations that the command has applied or unapplied so far.
+        self._finished: set[MigrationKey] = set()
         # Whether the running step has sent SQL that ends its transaction, like COMMIT.
         self._ends_transaction = False
         # Whether it has registered on_commit() callbacks, which run after the commit.
@@ -40,11 +41,16 @@ class OutcomeWatcher:
         except Exception as error:
             # If the caller has opened a transaction, it decides what's committed.
             if not self.connection.in_atomic_block:
-                sentences = self._describe(step, error), *self._describe_finished()
-                error.add_note(OutcomeNote(" ".join(sentences)))
+                done = "unapplied" if self.planner.schedule.is_backward else "applied"
+                outcome = self._describe(step, error, done)
+                # Don't mention other steps, since the planner is about to drop what
+                # they built. It adds its own notes about anything that remains.
+                if self._finished:
+                    outcome += f" The migrations that ran before it stay {done}."
+                error.add_note(OutcomeNote(outcome))
             raise
-        if step.is_pending_work:
-            self._finished.append(step)
+        if step.migration_run:
+            self._finished.add(get_graph_key(step.migration_run.migration))
 
     def _inspect(
         self, execute: Callable[..., object], sql: str, *args: object
@@ -55,12 +61,10 @@ class OutcomeWatcher:
             self._has_callbacks |= internals.has_commit_callbacks(self.connection)
         return execute(sql, *args)
 
-    def _describe(self, step: Step, error: Exception) -> str:
+    def _describe(self, step: Step, error: Exception, done: str) -> str:
         migration = self._find_unfinished(step)
         if migration is None:
             return f'The step "{step.description}" didn\'t finish.'
-        is_backward = self.planner.schedule.is_backward
-        done = "unapplied" if is_backward else "applied"
         if self.planner.database.backend.features.resumes_operations:
             return (
                 f"{migration} may be partially {done} because "
@@ -87,16 +91,7 @@ class OutcomeWatcher:
         """Return the migration that a step runs or prepares for, if there is one."""
         if step.migration_run:
             return step.migration_run.migration
-        runs = filter(None, (other.migration_run for other in self._finished))
-        finished = {get_graph_key(run.migration) for run in runs}
         for migration in self.planner.schedule.running:
-            if get_graph_key(migration) not in finished:
+            if get_graph_key(migration) not in self._finished:
                 return migration if get_key(migration) == step.owner else None
         return None
-
-    def _describe_finished(self) -> Iterator[str]:
-        if any(step.migration_run for step in self._finished):
-            done = "unapplied" if self.planner.schedule.is_backward else "applied"
-            yield f"The migrations that ran before it stay {done}."
-        if not all(step.migration_run for step in self._finished):
-            yield "Earlier steps were committed separately and weren't rolled back."

@@ -185,7 +185,7 @@ def test_migration_on_mysql_is_partially_applied_and_resumes(books: Books) -> No
 
 
 @only_postgresql
-def test_online_steps_that_have_committed_are_mentioned(books: Books) -> None:
+def test_nulls_that_were_already_replaced_are_mentioned(books: Books) -> None:
     """The NULLs are replaced in batches, and then the migration itself fails."""
     books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="Emma", pages=None)
@@ -202,8 +202,7 @@ def test_online_steps_that_have_committed_are_mentioned(books: Books) -> None:
 
     assert "    NULL had already been replaced with the default in 2 rows" in output
     assert output.endswith(
-        "shop.0002_tighten wasn't applied, and its transaction was rolled back. "
-        "Earlier steps were committed separately and weren't rolled back.\n"
+        "shop.0002_tighten wasn't applied, and its transaction was rolled back.\n"
     )
     assert column("pages") == [0, 0]
     assert applied() == ["0001"]
@@ -221,6 +220,24 @@ def test_failed_online_step_leaves_the_migration_unapplied(books: Books) -> None
 
     assert "shop.0002_unique wasn't applied because a preparatory step failed" in output
     assert applied() == ["0001"]
+
+
+@only_postgresql
+def test_constraint_that_is_dropped_again_is_not_said_to_remain(books: Books) -> None:
+    """The constraint is added as NOT VALID, and dropped when its validation fails."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="Emma", pages=-1)
+    books.count_as_large()
+    positive = models.CheckConstraint(condition=models.Q(pages__gt=0), name="positive")
+    books.add(migrations.AddConstraint("Book", positive), name="positive")
+
+    output = run("migrate", status=1)
+    books.insert(title="Persuasion", pages=-2)
+
+    assert output.endswith(
+        "shop.0002_positive wasn't applied because a preparatory step failed.\n"
+    )
+    assert column("pages") == [-1, -2]
 
 
 def deny_alter_table(execute: Any, sql: str, *args: Any) -> Any:
