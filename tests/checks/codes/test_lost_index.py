@@ -92,7 +92,7 @@ def test_conversion_that_leaves_a_definition_behind_is_rejected(
     with refused_with("lost-index"):
         migrate("--pre-deploy")
 
-    assert "lost was created for the field that had this name before" in report
+    assert "lost already uses this name" in report
     assert schema() == before
 
 
@@ -235,6 +235,22 @@ def test_regenerated_field_keeps_an_index_that_is_added_again(books: Books) -> N
     roll_out()
 
     assert column("size") == [15]
+    assert find_indexed_columns("by_size") == ["title", "size"]
+
+
+def test_index_that_precedes_its_new_field_can_be_moved(books: Books) -> None:
+    """Django writes this order if a generated field's source is new too."""
+    add_source = migrations.AddField("book", "pages", models.IntegerField(db_default=1))
+    add_index = migrations.AddIndex("book", INDEX_ON_SIZE)
+    add_generated = migrations.AddField("book", "size", multiple_of_pages(2))
+    books.deploy()
+    books.add(add_source, add_index, add_generated)
+
+    error = run("migrate", "--pre-deploy", status=1)
+    books.correct(add_source, add_generated, add_index)
+    roll_out()
+
+    assert "If there's no old field, move the operation that adds the index" in error
     assert find_indexed_columns("by_size") == ["title", "size"]
 
 
