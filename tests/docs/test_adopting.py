@@ -82,6 +82,7 @@ def test_removing_syzygy_leaves_the_database_of_plain_django(books: Books) -> No
     assert read_status()["next"] != "Nothing."
 
     migrate()
+    migrate("--quorum", "2")  # This has nothing to wait for, but creates its table.
     assert read_status()["next"] == "Nothing."
     page = (ROOT / "docs" / "adopting.rst").read_text()
     [script] = [text for language, _, text in find_blocks(page) if language == "sql"]
