@@ -203,10 +203,16 @@ def test_composite_primary_key(books: Books) -> None:
     assert query("SELECT DISTINCT words FROM shop_page") == [(7,)]
 
 
-def test_function_may_delete_its_rows(six_books: Any) -> None:
+@pytest.mark.usefixtures("six_books")
+def test_function_may_delete_its_rows(books: Books) -> None:
+    """The books refer to a shelf, but deleting them doesn't delete the shelf."""
+    prequel = models.ForeignKey("shop.Book", models.PROTECT, null=True)
+    books.add(migrations.AlterField("Book", "prequel", prequel))
+    migrate()
     execute("INSERT INTO shop_note (book_id) VALUES (5)")
+    all_books = get_model("Book").objects.filter(pk__isnull=False)
 
-    for_each_batch(six_books.filter(pk__isnull=False), lambda batch: batch.delete())
+    for_each_batch(all_books, lambda batch: batch.delete())
 
     assert column("id") == []
     assert query("SELECT id FROM shop_note") == []
@@ -650,3 +656,67 @@ def test_write_to_a_table_that_joins_itself_is_refused(six_books: Any) -> None:
         for_each_batch(six_books.filter(book=None), lambda batch: batch.delete())
 
     assert column("id") == [1, 2, 3, 4, 5, 6]
+
+
+@pytest.mark.parametrize("field_class", [models.ForeignKey, models.OneToOneField])
+@pytest.mark.parametrize("on_delete", [models.CASCADE, models.SET_NULL])
+def test_deletion_that_could_reach_a_later_batch_is_refused(
+    books: Books, field_class: Any, on_delete: Any
+) -> None:
+    """Deleting book 1 would delete or change book 2 before the function sees it."""
+    books.deploy(prequel=field_class("shop.Book", on_delete, null=True))
+    books.insert(id=1, title="draft")
+    books.insert(id=2, title="draft", prequel_id=1)
+    books.monkeypatch.setattr(loops, "LARGEST_BATCH", 1)
+    drafts = get_model("Book").objects.filter(title="draft")
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(drafts, lambda batch: batch.delete())
+
+    assert "the on_delete of shop.Book.prequel" in str(raised.value)
+    assert column("prequel_id") == [None, 1]
+
+
+@pytest.mark.usefixtures("six_books")
+def test_deletion_of_a_shared_related_row_is_refused(books: Books) -> None:
+    """Deleting the shelf in the first batch would hide books 5 and 6."""
+    shelf = models.ForeignKey("shop.Shelf", models.SET_NULL, null=True)
+    books.add(migrations.AlterField("Book", "shelf", shelf))
+    migrate()
+    shelves = get_model("Shelf").objects
+    shelved_books = get_model("Book").objects.filter(shelf__isnull=False)
+
+    def unshelve(batch: Any) -> None:
+        batch.update(shelf=None, copies=F("copies") + 1)
+
+    def delete_shelves(batch: Any) -> None:
+        unshelve(batch)
+        shelves.all().delete()
+
+    with refused_with("dependent-batches") as raised:
+        for_each_batch(shelved_books, delete_shelves)
+
+    assert "deletes from shop_shelf" in str(raised.value)
+    assert column("copies") == [0, 0, 0, 0, 0, 0]
+
+    # As advised, this deletes the shelves afterward.
+    for_each_batch(shelved_books, unshelve)
+    shelves.all().delete()
+
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
+@pytest.mark.usefixtures("six_books")
+def test_function_may_delete_a_one_to_one_row(books: Books) -> None:
+    book = models.OneToOneField("shop.Book", models.CASCADE, primary_key=True)
+    books.add(migrations.CreateModel("Recall", [("book", book)]))
+    migrate()
+    execute("INSERT INTO shop_recall VALUES (1), (2), (3), (4), (5)")
+
+    def delete_books(batch: Any) -> None:
+        for recall in batch:
+            recall.book.delete()
+
+    for_each_batch(get_model("Recall").objects.filter(pk__isnull=False), delete_books)
+
+    assert column("id") == [6]
