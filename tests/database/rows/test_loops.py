@@ -228,6 +228,25 @@ def test_function_may_finish_a_row_by_creating_a_related_one(six_books: Any) -> 
     assert query("SELECT COUNT(*), COUNT(DISTINCT book_id) FROM shop_note") == [(6, 6)]
 
 
+def test_batch_keeps_its_filters_and_its_order(six_books: Any) -> None:
+    counts = []
+
+    def finish(batch: Any) -> None:
+        counts.extend(batch.order_by().values_list("shelf").annotate(Count("pk")))
+        rows = list(batch)
+        for book in rows:
+            book.note_set.create()
+            book.copies += 1
+        batch.update(title="Skipped")
+        six_books.bulk_update(rows, ["copies"])
+
+    for_each_batch(six_books.filter(note=None), finish)
+
+    assert counts == [(1, 4), (1, 2)]
+    assert column("title") == ["Emma"] * 6
+    assert column("copies") == [1, 1, 1, 1, 1, 1]
+
+
 def find_unlocked(batch: Any) -> list[int]:
     """Return the keys of the batch's books that a client could change right now."""
     with other_session() as client:
