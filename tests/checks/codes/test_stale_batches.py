@@ -92,6 +92,31 @@ def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
     assert read_warnings(report, "stale-save")
 
 
+def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None:
+    books.deploy()
+
+    report = check_loop(
+        books,
+        "for book in batch: book.save()",
+        call="for_each_batch(books, rename); rename(books.model.objects.all())",
+    )
+
+    assert read_warnings(report, "stale-save")
+
+
+def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
+    books.deploy()
+    own_function = "def for_each_batch(rows, function): function(rows)"
+
+    report = check_loop(
+        books,
+        "for book in batch: book.save()",
+        call=f"for_each_batch(books, rename)\n{own_function}",
+    )
+
+    assert read_warnings(report, "stale-save")
+
+
 @pytest.mark.parametrize(
     "body",
     [
