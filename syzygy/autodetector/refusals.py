@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from django.db.migrations.operations.base import Operation
 
 from syzygy.diagnostics import Diagnostic, Level
+from syzygy.diagnostics.codes import get_rule_headline
 from syzygy.exceptions import Refused
 from syzygy.stages.advice.existing_files import with_undeployed_case
 from syzygy.stages.rules.verdicts import Verdict
@@ -16,6 +17,7 @@ def diagnose_unsafe(
     """Return the error for a detected operation that isn't safe in either stage."""
     return Diagnostic(
         Level.ERROR,
+        get_rule_headline(verdict.code),
         code=verdict.code,
         operation=operation.describe(),
         reason=verdict.reason,

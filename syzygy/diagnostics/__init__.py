@@ -11,7 +11,7 @@ Every diagnostic is printed like this::
 
 ``parts.py`` defines the data classes and ``layout.py`` turns them into text.
 ``errors.py`` defines the exception that carries diagnostics, and ``codes.py`` lists the
-headline (the first line) for each code.
+headlines (the first lines) that aren't declared with a check.
 """
 
 from syzygy.diagnostics.errors import DiagnosedError, make_error, make_refusal

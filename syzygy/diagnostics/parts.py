@@ -6,7 +6,7 @@ from enum import StrEnum
 from textwrap import indent
 from typing import TypeAlias
 
-from syzygy.diagnostics.codes import get_headline
+from syzygy.diagnostics.codes import HEADLINES, get_rule_headline
 
 
 class Level(StrEnum):
@@ -73,7 +73,7 @@ class Diagnostic:
     """A single error, warning, or note reported by a command."""
 
     level: Level
-    # Defaults to the standard headline for the code.
+    # This is optional if the code has a standard headline in codes.py.
     headline: str = ""
     _: KW_ONLY
     # A code such as "long-lock", if there is one. Users can pass it to "--explain" or
@@ -89,10 +89,18 @@ class Diagnostic:
     # the others is printed as a "note:".
     advice: Prose = ()
 
+    def __post_init__(self) -> None:
+        """Raise ``ValueError`` if the headline is missing and can't be looked up."""
+        if self.code and not self.headline and self.code not in HEADLINES:
+            raise ValueError(
+                f'A Diagnostic with the code "{self.code}" needs a headline. Pass the '
+                "HEADLINE from its check's module."
+            )
+
     @property
     def title(self) -> str:
         """What is wrong, in one sentence."""
-        return self.headline or get_headline(self.code)
+        return self.headline or get_rule_headline(self.code)
 
     @property
     def label(self) -> str:

@@ -7,7 +7,7 @@ from typing import Any
 from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
-from syzygy.checks.codes.missing_migration import find_missing_migrations
+from syzygy.checks.codes.missing_migration import report_missing_migrations
 from syzygy.checks.deployment.pre_deploy import find_refusal
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import as_github, as_text
@@ -76,7 +76,7 @@ class Command(InterruptibleCommand, ValidatingCommand):
                 # Check the real database too. Unlike the scratch database, it may have
                 # columns or policies that weren't created by a migration.
                 rehearsal.add_refusal(find_refusal(connections[alias]))
-            rehearsal.findings += find_missing_migrations()
+            rehearsal.findings += report_missing_migrations()
 
         if options["format"] == "github":
             self.stdout.write(as_github(rehearsal))
