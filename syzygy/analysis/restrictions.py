@@ -18,7 +18,7 @@ from django.db.models.options import normalize_together
 
 from syzygy.analysis.column_types import can_store
 from syzygy.analysis.fields import find_field, get_options, has_constraint
-from syzygy.analysis.lineage import Life, Lineage
+from syzygy.analysis.lineage import Lineage, TrackedItem
 from syzygy.analysis.operation_info import FieldOrModel, OperationInfo
 from syzygy.analysis.states import ModelKey
 
@@ -64,7 +64,7 @@ _UniqueHistory: TypeAlias = dict[OperationInfo, UniqueSets]
 
 
 @dataclass(frozen=True)
-class Reversal:
+class LiftedRestriction:
     """An operation that lifts a restriction that an earlier operation added.
 
     For example, it makes a NOT NULL column nullable again. ``is_complete`` is true if
@@ -78,21 +78,21 @@ class Reversal:
 class RestrictionLog:
     """Track the restrictions, such as NOT NULL, that a deployment adds and lifts.
 
-    Operations are recorded in the order Django applies them. ``reversals`` maps each
+    Operations are recorded in the order Django applies them. ``lifted_restrictions`` maps each
     operation that adds a restriction the new release doesn't have to the
-    :class:`Reversal` that lifts that restriction. ``reinstated`` covers the opposite
+    :class:`LiftedRestriction` that lifts that restriction. ``reinstated`` covers the opposite
     order: it maps each ``AlterField`` that brings back a restriction to the earlier
     operation that lifted it.
     """
 
     def __init__(self) -> None:
-        self.reversals: dict[OperationInfo, Reversal] = {}
+        self.lifted_restrictions: dict[OperationInfo, LiftedRestriction] = {}
         self.reinstated: dict[OperationInfo, OperationInfo] = {}
-        self._lifted: dict[Life, _FieldHistory] = defaultdict(dict)
-        self._fields: dict[Life, _FieldHistory] = defaultdict(dict)
-        self._unique_sets: dict[Life, _UniqueHistory] = defaultdict(dict)
+        self._lifted: dict[TrackedItem, _FieldHistory] = defaultdict(dict)
+        self._fields: dict[TrackedItem, _FieldHistory] = defaultdict(dict)
+        self._unique_sets: dict[TrackedItem, _UniqueHistory] = defaultdict(dict)
         # The operation that added each constraint, keyed by model and constraint name.
-        self._constraints: dict[tuple[Life, str], OperationInfo] = {}
+        self._constraints: dict[tuple[TrackedItem, str], OperationInfo] = {}
 
     def record(
         self,
@@ -107,10 +107,10 @@ class RestrictionLog:
         same operation to ``lineage.record()``, which tracks renames.
         """
         operation = info.operation
-        model_life = lineage.find(FieldOrModel(model))
+        tracked_model = lineage.find(FieldOrModel(model))
         if isinstance(operation, ops.AlterField):
-            life = lineage.find(FieldOrModel(model, operation.name))
-            self._alter_field(info, life, find_field(state, *model, operation.name))
+            tracked = lineage.find(FieldOrModel(model, operation.name))
+            self._alter_field(info, tracked, find_field(state, *model, operation.name))
         elif isinstance(operation, ops.RemoveField):
             self._remove_field(info, lineage.find(FieldOrModel(model, operation.name)))
         elif isinstance(operation, ops.DeleteModel):
@@ -119,45 +119,49 @@ class RestrictionLog:
             options = get_options(model, state.models)
             old_sets = get_unique_sets(options.get("unique_together"))
             new_sets = get_unique_sets(operation.option_value)
-            self._alter_unique_together(info, model_life, old_sets, new_sets)
+            self._alter_unique_together(info, tracked_model, old_sets, new_sets)
         elif isinstance(operation, ops.AddConstraint):
-            self._constraints[model_life, operation.constraint.name] = info
+            self._constraints[tracked_model, operation.constraint.name] = info
         elif isinstance(operation, ops.RemoveConstraint):
-            addition = self._constraints.pop((model_life, operation.name), None)
+            addition = self._constraints.pop((tracked_model, operation.name), None)
             if addition:
-                self.reversals[addition] = Reversal(info, is_complete=True)
+                self.lifted_restrictions[addition] = LiftedRestriction(
+                    info, is_complete=True
+                )
 
-    def _record_reversal(
+    def _record_lifted_restriction(
         self, earlier: OperationInfo, lifting: OperationInfo, *, is_complete: bool
     ) -> None:
         """Record that ``lifting`` undoes a restriction that ``earlier`` added.
 
         If several operations do so, only the first is recorded.
         """
-        if earlier not in self.reversals:
-            self.reversals[earlier] = Reversal(lifting, is_complete)
+        if earlier not in self.lifted_restrictions:
+            self.lifted_restrictions[earlier] = LiftedRestriction(lifting, is_complete)
 
     def _alter_field(
-        self, altering: OperationInfo, life: Life, old_field: Field | None
+        self, altering: OperationInfo, tracked: TrackedItem, old_field: Field | None
     ) -> None:
         new_field = _get_field(altering)
-        history = self._fields[life]
+        history = self._fields[tracked]
         for earlier, added in history.items():
             # Restrictions that the earlier definition has but the new one doesn't.
             absent = find_restrictions(old=new_field, new=_get_field(earlier))
             lifted = added & absent
             if lifted:
                 is_complete = lifted == added
-                self._record_reversal(earlier, altering, is_complete=is_complete)
+                self._record_lifted_restriction(
+                    earlier, altering, is_complete=is_complete
+                )
             else:
                 # The new definition has every restriction that the earlier operation
                 # added, so forget any reversal by an operation in between.
-                self.reversals.pop(earlier, None)
+                self.lifted_restrictions.pop(earlier, None)
 
         if old_field is None:
             return
         history[altering] = find_restrictions(old_field, new_field)
-        for earlier, lifted in self._lifted[life].items():
+        for earlier, lifted in self._lifted[tracked].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
         # Record the restrictions that this operation lifts, so that the loop above can
@@ -166,10 +170,10 @@ class RestrictionLog:
         # since removing a default again doesn't make any value invalid.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
-        self._lifted[life][altering] = lifted - ignored
+        self._lifted[tracked][altering] = lifted - ignored
 
-    def _remove_field(self, removal: OperationInfo, life: Life) -> None:
-        history = self._fields.pop(life, {})
+    def _remove_field(self, removal: OperationInfo, tracked: TrackedItem) -> None:
+        history = self._fields.pop(tracked, {})
         for earlier, added in history.items():
             # The new release doesn't have this field, so its INSERTs omit the column,
             # which gets its database default or NULL. That may violate a restriction:
@@ -177,23 +181,25 @@ class RestrictionLog:
             # type is the exception, since the column's default always fits its type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
-                self._record_reversal(earlier, removal, is_complete=False)
+                self._record_lifted_restriction(earlier, removal, is_complete=False)
 
     def _delete_model(self, deletion: OperationInfo) -> None:
         # The new release doesn't write to a deleted model's table, so most restrictions
         # on it don't matter. Foreign keys do, because the new release may still delete
         # the rows that they point to.
-        for life, history in self._fields.items():
-            if life.removal is not deletion:
+        for tracked, history in self._fields.items():
+            if tracked.removal is not deletion:
                 continue
             for earlier, added in history.items():
                 if Restriction.FOREIGN_KEY in added:
-                    self._record_reversal(earlier, deletion, is_complete=False)
+                    self._record_lifted_restriction(
+                        earlier, deletion, is_complete=False
+                    )
 
     def _alter_unique_together(
         self,
         altering: OperationInfo,
-        model: Life,
+        model: TrackedItem,
         old_sets: UniqueSets,
         new_sets: UniqueSets,
     ) -> None:
@@ -203,7 +209,9 @@ class RestrictionLog:
             lifted = added & removed
             if lifted:
                 is_complete = added.isdisjoint(new_sets)
-                self._record_reversal(earlier, altering, is_complete=is_complete)
+                self._record_lifted_restriction(
+                    earlier, altering, is_complete=is_complete
+                )
         history[altering] = new_sets - old_sets
 
 

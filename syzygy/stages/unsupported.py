@@ -34,13 +34,13 @@ def judge_for_server(
     nothing and is safe in either stage. See ``judge_migrations()`` for the meaning of
     ``state`` and ``begun``.
     """
-    rollout = judge_migrations(migrations, state, begun)
-    omitted = set(_find_omitted(rollout, state, connection))
-    return [_revise(judged, omitted) for judged in rollout]
+    judged_migrations = judge_migrations(migrations, state, begun)
+    omitted = set(_find_omitted(judged_migrations, state, connection))
+    return [_revise(judged, omitted) for judged in judged_migrations]
 
 
 def _find_omitted(
-    rollout: Sequence[JudgedMigration],
+    migrations: Sequence[JudgedMigration],
     state: ProjectState,
     connection: BaseDatabaseWrapper,
 ) -> Iterator[OperationInfo]:
@@ -52,7 +52,7 @@ def _find_omitted(
         for constraint in model_state.options.get("constraints", ())
     }
     constraint: BaseConstraint | None
-    for judged in rollout:
+    for judged in migrations:
         for info in judged.flattened:
             operation = info.operation
             if isinstance(operation, AddConstraint):
@@ -84,9 +84,9 @@ def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigra
         # If the deployment adds a constraint and later removes it, both operations keep
         # their usual stages. The scheduler already handles such a pair, by skipping a
         # post-deploy addition that a later pre-deploy operation removes.
-        reversals = judged.new_release.restrictions.reversals
-        removals = [reversal.lifting for reversal in reversals.values()]
-        omitted = omitted.difference(reversals, removals)
+        lifted_restrictions = judged.new_release.restrictions.lifted_restrictions
+        removals = [lifted.lifting for lifted in lifted_restrictions.values()]
+        omitted = omitted.difference(lifted_restrictions, removals)
     if omitted.isdisjoint(judged.flattened):
         return judged
     operations = []

@@ -12,7 +12,7 @@ from django_tenants.utils import get_public_schema_name
 from syzygy.database.backends.errors import get_reason
 from syzygy.database.journal.records import Status
 from syzygy.management.commands import migrate
-from syzygy.management.deployment import Deployment
+from syzygy.management.migrate_handler import MigrateHandler
 from syzygy.management.migrate_options import Options
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.waiting import Removals
@@ -66,14 +66,14 @@ class Command(migrate.Command):
             message = f'Migrating schema "{schema_name}" failed.'
             raise SchemaFailed(message) from None
 
-    def get_deployment_class(self) -> type[Deployment]:
-        """Return the ``Deployment`` class that does the command's work."""
+    def get_handler_class(self) -> type[MigrateHandler]:
+        """Return the ``MigrateHandler`` class that does the command's work."""
         return _SchemaDeployment
 
     @explained()
     def find_removals(self, options: Options) -> Removals:
         """Return the tables, columns and defaults that the command would drop."""
-        deployment = self.make_deployment(options)
+        deployment = self.make_handler(options)
         deployment.select_silently(options)
         planner = deployment.planner
         if not isinstance(planner, PostDeployPlanner) or not planner.database.is_in_use:
@@ -82,7 +82,7 @@ class Command(migrate.Command):
         return planner.find_removals(schema)
 
 
-class _SchemaDeployment(Deployment):
+class _SchemaDeployment(MigrateHandler):
     """A deployment to one schema, which stays marked unfinished if anything fails."""
 
     def take_turn(self) -> None:
@@ -90,7 +90,7 @@ class _SchemaDeployment(Deployment):
             super().take_turn()
         except BaseException as error:
             try:
-                self._reopen_rollout()
+                self._reopen_deployment()
             except (CommandError, Error) as failure:
                 # Don't let this failure hide the original error.
                 error.add_note(
@@ -100,7 +100,7 @@ class _SchemaDeployment(Deployment):
                 )
             raise
 
-    def _reopen_rollout(self) -> None:
+    def _reopen_deployment(self) -> None:
         """Mark this run's deployment as unfinished if it was recorded as complete.
 
         Otherwise, the next run would skip a tenant whose ``post_migrate`` failed.
@@ -111,12 +111,12 @@ class _SchemaDeployment(Deployment):
         if self.executor.connection.in_atomic_block:
             # The caller opened this transaction and will roll it back.
             return
-        tracker = self.executor.rollout_recorder.rollouts
+        tracker = self.executor.deployment_recorder.deployments
         if tracker.current is None:
             return
         # Reread the deployment, since the tracker's copy may be out of date.
-        rollouts = tracker.journal.get_since(tracker.current.id)
-        if rollouts and rollouts[0].status is Status.COMPLETE:
+        records = tracker.journal.get_since(tracker.current.id)
+        if records and records[0].status is Status.COMPLETE:
             tracker.set_status([tracker.current], Status.APPLYING)
 
 

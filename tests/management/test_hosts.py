@@ -42,7 +42,7 @@ from django.utils import timezone
 from syzygy import Stage
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.postgresql import advisory_locks
-from syzygy.database.journal.lock import migration_lock
+from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
 from tests.support.books import (

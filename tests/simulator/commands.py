@@ -64,7 +64,7 @@ PRELOADED_MODULES = [
     "syzygy.management.commands.backfill",
     "syzygy.management.commands.makemigrations",
     "syzygy.management.commands.migrate",
-    "syzygy.management.deployment",
+    "syzygy.management.migrate_handler",
     "syzygy.operations",
 ]
 

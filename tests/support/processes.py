@@ -36,7 +36,7 @@ from syzygy.management.commands import (
 )
 # Preload the modules that the commands only import when they run.
 import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
-import syzygy.management.deployment
+import syzygy.management.migrate_handler
 # Repeat this from tests/settings.py, since some projects have their own settings.
 from syzygy import conf
 conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])

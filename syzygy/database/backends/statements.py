@@ -90,7 +90,7 @@ class Statement:
         return matches(self.sql, pattern, self.vendor)
 
 
-class Obstacle(NamedTuple):
+class LongLockCause(NamedTuple):
     """The reason a change locks its table for a long time, and how to avoid that.
 
     ``cause`` is a sentence fragment to use in a message. If the lock depends on
@@ -106,7 +106,7 @@ class Obstacle(NamedTuple):
 class Access:
     """The lock a statement takes on a table, and whether it scans or rewrites it.
 
-    If ``work`` is only a worst-case guess, ``assumption`` says why. ``obstacle`` says
+    If ``work`` is only a worst-case guess, ``assumption`` says why. ``lock_cause`` says
     why the server can't do the work without blocking other queries.
     """
 
@@ -114,7 +114,7 @@ class Access:
     lock: Lock
     work: Work = Work.NONE
     assumption: str = ""
-    obstacle: Obstacle | None = None
+    lock_cause: LongLockCause | None = None
 
 
 class TableSize(NamedTuple):

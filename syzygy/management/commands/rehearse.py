@@ -8,7 +8,7 @@ from django.core.management.base import CommandParser, OutputWrapper
 from django.db import connections
 
 from syzygy.checks.codes.missing_migration import report_missing_migrations
-from syzygy.checks.deployment.pre_deploy import find_refusal
+from syzygy.checks.migrate.pre_deploy import find_refusal
 from syzygy.management.base import InterruptibleCommand, ValidatingCommand
 from syzygy.rehearsal.formats import as_github, as_text
 from syzygy.rehearsal.releases import find_deployed

@@ -8,7 +8,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Se
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
-from syzygy.database.backends.statements import Obstacle, Statement
+from syzygy.database.backends.statements import LongLockCause, Statement
 from syzygy.migrate.steps.step import Begin, JournalUpdate, Step
 
 # Returns the SQL to run instead of Django's statement, or None to keep Django's.
@@ -49,9 +49,9 @@ class Takeover:
     # longer match the prebuilt objects.
     check_locked_tables: Callable[[], None] = lambda: None
     # Why some of the work couldn't be done online. If another operation in the same
-    # migration is to blame, the advice in ``obstacle.remedy`` is left empty for the
+    # migration is to blame, the advice in ``lock_cause.remedy`` is left empty for the
     # caller to fill in.
-    obstacle: Obstacle | None = None
+    lock_cause: LongLockCause | None = None
     # Why the SQL may differ from the plan.
     caveats: Sequence[str] = ()
 

@@ -11,7 +11,7 @@ Errors and warnings before the first step
     ``guards/``.
 Applying and unapplying migrations
     ``forwards.py`` and ``backwards.py``. Both use ``migration_steps.py`` and hand each
-    migration over to ``alteration.py``.
+    migration over to ``adapted.py``.
 Steps before, between, and after the migrations
     ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py``, and
     ``default_drops.py``. ``ownership.py`` decides which temporary changes to clean up,

@@ -4,13 +4,13 @@ from dataclasses import replace
 
 from syzygy.database.backends.statements import Statement
 from syzygy.database.journal.records import EntryKey, EntryStatus
-from syzygy.migrate.steps.alteration import Alteration
+from syzygy.migrate.steps.adapted_migration import AdaptedMigration
 from syzygy.migrate.steps.database import Database
 from syzygy.migrate.transitional.recording import recorded
 
 
 def draft_journal(
-    database: Database, alteration: Alteration, statements: list[Statement]
+    database: Database, adapted: AdaptedMigration, statements: list[Statement]
 ) -> None:
     """Update the journal as if ``statements`` had run, for a preview such as --plan.
 
@@ -18,18 +18,16 @@ def draft_journal(
     """
     journal = database.journal
     # The statements don't run, so the block is empty.
-    with recorded(
-        journal, alteration.before, alteration.after, alteration.owner_of_changes
-    ):
+    with recorded(journal, adapted.before, adapted.after, adapted.owner_of_changes):
         pass
-    if not alteration.is_backward:
+    if not adapted.is_backward:
         return
     # The code above recorded every temporary change that unapplying is expected to
     # make, but reverse SQL and custom operations may not do what the migration state
     # says. If no statement touches a change's column, the SQL can't have made that
     # change. Mark it as unconfirmed (INTENDED), so that it's checked against the
     # database's catalog.
-    for key in alteration.new_changes:
+    for key in adapted.new_changes:
         if _is_touched(database, key, statements):
             continue
         entry = journal.find_entry(key)

@@ -10,7 +10,7 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.analysis.graph import MigrationKey
 from syzygy.analysis.sql.locks import NO_LOCK, ROW_LOCKS, Work
-from syzygy.database.backends.statements import Access, Obstacle, Statement
+from syzygy.database.backends.statements import Access, LongLockCause, Statement
 from syzygy.utils.output import format_migration
 
 
@@ -60,13 +60,13 @@ class Step:
     # Whether the step's migration has "allow_long_locks = True".
     allow_long_locks: bool = False
     # Whether the step's migration touches, or might touch, a large table.
-    may_concern_large_table: bool = False
+    may_touch_large_table: bool = False
     # Reasons why the SQL that actually runs may differ from ``statements``.
     caveats: Sequence[str] = ()
     # Warnings to show in the plan, even if the table is small.
     warnings: Sequence[str] = ()
     # The reason why the step can't avoid taking a long lock on a table, if any.
-    obstacle: Obstacle | None = None
+    lock_cause: LongLockCause | None = None
     migration_run: MigrationRun | None = None
     # Called instead of ``run`` in a preview such as --plan. It updates a draft of the
     # journal as if the step had run.

@@ -8,5 +8,5 @@ Start with ``strategies/``, which defines what each kind of operation needs. The
 ``schema.py``, which represents the resulting *transitional schema* as a
 ``ProjectState``. The other modules translate between that state, the journal, and the
 database's catalog. Nothing in this package alters tables. The steps that do are in
-``migrate/planning/temporary.py``.
+``migrate/planning/temporary_changes.py``.
 """

@@ -11,7 +11,7 @@ To add a rule for a custom operation, register a function::
     def judge_my_operation(operation, context):
         return post("my-operation", "The old release reads the rows that it deletes.")
 
-The codes of the unsafe verdicts are documented in ``checks/review/rules.rst``.
+The codes of the unsafe verdicts are documented in ``stages/rules/codes.rst``.
 """
 
 import pkgutil

@@ -73,6 +73,6 @@ COPIES: dict[str, TableChange] = {
 
 @pytest.mark.parametrize("cause", COPIES)
 def test_rare_copy_is_predicted(cause: str) -> None:
-    obstacle = predictions.predict_obstacle(COPIES[cause])
-    assert obstacle is not None
-    assert cause in obstacle.cause
+    lock_cause = predictions.predict_lock_cause(COPIES[cause])
+    assert lock_cause is not None
+    assert cause in lock_cause.cause

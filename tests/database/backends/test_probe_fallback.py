@@ -89,12 +89,12 @@ def test_column_that_may_get_a_value_for_each_row_is_a_long_lock(
     field: Field, cause: str
 ) -> None:
     change = NewColumn("item", "isbn", field, has_index_on_expression=False)
-    obstacle = predictions.predict_obstacle(change)
-    assert obstacle
-    assert cause in obstacle.cause
+    lock_cause = predictions.predict_lock_cause(change)
+    assert lock_cause
+    assert cause in lock_cause.cause
 
 
 def test_exclusion_constraint_is_a_long_lock() -> None:
     constraint = ExclusionConstraint(name="apart", expressions=[("n", "=")])
     change = NewIndexOrConstraint("item", constraint)
-    assert predictions.predict_obstacle(change) == predictions.EXCLUSION
+    assert predictions.predict_lock_cause(change) == predictions.EXCLUSION

@@ -19,8 +19,8 @@ from syzygy.database.journal.records import EntryKind
 from syzygy.database.journal.releases import get_fingerprint
 from syzygy.database.journal.tables import Journal
 from syzygy.database.journal.validation import (
+    find_invalid_in_deployment,
     find_invalid_in_entry,
-    find_invalid_in_rollout,
 )
 from syzygy.migrate.transitional.translation import build_type
 from tests.settings import VENDOR
@@ -262,7 +262,7 @@ MALFORMED: dict[str, tuple[EntryKind, str, Mapping[str, Any]]] = {
     ),
     "quotes in a column": (EntryKind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
     "line break in a target": (
-        EntryKind.REVERSAL,
+        EntryKind.PENDING_ROLLBACK,
         "--rollback-to",
         {"table_name": "", "definition": {"release": "a\nDROP TABLE shop_book;"}},
     ),
@@ -375,10 +375,10 @@ def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
         "operations": ["AddField"],
     }
     row = {"status": "expanded", "began": timezone.now(), "ended": None, "version": 1}
-    assert find_invalid_in_rollout({**row, "migrations": [migration]}) is None
-    assert find_invalid_in_rollout({**row, "migrations": [migration | forged]})
-    assert find_invalid_in_rollout({**row, "migrations": [forged]})
-    assert find_invalid_in_rollout({**row, "migrations": [LINE]})
+    assert find_invalid_in_deployment({**row, "migrations": [migration]}) is None
+    assert find_invalid_in_deployment({**row, "migrations": [migration | forged]})
+    assert find_invalid_in_deployment({**row, "migrations": [forged]})
+    assert find_invalid_in_deployment({**row, "migrations": [LINE]})
 
 
 @pytest.mark.parametrize(
@@ -460,11 +460,11 @@ def test_recommended_sql_quotes_the_migrations_of_a_rollout(books: Books) -> Non
     books.add(ADD_SIZE)
     migrate(PRE)
     journal = Journal(connection)
-    [rollout] = journal.get_open()
+    [record] = journal.get_open()
     key = "shop", "\\'; DROP TABLE shop_book; --"
-    rollout.migrations[key] = rollout.migrations["shop", "0002_step"]
-    execute(journal.get_update_sql(rollout))
-    assert journal.get_open() == [rollout]
+    record.migrations[key] = record.migrations["shop", "0002_step"]
+    execute(journal.get_update_sql(record))
+    assert journal.get_open() == [record]
 
 
 # Releases.

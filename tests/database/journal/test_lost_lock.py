@@ -17,7 +17,7 @@ from django.db.models.signals import post_migrate
 
 from syzygy.database.backends import get_backend
 from syzygy.database.journal.loader import History
-from syzygy.database.journal.lock import claim, migration_lock
+from syzygy.database.journal.migration_lock import claim, migration_lock
 from syzygy.operations import Backfill, ConvertFields
 from syzygy.signals import post_step, pre_step
 from syzygy.stages.ordering.split import get_first_part_key

@@ -10,7 +10,7 @@ from django.db.migrations.exceptions import InvalidMigrationPlan
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
 
-from syzygy.checks.deployment.pre_deploy import find_refusal
+from syzygy.checks.migrate.pre_deploy import find_refusal
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
 from tests.support.books import Books, applied, column, execute, migrate, query

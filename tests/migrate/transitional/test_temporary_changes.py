@@ -27,7 +27,7 @@ from django.db.models import (
 )
 from django.db.models.functions import Cast
 
-from syzygy.database.journal.lock import migration_lock
+from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import ConvertFields
 from tests.support.books import (
     FREEZING_TRIGGER,

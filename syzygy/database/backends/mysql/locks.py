@@ -5,7 +5,7 @@ from syzygy.database.backends import errors
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import online, predictions, probe, probe_fallback
 from syzygy.database.backends.mysql.online import Algorithm, NotOnline
-from syzygy.database.backends.statements import Access, Obstacle, Statement
+from syzygy.database.backends.statements import Access, LongLockCause, Statement
 
 # Every ALTER TABLE briefly takes the metadata lock. For the rest of the statement, the
 # server holds either ONLINE or SHARED, depending on the statement's LOCK clause. See
@@ -14,7 +14,7 @@ METADATA_LOCK = Lock(Blocks.READS_AND_WRITES, "metadata lock")
 ONLINE = Lock(Blocks.NOTHING, "LOCK=NONE")
 SHARED = Lock(Blocks.WRITES, "LOCK=SHARED")
 
-_POSSIBLE_COPY = Obstacle(
+_POSSIBLE_COPY = LongLockCause(
     cause="the server may copy the table to run this SQL",
     remedy=predictions.ACCEPT_COPY,
     depends_on="the table's definition and the server",
@@ -152,17 +152,19 @@ def _estimate(statement: Statement) -> Access:
 def _describe_copy(statement: Statement, detail: str) -> Access:
     """Return the ``Access`` for a statement that's known to copy its table."""
     cause = f"the server copies the table {detail}"
-    obstacle = _predict_obstacle(statement) or Obstacle(cause, predictions.ACCEPT_COPY)
-    return Access(statement.table, SHARED, Work.REWRITE, obstacle=obstacle)
+    lock_cause = _predict_lock_cause(statement) or LongLockCause(
+        cause, predictions.ACCEPT_COPY
+    )
+    return Access(statement.table, SHARED, Work.REWRITE, lock_cause=lock_cause)
 
 
-def _predict_obstacle(statement: Statement) -> Obstacle | None:
+def _predict_lock_cause(statement: Statement) -> LongLockCause | None:
     if statement.change is None:
         return None
-    return predictions.predict_obstacle(statement.change)
+    return predictions.predict_lock_cause(statement.change)
 
 
 def _assume_copy(statement: Statement, assumption: str) -> Access:
     """Return the worst-case ``Access`` for a statement that might copy its table."""
-    obstacle = _predict_obstacle(statement) or _POSSIBLE_COPY
-    return Access(statement.table, SHARED, Work.REWRITE, assumption, obstacle)
+    lock_cause = _predict_lock_cause(statement) or _POSSIBLE_COPY
+    return Access(statement.table, SHARED, Work.REWRITE, assumption, lock_cause)

@@ -42,7 +42,7 @@ from syzygy.analysis.table_changes import (
 )
 from syzygy.database.backends.editor import has_temporary_default
 from syzygy.database.backends.mysql.editor import is_empty_relation
-from syzygy.database.backends.statements import Obstacle
+from syzygy.database.backends.statements import LongLockCause
 from syzygy.diagnostics import Prose
 
 ACCEPT_COPY = (
@@ -67,12 +67,12 @@ _MAX_SHORT_VARCHAR = 255
 _LARGE_OBJECTS = {"BinaryField", "JSONField", "TextField"}
 
 
-def predict_obstacle(change: TableChange) -> Obstacle | None:
+def predict_lock_cause(change: TableChange) -> LongLockCause | None:
     """Return why a change may copy its table, or ``None`` if it always runs online."""
-    return next(_find_obstacles(change), None)
+    return next(_find_lock_causes(change), None)
 
 
-def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
+def _find_lock_causes(change: TableChange) -> Iterator[LongLockCause]:
     """Yield each reason why a change may make the server copy its table.
 
     Only the first obstacle is reported to the user, so its remedy must also avoid any
@@ -94,14 +94,14 @@ def _find_obstacles(change: TableChange) -> Iterator[Obstacle]:
         yield from _judge_index_or_constraint(change)
 
 
-def _copy(purpose: str, remedy: Prose, depends_on: str = _VERSION) -> Obstacle:
-    return Obstacle(f"the server copies the table {purpose}", remedy, depends_on)
+def _copy(purpose: str, remedy: Prose, depends_on: str = _VERSION) -> LongLockCause:
+    return LongLockCause(f"the server copies the table {purpose}", remedy, depends_on)
 
 
 # New columns.
 
 
-def _judge_new_column(change: NewColumn) -> Iterator[Obstacle]:
+def _judge_new_column(change: NewColumn) -> Iterator[LongLockCause]:
     name = change.name
     field = change.field
     if getattr(field, "db_persist", False):
@@ -174,7 +174,7 @@ def _advise_on_default(field: Field) -> str:
 # Altered columns.
 
 
-def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
+def _judge_altered_column(change: AlteredColumn) -> Iterator[LongLockCause]:
     name = change.name
     old = change.old
     new = change.new
@@ -196,7 +196,7 @@ def _judge_altered_column(change: AlteredColumn) -> Iterator[Obstacle]:
         )
 
 
-def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
+def _judge_foreign_key(change: AlteredColumn) -> Iterator[LongLockCause]:
     """Yield the reason, if any, that altering a foreign key copies the table.
 
     Django drops and re-adds the constraint for almost any change to the field.
@@ -217,7 +217,7 @@ def _judge_foreign_key(change: AlteredColumn) -> Iterator[Obstacle]:
         yield _copy(purpose, _NO_ONLINE_WAY)
 
 
-def _judge_new_type(change: AlteredColumn) -> Iterator[Obstacle]:
+def _judge_new_type(change: AlteredColumn) -> Iterator[LongLockCause]:
     name = change.name
     old_length = get_max_length(change.old)
     new_length = get_max_length(change.new)
@@ -275,7 +275,7 @@ def _advise_on_type(change: AlteredColumn) -> Prose:
 # Indexes and constraints.
 
 
-def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacle]:
+def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[LongLockCause]:
     definition = change.definition
     if isinstance(definition, CheckConstraint):
         yield _copy(
@@ -289,4 +289,6 @@ def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[Obstacl
             "index or constraint on that field."
         )
         cause = f"MySQL blocks writes to build the expression index {definition.name}"
-        yield Obstacle(cause, remedy, "the server: the index isn't created on MariaDB")
+        yield LongLockCause(
+            cause, remedy, "the server: the index isn't created on MariaDB"
+        )

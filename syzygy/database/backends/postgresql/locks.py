@@ -35,7 +35,7 @@ from syzygy.database.backends.postgresql.predictions import (
     STORED_COLUMN,
     VOLATILE_DEFAULT,
 )
-from syzygy.database.backends.statements import Access, Obstacle, Statement
+from syzygy.database.backends.statements import Access, LongLockCause, Statement
 from syzygy.utils.output import format_names
 
 _REFERENCED_TABLE = rf"\bREFERENCES ({QUALIFIED_NAME})"
@@ -68,24 +68,24 @@ _FIND_CHECKS_OF_COLUMN = """
 
 # Maps each SQL pattern to the reason why a matching statement holds its lock for a long
 # time. The first match wins.
-_OBSTACLES = {
+_LOCK_CAUSES = {
     r"\bADD\b.*\bEXCLUDE\b": EXCLUSION,
     r"\bADD\b.*\bGENERATED\b.*\bSTORED\b": STORED_COLUMN,
     r"\bADD COLUMN\b.*\bAS IDENTITY\b": IDENTITY_COLUMN,
     r"\bADD COLUMN\b.*\bDEFAULT .*\w\(": VOLATILE_DEFAULT,
 }
-# Like _OBSTACLES, but only for handwritten SQL, which Syzygy never rewrites to run
+# Like _LOCK_CAUSES, but only for handwritten SQL, which Syzygy never rewrites to run
 # online.
-_OBSTACLES_IN_OWN_SQL = {
-    r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": Obstacle(
+_LOCK_CAUSES_IN_OWN_SQL = {
+    r"^CREATE (UNIQUE )?INDEX (?!CONCURRENTLY)": LongLockCause(
         "its SQL builds an index without CONCURRENTLY",
         "Use CREATE INDEX CONCURRENTLY in its own migration with atomic = False.",
     ),
-    r"\bADD (CONSTRAINT \S+ )?(CHECK|FOREIGN KEY)\b(?!.*NOT VALID)": Obstacle(
+    r"\bADD (CONSTRAINT \S+ )?(CHECK|FOREIGN KEY)\b(?!.*NOT VALID)": LongLockCause(
         "its SQL adds a constraint without NOT VALID",
         "Add NOT VALID, then run VALIDATE CONSTRAINT in a separate migration.",
     ),
-    r"\bALTER .*\b(TYPE|SET NOT NULL)\b|\bADD\b.*\bUNIQUE\b": Obstacle(
+    r"\bALTER .*\b(TYPE|SET NOT NULL)\b|\bADD\b.*\bUNIQUE\b": LongLockCause(
         "its SQL changes a column or constraint and is run exactly as written",
         "Use AlterField or AddConstraint in a migration without RunSQL, so that "
         "migrate can make the change online.",
@@ -93,18 +93,18 @@ _OBSTACLES_IN_OWN_SQL = {
 }
 
 
-def explain_long_lock(statement: Statement) -> Obstacle | None:
+def explain_long_lock(statement: Statement) -> LongLockCause | None:
     """Return why a statement has to hold its lock for a long time, if known.
 
     This only covers causes in the statement itself, not in the rest of its migration.
     Return ``None`` if there's no known cause.
     """
-    obstacles = _OBSTACLES
+    lock_causes = _LOCK_CAUSES
     if not (statement.placeholders or statement.needs_no_scan):
-        obstacles = _OBSTACLES | _OBSTACLES_IN_OWN_SQL
-    for pattern, obstacle in obstacles.items():
+        lock_causes = _LOCK_CAUSES | _LOCK_CAUSES_IN_OWN_SQL
+    for pattern, lock_cause in lock_causes.items():
         if statement.matches(pattern):
-            return obstacle
+            return lock_cause
     return None
 
 
@@ -209,8 +209,8 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
         assumption = f"the statement can't be tested on an empty copy: {error}"
         return Access(table, ACCESS_EXCLUSIVE, Work.REWRITE, assumption)
     if work is Work.SCAN:
-        obstacle = _find_validated_checks(backend, statement, forecast)
-        return Access(table, ACCESS_EXCLUSIVE, work, obstacle=obstacle)
+        lock_cause = _find_validated_checks(backend, statement, forecast)
+        return Access(table, ACCESS_EXCLUSIVE, work, lock_cause=lock_cause)
     if work is not Work.NONE:
         return Access(table, ACCESS_EXCLUSIVE, work)
     if _rebuilds_partitioned_index(backend, statement, forecast):
@@ -220,7 +220,7 @@ def _probe(backend: Backend, statement: Statement, forecast: Forecast) -> Access
 
 def _find_validated_checks(
     backend: Backend, statement: Statement, forecast: Forecast
-) -> Obstacle | None:
+) -> LongLockCause | None:
     """Explain the long lock of a type change on a column that has check constraints.
 
     Return ``None`` if the statement doesn't change the type of such a column.
@@ -232,7 +232,7 @@ def _find_validated_checks(
         names += [name for (name,) in rows]
     if not names:
         return None
-    return Obstacle(
+    return LongLockCause(
         "PostgreSQL revalidates a column's check constraints when its type changes "
         f"({format_names(names)})",
         "The lock is unavoidable as long as the column has a check constraint. Set "

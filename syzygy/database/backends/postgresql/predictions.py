@@ -24,29 +24,29 @@ from syzygy.analysis.table_changes import (
     RetypedReference,
     TableChange,
 )
-from syzygy.database.backends.statements import Obstacle
+from syzygy.database.backends.statements import LongLockCause
 from syzygy.stages.recipes import EXPLAIN
 
 # Changes that can't be made online.
-EXCLUSION = Obstacle(
+EXCLUSION = LongLockCause(
     "PostgreSQL can't build an exclusion constraint concurrently",
     "If a UniqueConstraint can express the rule, use that instead.",
 )
-STORED_COLUMN = Obstacle(
+STORED_COLUMN = LongLockCause(
     "PostgreSQL has to compute a stored generated column for every row",
     f'Add an ordinary field instead and follow "{EXPLAIN} derive".',
 )
-VOLATILE_DEFAULT = Obstacle(
+VOLATILE_DEFAULT = LongLockCause(
     "PostgreSQL has to compute the new column's default for every row",
     "Add the field with null=True and no db_default. Set db_default in a second "
     "migration, and run a Backfill on the existing rows in a third.",
 )
-IDENTITY_COLUMN = Obstacle(
+IDENTITY_COLUMN = LongLockCause(
     "PostgreSQL has to number every row when an identity column is added",
     "There's no way to add an AutoField without this lock. Set allow_long_locks = True "
     "in the migration and deploy it when traffic to the table is low.",
 )
-_NEW_COLLATION = Obstacle(
+_NEW_COLLATION = LongLockCause(
     "PostgreSQL rebuilds a column's indexes when its collation changes",
     "The lock is unavoidable as long as the column is indexed. Set allow_long_locks = "
     "True in the migration and deploy it when traffic to the table is low.",
@@ -56,7 +56,7 @@ _VOLATILE_FUNCTIONS = {"Random", "RandomUUID", "UUID4", "UUID7"}
 _MODULES_OF_FUNCTIONS = ("django.db.models.functions.", "django.contrib.")
 
 
-def predict_obstacle(change: TableChange) -> Obstacle | None:
+def predict_lock_cause(change: TableChange) -> LongLockCause | None:
     """Return why a change may lock its table for a long time, or ``None``.
 
     This only covers causes in the change itself, not in the rest of its migration. It
@@ -87,7 +87,7 @@ def _collates_index_again(change: AlteredColumn) -> bool:
     return change.is_referenced or (_is_indexed(old) and _is_indexed(new))
 
 
-def _judge_new_column(field: Field) -> Obstacle | None:
+def _judge_new_column(field: Field) -> LongLockCause | None:
     if getattr(field, "db_persist", False):
         return STORED_COLUMN
     if isinstance(field, AutoField):
@@ -97,7 +97,7 @@ def _judge_new_column(field: Field) -> Obstacle | None:
     return None
 
 
-def _judge_default(default: BaseExpression) -> Obstacle | None:
+def _judge_default(default: BaseExpression) -> LongLockCause | None:
     """Return an obstacle if a new column's default may differ from row to row."""
     nodes = list(default.flatten())
     if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):

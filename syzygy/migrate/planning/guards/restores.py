@@ -167,13 +167,13 @@ def _name_tables(names: Names, first_columns: Names) -> Names:
 def _get_forgetting_sql(journal: Journal, keys: Container[MigrationKey]) -> list[str]:
     """Return SQL that marks these migrations as no longer partially applied."""
     statements = []
-    for rollout in journal.get_open():
-        corrected = deepcopy(rollout)
+    for record in journal.get_open():
+        corrected = deepcopy(record)
         for key, migration in corrected.migrations.items():
             if key in keys:
                 migration.first_part = []
                 migration.operations = []
-        if corrected != rollout:
+        if corrected != record:
             statements.append(journal.get_update_sql(corrected))
     return statements
 

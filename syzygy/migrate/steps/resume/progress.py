@@ -374,10 +374,10 @@ def read_history(journal: Journal) -> str:
     records = None
     if recorder.has_table():
         records = recorder.migration_qs.aggregate(Count("id"), Max("id"))
-    rollout = journal.get_last()
-    if rollout is None:
+    record = journal.get_last()
+    if record is None:
         return make_digest(records)
-    return make_digest(records, rollout.id, rollout.status.value)
+    return make_digest(records, record.id, record.status.value)
 
 
 def _sign(value: str) -> str:

@@ -1,0 +1,1 @@
+"""The ``check_migrations`` command. Start with ``review.py``."""

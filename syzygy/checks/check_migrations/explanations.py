@@ -1,0 +1,65 @@
+"""Collect the documentation for each code, for ``--explain`` and the manual."""
+
+import inspect
+import re
+from importlib.resources import files
+
+from django.core.checks.registry import registry
+
+from syzygy.checks.registry import get_check_codes, import_check_module
+
+REHEARSAL = """\
+A release's query, or ``migrate`` itself, failed in the scratch database that
+``rehearse`` uses. The real deployment would probably fail the same way.
+
+Fix the migration. The report includes the error, and names the operation if the error
+points to one.
+
+Bad, because the old release still selects the column::
+
+    stage = Stage.PRE_DEPLOY
+    operations = [migrations.RemoveField("product", "sku")]
+
+Good::
+
+    stage = Stage.POST_DEPLOY
+    operations = [migrations.RemoveField("product", "sku")]
+
+The rows are generated, so a data migration can also fail on values that never occur in
+real data. In that case, add ``# syzygy: ignore[rehearsal]`` to the migration, or supply
+your own values with ``syzygy.rehearsal.values.register_values()``."""
+
+
+def get_explanations() -> dict[str, str]:
+    """Map each check's code to its documentation, in reStructuredText."""
+    return {
+        code: inspect.getdoc(import_check_module(code)) or ""
+        for code in get_check_codes()
+    }
+
+
+def read_rules() -> dict[str, str]:
+    """Map each stage rule's code, such as "add-unique-field", to its documentation.
+
+    The text is in reStructuredText.
+    """
+    text = (
+        files("syzygy.stages.rules").joinpath("codes.rst").read_text(encoding="utf-8")
+    )
+    return _split_sections(text, r"^(.+)\n~+$")
+
+
+def read_system_checks() -> dict[str, str]:
+    """Map each system check's ID, such as "E001", to its documentation."""
+    sections: dict[str, str] = {}
+    for function in registry.get_checks(include_deployment_checks=True):
+        if function.__module__.startswith("syzygy."):
+            docstring = inspect.getdoc(function) or ""
+            sections |= _split_sections(docstring, r"^([EW]\d{3}): ")
+    return sections
+
+
+def _split_sections(text: str, title_pattern: str) -> dict[str, str]:
+    _, *pieces = re.split(title_pattern, text, flags=re.MULTILINE)
+    titles, bodies = pieces[::2], pieces[1::2]
+    return {title: body.strip() for title, body in zip(titles, bodies, strict=True)}

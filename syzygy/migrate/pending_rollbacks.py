@@ -1,0 +1,217 @@
+"""Keep track of a rollback between its two commands.
+
+The first command might not change the schema at all, so it leaves a *reversal* in the
+journal: an entry that names its target. ``migrate --status`` reads it to work out what
+to run next, and the second ``--rollback-to`` command checks it to make sure that the
+rollback is still wanted. The entry is deleted when the rollback finishes or a
+deployment cancels it.
+"""
+
+import shlex
+from dataclasses import replace
+
+from syzygy.constants import Stage
+from syzygy.database.journal import releases
+from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
+from syzygy.database.journal.tables import Journal
+from syzygy.diagnostics import Paragraph
+from syzygy.migrate.planning.guards.rollbacks import format_commands
+from syzygy.migrate.planning.planner import Planner
+from syzygy.migrate.planning.request import Goal
+from syzygy.utils import output
+
+# The journal entry for a rollback stores the target in its "owner" field, as either
+# (app label, migration name) or (_OPTION, release fingerprint).
+_OPTION = "--rollback-to"
+
+
+def find_first_stages(journal: Journal) -> list[list[str]]:
+    """Return the arguments to rerun each rollback's unfinished ``--pre-deploy`` stage.
+
+    These are the ``migrate --pre-deploy`` commands that started but didn't succeed.
+    """
+    return [
+        ["--pre-deploy", *_get_arguments(entry)]
+        for entry in journal.get_pending_rollbacks()
+        if entry.definition.get("in_first_stage")
+    ]
+
+
+def find_second_stages(journal: Journal) -> list[list[str]]:
+    """Return the arguments of each ``migrate`` command that completes a rollback."""
+    return [_get_arguments(entry) for entry in journal.get_pending_rollbacks()]
+
+
+def _names_release(pending_rollback: Entry) -> bool:
+    # A rollback to a release stores "--rollback-to" in place of an app label. Match
+    # anything that starts with "--", since Syzygy 2.0's release candidates stored a
+    # different option (and no release name).
+    return pending_rollback.key.column.startswith("--")
+
+
+def _get_arguments(pending_rollback: Entry) -> list[str]:
+    arguments = list(pending_rollback.owner)
+    if _names_release(pending_rollback):
+        arguments = [_OPTION, pending_rollback.definition.get("release", "RELEASE")]
+    if pending_rollback.definition.get("fake"):
+        arguments.append("--fake")
+    return arguments
+
+
+def begin_pending_rollback(planner: Planner) -> None:
+    """Record the target of a rollback before its first step, in case a step fails."""
+    journal = planner.journal
+    rollback = planner.selection.rollback
+    is_first_stage = planner.stage is Stage.PRE_DEPLOY
+    if rollback and is_first_stage:
+        with releases.using_shared_journal(journal) as shared_journal:
+            shared_journal.mark_rollback_target(rollback.records)
+    if _is_rolling_back(planner):
+        _record(planner, _get_target(planner), in_first_stage=is_first_stage)
+    else:
+        # Deploying again cancels a --rollback-to. Record that now, so that the
+        # rollback has to start over even if this deployment fails halfway.
+        for pending_rollback in filter(_names_release, _find_canceled(planner)):
+            _cancel(planner, pending_rollback)
+
+
+def end_pending_rollback(planner: Planner) -> None:
+    """Update the journal's rollback entries after a command has succeeded.
+
+    The command may have begun a rollback, finished one or canceled one. The entry for
+    its own rollback is only kept if another command is needed to finish that rollback.
+    """
+    for pending_rollback in _find_canceled(planner):
+        _cancel(planner, pending_rollback)
+    target = _get_target(planner) if _needs_second_stage(planner) else None
+    _record(planner, target, in_first_stage=False)
+
+
+def _is_rolling_back(planner: Planner) -> bool:
+    if planner.selection.rollback:
+        return True
+    return planner.request.goal is Goal.MIGRATION and planner.schedule.is_backward
+
+
+def _find_canceled(planner: Planner) -> list[Entry]:
+    """Return the entries of the rollbacks that a forward command cancels."""
+    if _is_rolling_back(planner):
+        return []
+    # "migrate APP NAME" may finish a rollback with nothing left to unapply.
+    finished = _get_target(planner) if planner.request.goal is Goal.MIGRATION else None
+    return [entry for entry in _find_superseded(planner) if entry.owner != finished]
+
+
+def _cancel(planner: Planner, pending_rollback: Entry) -> None:
+    """Delete a rollback's entry, and tell the user how to start it again."""
+    planner.journal.delete_entry(pending_rollback)
+    target = shlex.join(_get_arguments(pending_rollback))
+    output.warn(
+        "This command has canceled an unfinished rollback.",
+        advice=Paragraph(
+            "If you still want to roll back, start over from the newest release's "
+            "code. Only run the second command once that release has stopped:",
+            code=format_commands(target, planner.connection.alias),
+        ),
+    )
+
+
+def _record(
+    planner: Planner, target: tuple[str, str] | None, *, in_first_stage: bool
+) -> None:
+    """Record a rollback to ``target`` in the journal, unless ``target`` is ``None``.
+
+    Either way, delete the entries for any other rollbacks that the command finishes or
+    gives a new target.
+    """
+    journal = planner.journal
+    superseded = _find_superseded(planner)
+    if target and journal.exists():
+        key = EntryKey(EntryKind.PENDING_ROLLBACK, "", target[0])
+        definition = {"fake": planner.request.is_fake, "in_first_stage": in_first_stage}
+        entry = Entry(key, target, definition, EntryStatus.DONE)
+        if rollback := planner.selection.rollback:
+            entry.definition["release"] = rollback.name
+        # Update the entry in place if this command or an earlier one already added it.
+        existing = next((old for old in superseded if old.key == key), None)
+        if existing:
+            journal.save_entry(replace(entry, id=existing.id))
+            superseded.remove(existing)
+        else:
+            journal.add_entry(entry)
+    journal.delete_entries(superseded)
+
+
+def _get_target(planner: Planner) -> tuple[str, str]:
+    if rollback := planner.selection.rollback:
+        return _OPTION, rollback.fingerprint
+    [(app_label, name)] = planner.selection.targets
+    return app_label, name or "zero"
+
+
+def _find_superseded(planner: Planner) -> list[Entry]:
+    pending_rollbacks = planner.journal.get_pending_rollbacks()
+    return [
+        pending_rollback
+        for pending_rollback in pending_rollbacks
+        if _supersedes(planner, pending_rollback)
+    ]
+
+
+def _supersedes(planner: Planner, pending_rollback: Entry) -> bool:
+    """Return whether a command finishes, cancels or retargets a recorded rollback.
+
+    ``pending_rollback`` is the rollback's journal entry. Return ``False`` for a ``migrate``
+    without a target that's run from the release being rolled back to, since that
+    release may run the command whenever it starts up.
+    """
+    request = planner.request
+    app_label, name = pending_rollback.owner
+    if _names_release(pending_rollback):
+        if _finishes_part_of_app(planner):
+            return False
+        fingerprint = releases.get_fingerprint(releases.get_migrations(planner.loader))
+        return request.abandons_later_migrations or name != fingerprint
+    if request.app_label not in {None, app_label}:
+        return False
+    if request.abandons_later_migrations:
+        return True
+    # Suppose the rollback's target is shop.0002. If this code's migrations for shop end
+    # at 0002, it's just the old release running "migrate" on startup. If they end
+    # anywhere else, another release is being deployed, which cancels the rollback.
+    leaves = planner.loader.graph.leaf_nodes(app_label)
+    return any(leaf != pending_rollback.owner for leaf in leaves)
+
+
+def _finishes_part_of_app(planner: Planner) -> bool:
+    """Return whether this is a plain ``migrate APP NAME`` back to an earlier migration.
+
+    Such a command mustn't cancel a ``--rollback-to`` that's between its two stages,
+    because it may be needed to finish that rollback. For example, the "relaxed-table"
+    error tells the user to run ``migrate APP NAME`` and then retry the rollback.
+    """
+    if planner.request.goal is not Goal.MIGRATION or planner.stage is Stage.PRE_DEPLOY:
+        return False
+    is_last = planner.selection.targets[0] in planner.loader.graph.leaf_nodes()
+    return not (is_last or planner.selection.moves_forward)
+
+
+def _needs_second_stage(planner: Planner) -> bool:
+    """Return whether a command leaves part of a rollback to another command."""
+    request = planner.request
+    if rollback := planner.selection.rollback:
+        # Even a rollback's second command has to be repeated if invalid rows kept it
+        # from restoring a constraint, or if its code was missing some migration files.
+        open_ids = {record.id for record in planner.journal.get_open()}
+        is_open = any(record.id in open_ids for record in rollback.deployments)
+        if is_open or planner.violated:
+            return True
+    if planner.stage is not Stage.PRE_DEPLOY or not request.abandons_later_migrations:
+        return False
+    schedule = planner.schedule
+    if schedule.selected and not schedule.is_backward:
+        return False
+    owners = {entry.owner for entry in planner.journal.get_entries()}
+    unapplied = owners.difference(planner.loader.applied_migrations)
+    has_changes = any(planner.selection.withdraws(owner) for owner in unapplied)
+    return has_changes or bool(schedule.postponed)

@@ -1,0 +1,269 @@
+"""``migrate`` looks only at the tables and the database that it concerns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from django.core.checks import run_checks
+from django.core.management import CommandError
+from django.db import connection, connections, models
+from django.db import migrations as m
+from django.db.migrations.loader import MigrationLoader
+from django.test.utils import CaptureQueriesContext
+
+from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
+from syzygy.database.journal.tables import Journal
+from syzygy.migrate.steps.database import Database
+from syzygy.migrate.steps.large_tables import (
+    has_change_of_large_table,
+    may_touch_large_table,
+)
+from tests.support.books import (
+    Books,
+    applied,
+    column,
+    execute,
+    migrate,
+    only_postgresql,
+    only_servers,
+    query,
+)
+from tests.support.moments import client
+from tests.support.rollbacks import old_release
+
+PRE = "--pre-deploy"
+KEY = "id", models.BigAutoField(primary_key=True)
+ADD_STOCK = m.AddField("Book", "stock", models.IntegerField(default=1))
+
+
+def read_nothing(apps: Any, schema_editor: Any) -> None:
+    """Stand for Python code of unknown duration."""
+
+
+@pytest.fixture
+def shop(books: Books) -> Books:
+    """Provide a table of books without rows, and a review of no book."""
+    books.deploy(n=models.IntegerField(null=True))
+    book = "book", models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(m.CreateModel("Review", [KEY, book]))
+    migrate()
+    execute("INSERT INTO shop_review (id) VALUES (1)")
+    return books
+
+
+@only_postgresql
+def test_locked_table_that_only_refers_to_the_changed_one_delays_nothing(
+    shop: Books,
+) -> None:
+    shop.add(ADD_STOCK, m.AlterModelOptions("Review", {"ordering": ["id"]}))
+    shop.add_pre_deploy(m.RunPython(read_nothing, read_nothing))
+    shop.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'a'", ""))
+    shop.add(m.RemoveField("Book", "n"))
+    with client("BEGIN", "LOCK TABLE shop_review"):
+        # Fail instead of waiting for ever.
+        execute("SET statement_timeout = '20s'")
+        for arguments in ([PRE], ["--status"], []):
+            migrate(*arguments)
+        for stage in ([PRE], []):
+            migrate(*stage, "--rollback-to", old_release())
+        execute("RESET statement_timeout")
+    assert applied() == ["0001", "0002"]
+
+
+@only_servers
+def test_unrelated_table_is_not_measured(shop: Books) -> None:
+    shop.count_as_large()
+    shop.add(ADD_STOCK)
+    with CaptureQueriesContext(connection) as queries:
+        migrate(PRE)
+        migrate()
+    for captured in queries:
+        sql = captured["sql"]
+        if "pg_relation_size" in sql or "data_length" in sql:
+            assert "shop_book" in sql
+
+
+REACHING: dict[str, list[Any]] = {
+    "type of a key": [
+        m.AlterField("Book", "id", models.CharField(max_length=30, primary_key=True)),
+    ],
+    "renamed model": [m.RenameModel("Book", "Volume")],
+    "target of a key": [
+        m.AddField(
+            "Book",
+            "best",
+            models.ForeignKey(
+                "shop.Review", models.CASCADE, null=True, related_name="+"
+            ),
+        ),
+    ],
+    "SQL": [m.RunSQL("CREATE INDEX by_book ON SHOP_REVIEW (book_id, id)", "")],
+    "target of a key in SQL": [
+        m.RunSQL("ALTER TABLE shop_book ADD best bigint REFERENCES shop_review", "")
+    ],
+    "SQL in a block": [
+        m.RunSQL("DO $$BEGIN CREATE INDEX ON shop_review (book_id, id); END$$", "")
+    ],
+}
+
+
+@only_postgresql
+@pytest.mark.parametrize("case", REACHING)
+def test_long_lock_on_a_table_that_is_reached_is_refused(
+    shop: Books, settings: Any, case: str
+) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    shop.add(m.CreateModel("Shelf", [KEY]))
+    shop.add_pre_deploy(*REACHING[case], m.RunPython(read_nothing, read_nothing))
+    with pytest.raises(CommandError, match="shop_review is locked"):
+        migrate()
+    assert applied() == ["0001", "0002"]
+
+
+@only_postgresql
+def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
+    shop: Books, settings: Any
+) -> None:
+    key = models.ForeignKey(
+        "shop.Book", models.CASCADE, to_field="n", null=True, related_name="+"
+    )
+    unique = models.IntegerField(null=True, unique=True)
+    shop.add(m.AlterField("Book", "n", unique), m.AddField("Review", "other", key))
+    migrate()
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    shop.add_pre_deploy(
+        m.RenameField("Book", "n", "code"),
+        m.AlterField("Book", "code", models.BigIntegerField(null=True, unique=True)),
+    )
+    with pytest.raises(CommandError, match="shop_review"):
+        migrate()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+@only_postgresql
+def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
+    shop: Books, settings: Any
+) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    shop.add(m.RunSQL("INSERT INTO shop_book (title) VALUES ('a')", ""))
+    shop.add(m.RunSQL("CREATE INDEX by_n ON shop_book (n)", ""))
+    with pytest.raises(CommandError, match="shop_book is locked"):
+        migrate()
+    assert applied() == ["0001", "0002", "0003"]
+
+
+REVIEW = "book", models.ForeignKey("shop.Review", models.CASCADE)
+UNMANAGED = m.AlterModelOptions("Review", {"managed": False})
+BEST = m.AddField("Book", "best", REVIEW[1])
+RELATED = m.AddField(
+    "Book", "related", models.ManyToManyField("shop.Book", db_table="shop_review")
+)
+# The last operation of each reaches the table of the reviews.
+INDIRECT: dict[str, list[Any]] = {
+    "reverse SQL": [m.RunSQL("", "CREATE INDEX i ON shop_review (id)")],
+    "table of a new model": [m.CreateModel("Note", [KEY], {"db_table": "shop_review"})],
+    "key of a new model": [m.CreateModel("Note", [KEY, REVIEW])],
+    "new name": [m.AlterModelTable("Book", "shop_review")],
+    "managed again": [UNMANAGED, m.AlterModelOptions("Review", {})],
+    "removed key": [BEST, m.RemoveField("Book", "best")],
+    "key of a deleted model": [BEST, m.DeleteModel("Book")],
+    "join table": [RELATED],
+}
+
+
+@pytest.fixture
+def large_reviews(shop: Books) -> Database:
+    """Provide a database in which only the table of the reviews is large."""
+    database = Database(Journal(connection))
+    shop.monkeypatch.setattr(
+        database.backend.catalog, "is_large", lambda table: table == "shop_review"
+    )
+    return database
+
+
+@only_servers
+def test_table_that_is_reached_indirectly_is_measured(large_reviews: Database) -> None:
+    for case, (*earlier, last) in INDIRECT.items():
+        state = MigrationLoader(None).project_state()
+        for operation in earlier:
+            operation.state_forwards("shop", state)
+        migration = m.Migration("0003_step", "shop")
+        migration.operations = [last]
+        assert may_touch_large_table(large_reviews, [migration], state), case
+
+
+@only_servers
+def test_table_that_a_temporary_change_reaches_is_measured(
+    large_reviews: Database,
+) -> None:
+    state = MigrationLoader(None).project_state()
+    BEST.state_forwards("shop", state)
+    journal = large_reviews.journal
+    for kind, table, name, definition in [
+        (EntryKind.DROPPED_NOT_NULL, "shop_review", "id", {}),
+        (EntryKind.DROPPED_FOREIGN_KEY, "shop_book", "best_id", {}),
+        (EntryKind.WIDENED_COLUMN, "shop_book", "id", {"type": "BigIntegerField"}),
+        (EntryKind.UNFINISHED_STATEMENT, "", "apply shop.0003_step", {}),
+    ]:
+        key = EntryKey(kind, table, name)
+        entry = Entry(key, ("shop", "0003_step"), definition, EntryStatus.DONE)
+        entry = journal.add_entry(entry)
+        assert has_change_of_large_table(large_reviews, state), kind
+        journal.delete_entry(entry)
+
+
+@only_servers
+def test_table_that_the_plan_renames_keeps_its_size(shop: Books, settings: Any) -> None:
+    shop.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 0
+    database = Database(Journal(connection))
+    database.forecast.renamed_tables["reviews"] = "shop_review"
+    assert database.exceeds_lock_limit("reviews")
+
+
+# Other aliases.
+
+
+@pytest.fixture
+def reports() -> Iterator[dict[str, Any]]:
+    """Provide the settings of an alias that isn't loaded."""
+    connections.settings["reports"] = dict(connections.settings["other"])
+    yield connections.settings["reports"]
+    for loaded in connections.all(initialized_only=True):
+        if loaded.alias == "reports":
+            loaded.close()
+            del connections["reports"]
+    del connections.settings["reports"]
+
+
+def test_other_alias_is_not_loaded(books: Books, reports: dict[str, Any]) -> None:
+    books.deploy()
+    execute("INSERT INTO shop_book (title) VALUES ('a')")
+    books.count_as_large()
+    books.add(ADD_STOCK)
+    for arguments in (["--plan"], [PRE], ["--status"], []):
+        migrate(*arguments)
+    assert run_checks(tags=["syzygy"], databases=["default"]) == []
+    loaded = [each.alias for each in connections.all(initialized_only=True)]
+    assert "reports" not in loaded
+    assert column("stock") == [1]
+
+
+def insert_report() -> int:
+    execute("INSERT INTO shop_book (title) VALUES ('report')", "reports")
+    return 1
+
+
+def test_plan_refuses_writes_on_an_alias_that_code_loads(
+    books: Books, reports: dict[str, Any]
+) -> None:
+    books.deploy()
+    books.add(m.AddField("Book", "stock", models.IntegerField(default=insert_report)))
+    assert "would run INSERT" in migrate(PRE, "--plan")
+    assert query("SELECT * FROM shop_book", "other") == []
+    insert_report()
