@@ -70,7 +70,7 @@ def find_sql_additions(migration: Migration, *, is_backward: bool) -> Names:
 def _describe_sql(migration: Migration, *, is_backward: bool) -> list[OperationInfo]:
     infos = analyze_migration(migration)
     if is_backward:
-        return [info.sql_reversal for info in infos]
+        return [info.reverse_sql_info for info in infos]
     return infos
 
 

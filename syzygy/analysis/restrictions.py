@@ -78,17 +78,17 @@ class LiftedRestriction:
 class RestrictionLog:
     """Track the restrictions, such as NOT NULL, that a deployment adds and lifts.
 
-    Operations are recorded in the order Django applies them. ``lifted_restrictions`` maps each
+    Operations are recorded in the order Django applies them. ``lifted`` maps each
     operation that adds a restriction the new release doesn't have to the
-    :class:`LiftedRestriction` that lifts that restriction. ``reinstated`` covers the opposite
-    order: it maps each ``AlterField`` that brings back a restriction to the earlier
-    operation that lifted it.
+    :class:`LiftedRestriction` that says which operation lifts it. ``reinstated`` covers
+    the opposite order: it maps each ``AlterField`` that brings back a restriction to
+    the earlier operation that lifted it.
     """
 
     def __init__(self) -> None:
-        self.lifted_restrictions: dict[OperationInfo, LiftedRestriction] = {}
+        self.lifted: dict[OperationInfo, LiftedRestriction] = {}
         self.reinstated: dict[OperationInfo, OperationInfo] = {}
-        self._lifted: dict[TrackedItem, _FieldHistory] = defaultdict(dict)
+        self._loosened: dict[TrackedItem, _FieldHistory] = defaultdict(dict)
         self._fields: dict[TrackedItem, _FieldHistory] = defaultdict(dict)
         self._unique_sets: dict[TrackedItem, _UniqueHistory] = defaultdict(dict)
         # The operation that added each constraint, keyed by model and constraint name.
@@ -125,19 +125,17 @@ class RestrictionLog:
         elif isinstance(operation, ops.RemoveConstraint):
             addition = self._constraints.pop((tracked_model, operation.name), None)
             if addition:
-                self.lifted_restrictions[addition] = LiftedRestriction(
-                    info, is_complete=True
-                )
+                self.lifted[addition] = LiftedRestriction(info, is_complete=True)
 
-    def _record_lifted_restriction(
+    def _record_lifting(
         self, earlier: OperationInfo, lifting: OperationInfo, *, is_complete: bool
     ) -> None:
         """Record that ``lifting`` undoes a restriction that ``earlier`` added.
 
         If several operations do so, only the first is recorded.
         """
-        if earlier not in self.lifted_restrictions:
-            self.lifted_restrictions[earlier] = LiftedRestriction(lifting, is_complete)
+        if earlier not in self.lifted:
+            self.lifted[earlier] = LiftedRestriction(lifting, is_complete)
 
     def _alter_field(
         self, altering: OperationInfo, tracked: TrackedItem, old_field: Field | None
@@ -150,18 +148,16 @@ class RestrictionLog:
             lifted = added & absent
             if lifted:
                 is_complete = lifted == added
-                self._record_lifted_restriction(
-                    earlier, altering, is_complete=is_complete
-                )
+                self._record_lifting(earlier, altering, is_complete=is_complete)
             else:
                 # The new definition has every restriction that the earlier operation
-                # added, so forget any reversal by an operation in between.
-                self.lifted_restrictions.pop(earlier, None)
+                # added, so forget that an operation in between may have lifted one.
+                self.lifted.pop(earlier, None)
 
         if old_field is None:
             return
         history[altering] = find_restrictions(old_field, new_field)
-        for earlier, lifted in self._lifted[tracked].items():
+        for earlier, lifted in self._loosened[tracked].items():
             if lifted & history[altering]:
                 self.reinstated[altering] = earlier
         # Record the restrictions that this operation lifts, so that the loop above can
@@ -170,7 +166,7 @@ class RestrictionLog:
         # since removing a default again doesn't make any value invalid.
         ignored = {Restriction.UNIQUE, Restriction.NO_DEFAULT}
         lifted = find_restrictions(old=new_field, new=old_field)
-        self._lifted[tracked][altering] = lifted - ignored
+        self._loosened[tracked][altering] = lifted - ignored
 
     def _remove_field(self, removal: OperationInfo, tracked: TrackedItem) -> None:
         history = self._fields.pop(tracked, {})
@@ -181,7 +177,7 @@ class RestrictionLog:
             # type is the exception, since the column's default always fits its type.
             lifted = added - {Restriction.SMALLER_TYPE}
             if lifted:
-                self._record_lifted_restriction(earlier, removal, is_complete=False)
+                self._record_lifting(earlier, removal, is_complete=False)
 
     def _delete_model(self, deletion: OperationInfo) -> None:
         # The new release doesn't write to a deleted model's table, so most restrictions
@@ -192,9 +188,7 @@ class RestrictionLog:
                 continue
             for earlier, added in history.items():
                 if Restriction.FOREIGN_KEY in added:
-                    self._record_lifted_restriction(
-                        earlier, deletion, is_complete=False
-                    )
+                    self._record_lifting(earlier, deletion, is_complete=False)
 
     def _alter_unique_together(
         self,
@@ -209,9 +203,7 @@ class RestrictionLog:
             lifted = added & removed
             if lifted:
                 is_complete = added.isdisjoint(new_sets)
-                self._record_lifted_restriction(
-                    earlier, altering, is_complete=is_complete
-                )
+                self._record_lifting(earlier, altering, is_complete=is_complete)
         history[altering] = new_sets - old_sets
 
 

@@ -23,8 +23,8 @@ _UPGRADE_WITH_DOWNTIME = (
 def report_deployed_targets(migrations: Sequence[Migration]) -> Iterator[Finding]:
     """Yield an error for each ``ConvertFields`` that converts to an existing field.
 
-    The fields it converts to must be added by ``migrations``, the migrations that are
-    being deployed together.
+    The fields it converts to must be added by ``migrations``, which are being deployed
+    together.
     """
     added = {
         info.added for migration in migrations for info in analyze_migration(migration)
@@ -61,12 +61,10 @@ def report_problems(
     reported = {(other.code, other.migration, other.position) for other in findings}
     for problem in problems:
         error, unsafe_reason = problem.error, problem.unsafe_reason
-        name = str(problem.migration)
-        if (
-            unsafe_reason
-            and (unsafe_reason.verdict.code, name, unsafe_reason.position) in reported
-        ):
-            continue
+        if unsafe_reason:
+            verdict, position = unsafe_reason
+            if (verdict.code, str(problem.migration), position) in reported:
+                continue
         finding = Finding.of(error.diagnostic)
         if unsafe_reason and conf.is_third_party(problem.migration.app_label):
             fix = _UPGRADE_WITH_DOWNTIME.format(options=format_database_options(alias))

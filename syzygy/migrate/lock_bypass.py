@@ -78,9 +78,8 @@ class LockWatcher:
         if records.pending_rollbacks or not records.open_deployments:
             return False
         known = Loader(None).get_known()
-        if not all(
-            _is_newer_pre_deploy(row, known) for row in records.open_deployments
-        ):
+        deployments = records.open_deployments
+        if not all(_is_newer_pre_deploy(record, known) for record in deployments):
             return False
         return self.has_nothing_to_do() and self._read_records() == records
 

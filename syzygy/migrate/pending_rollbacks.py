@@ -1,10 +1,10 @@
 """Keep track of a rollback between its two commands.
 
-The first command might not change the schema at all, so it leaves a *reversal* in the
-journal: an entry that names its target. ``migrate --status`` reads it to work out what
-to run next, and the second ``--rollback-to`` command checks it to make sure that the
-rollback is still wanted. The entry is deleted when the rollback finishes or a
-deployment cancels it.
+The first command might not change the schema at all, so it leaves an entry in the
+journal that names the pending rollback's target. ``migrate --status`` reads the entry
+to work out what to run next, and the second ``--rollback-to`` command checks it to make
+sure that the rollback is still wanted. The entry is deleted when the rollback finishes
+or a deployment cancels it.
 """
 
 import shlex
@@ -58,7 +58,7 @@ def _get_arguments(pending_rollback: Entry) -> list[str]:
     return arguments
 
 
-def begin_pending_rollback(planner: Planner) -> None:
+def begin(planner: Planner) -> None:
     """Record the target of a rollback before its first step, in case a step fails."""
     journal = planner.journal
     rollback = planner.selection.rollback
@@ -75,7 +75,7 @@ def begin_pending_rollback(planner: Planner) -> None:
             _cancel(planner, pending_rollback)
 
 
-def end_pending_rollback(planner: Planner) -> None:
+def end(planner: Planner) -> None:
     """Update the journal's rollback entries after a command has succeeded.
 
     The command may have begun a rollback, finished one or canceled one. The entry for
@@ -150,20 +150,16 @@ def _get_target(planner: Planner) -> tuple[str, str]:
 
 
 def _find_superseded(planner: Planner) -> list[Entry]:
-    pending_rollbacks = planner.journal.get_pending_rollbacks()
-    return [
-        pending_rollback
-        for pending_rollback in pending_rollbacks
-        if _supersedes(planner, pending_rollback)
-    ]
+    entries = planner.journal.get_pending_rollbacks()
+    return [entry for entry in entries if _supersedes(planner, entry)]
 
 
 def _supersedes(planner: Planner, pending_rollback: Entry) -> bool:
     """Return whether a command finishes, cancels or retargets a recorded rollback.
 
-    ``pending_rollback`` is the rollback's journal entry. Return ``False`` for a ``migrate``
-    without a target that's run from the release being rolled back to, since that
-    release may run the command whenever it starts up.
+    ``pending_rollback`` is the rollback's journal entry. Return ``False`` for a
+    ``migrate`` without a target that's run from the release being rolled back to, since
+    that release may run the command whenever it starts up.
     """
     request = planner.request
     app_label, name = pending_rollback.owner

@@ -84,9 +84,9 @@ def _revise(judged: JudgedMigration, omitted: set[OperationInfo]) -> JudgedMigra
         # If the deployment adds a constraint and later removes it, both operations keep
         # their usual stages. The scheduler already handles such a pair, by skipping a
         # post-deploy addition that a later pre-deploy operation removes.
-        lifted_restrictions = judged.new_release.restrictions.lifted_restrictions
-        removals = [lifted.lifting for lifted in lifted_restrictions.values()]
-        omitted = omitted.difference(lifted_restrictions, removals)
+        lifted = judged.new_release.restrictions.lifted
+        removals = [restriction.lifting for restriction in lifted.values()]
+        omitted = omitted.difference(lifted, removals)
     if omitted.isdisjoint(judged.flattened):
         return judged
     operations = []

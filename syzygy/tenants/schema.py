@@ -68,22 +68,22 @@ class Command(migrate.Command):
 
     def get_handler_class(self) -> type[MigrateHandler]:
         """Return the ``MigrateHandler`` class that does the command's work."""
-        return _SchemaDeployment
+        return _SchemaHandler
 
     @explained()
     def find_removals(self, options: Options) -> Removals:
         """Return the tables, columns and defaults that the command would drop."""
-        deployment = self.make_handler(options)
-        deployment.select_silently(options)
-        planner = deployment.planner
+        handler = self.make_handler(options)
+        handler.select_silently(options)
+        planner = handler.planner
         if not isinstance(planner, PostDeployPlanner) or not planner.database.is_in_use:
             return Removals(set(), set())
         schema = planner.database.read_schema(planner.history.get_state())
         return planner.find_removals(schema)
 
 
-class _SchemaDeployment(MigrateHandler):
-    """A deployment to one schema, which stays marked unfinished if anything fails."""
+class _SchemaHandler(MigrateHandler):
+    """Migrates one schema. Its deployment stays marked unfinished if anything fails."""
 
     def take_turn(self) -> None:
         try:
@@ -111,7 +111,7 @@ class _SchemaDeployment(MigrateHandler):
         if self.executor.connection.in_atomic_block:
             # The caller opened this transaction and will roll it back.
             return
-        tracker = self.executor.deployment_recorder.deployments
+        tracker = self.executor.deployment_recorder.tracker
         if tracker.current is None:
             return
         # Reread the deployment, since the tracker's copy may be out of date.

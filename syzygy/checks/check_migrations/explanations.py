@@ -43,10 +43,8 @@ def read_rules() -> dict[str, str]:
 
     The text is in reStructuredText.
     """
-    text = (
-        files("syzygy.stages.rules").joinpath("codes.rst").read_text(encoding="utf-8")
-    )
-    return _split_sections(text, r"^(.+)\n~+$")
+    path = files("syzygy.stages.rules").joinpath("codes.rst")
+    return _split_sections(path.read_text(encoding="utf-8"), r"^(.+)\n~+$")
 
 
 def read_system_checks() -> dict[str, str]:

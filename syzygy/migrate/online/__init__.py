@@ -13,6 +13,6 @@ Start with ``planner.py``, which picks the slow statements out of a migration, a
 - ``null_backfills.py``: steps that replace NULLs before a column becomes NOT NULL.
 - ``prebuilt.py``: tracks prebuilt objects in the journal and drops unused ones.
 - ``conflicts.py``: detects statements that invalidate a prebuilt object.
-- ``lock_causes.py``: explains why a migration can't run online.
+- ``long_lock_causes.py``: explains why a migration can't run online.
 - ``takeover.py``: the SQL that's left for the migration itself to run.
 """

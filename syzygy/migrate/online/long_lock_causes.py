@@ -90,7 +90,7 @@ def find_lock_cause(migration: Migration) -> LongLockCause | None:
 
 
 def find_optional_unique_field(migration: Migration) -> LongLockCause | None:
-    """Return an obstacle if a migration adds a nullable field that needs unique values.
+    """Return a cause if a migration adds a nullable field that needs unique values.
 
     That is, the field is unique and has a callable default, such as ``uuid4``. Each row
     needs its own value. The migration itself has to fill these in, because a later step
@@ -111,7 +111,7 @@ def find_optional_unique_field(migration: Migration) -> LongLockCause | None:
 
 
 def find_unstaged_conversion(adapted: Migration) -> LongLockCause | None:
-    """Return an obstacle if a migration's ``ConvertFields`` converts rows.
+    """Return a cause if a migration's ``ConvertFields`` converts rows.
 
     Return ``None`` if no rows are converted inside the migration itself. ``adapted`` is
     the migration as it will actually run (see ``Adapter``).
@@ -127,7 +127,7 @@ def find_unstaged_conversion(adapted: Migration) -> LongLockCause | None:
 
 
 def find_lock_cause_in_reverse(migration: Migration) -> LongLockCause | None:
-    """Return an obstacle if a migration that's being unapplied runs Python code.
+    """Return a cause if a migration that's being unapplied runs Python code.
 
     Unapplying a migration may restore a constraint, and the Python code may fix rows
     that violate it. The constraint then can't be built online, since that would happen

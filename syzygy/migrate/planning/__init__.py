@@ -6,14 +6,14 @@ same steps without running them. The differences between the two stages are in
 ``pre_deploy.py`` and ``post_deploy.py``.
 
 Choosing which migrations to run
-    ``request.py``, ``selection.py``, and ``rollback.py``.
+    ``request.py``, ``selection.py``, and ``rollback_target.py``.
 Errors and warnings before the first step
     ``guards/``.
 Applying and unapplying migrations
-    ``forwards.py`` and ``backwards.py``. Both use ``migration_steps.py`` and hand each
-    migration over to ``adapted.py``.
+    ``forwards.py`` and ``backwards.py``. Both use ``django_executor.py`` and hand each
+    migration over to ``single_migration.py``.
 Steps before, between, and after the migrations
-    ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary.py``, and
-    ``default_drops.py``. ``ownership.py`` decides which temporary changes to clean up,
-    and ``replaced_constraints.py`` decides which constraints can't be dropped early.
+    ``waiting.py``, ``journal_steps.py``, ``conversions.py``, ``temporary_changes.py``,
+    and ``default_drops.py``. ``ownership.py`` decides which temporary changes to clean
+    up, and ``replaced_constraints.py`` which constraints can't be dropped early.
 """

@@ -17,7 +17,7 @@ from syzygy.stages.ordering.overtaking import overtakes_dropped_column
 from syzygy.stages.ordering.split import get_graph_key, get_key
 
 
-def make_adapted_migration(
+def make_adapted(
     database: Database,
     history: History,
     migration: Migration,
@@ -25,7 +25,7 @@ def make_adapted_migration(
     *,
     is_backward: bool,
 ) -> AdaptedMigration:
-    """Return an alteration that applies or unapplies a migration exactly as written.
+    """Return an ``AdaptedMigration`` that applies or unapplies a migration as written.
 
     ``state`` is the state of the database without the migration.
     """

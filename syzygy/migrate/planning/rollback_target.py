@@ -5,8 +5,8 @@ There's one exception. If a newer data migration was inserted before one of the 
 release's migrations, such as to fix rows for its constraint, both stay applied (see
 :func:`find_staying_clean_ups`).
 
-The journal's history of rollouts plays no part in that choice. The history is used to
-tell which migrations were faked and which rollouts to close. ``guards/rollbacks.py``
+The journal's history of deployments plays no part in that choice. The history tells
+which migrations were faked and which deployments to close. ``guards/rollbacks.py``
 also uses it to refuse a rollback that would unapply too much.
 """
 
@@ -60,7 +60,7 @@ class Rollback:
     # The named release's migrations, plus any squashed migration in this code that
     # replaces nothing but those.
     kept: set[MigrationKey]
-    # The migrations that have been part of any rollout.
+    # The migrations that have been part of any deployment.
     deployed: set[MigrationKey]
     # The migrations that are taken to be older than the named release, so the rollback
     # refuses to unapply them. See _find_settled().
@@ -72,7 +72,7 @@ class Rollback:
     bypassed: set[MigrationKey]
     # How this database last ran each migration: its stage and whether it was faked.
     runs: dict[MigrationKey, RecordedMigration]
-    # The rollouts that this rollback ends, oldest first.
+    # The deployments that this rollback ends, oldest first.
     deployments: list[DeploymentRecord]
 
     def is_faked(self, migration: Migration) -> bool:
@@ -87,29 +87,27 @@ def find_rollback(loader: Loader, name: str) -> Rollback:
     Raise ``CommandError``, listing the recorded releases, if the name can't be used.
     """
     read = partial(_read_shared_journal, loader.journal)
-    releases, shared_records = memo.recall("releases", read)
+    releases, shared_history = memo.recall("releases", read)
     migrations = _find_migrations(loader, releases, name)
     kept = _add_squashes(loader, migrations)
-    release_records = [
-        record for release in releases for record in release.find_records(name)
-    ]
-    positions = [record.position for record in release_records if record.position]
-    records = loader.journal.get_since(0)
-    runs = {key: run for record in records for key, run in record.migrations.items()}
+    records = [record for release in releases for record in release.find_records(name)]
+    positions = [record.position for record in records if record.position]
+    history = loader.journal.get_since(0)
+    runs = {key: run for record in history for key, run in record.migrations.items()}
     # A new tenant gets all of its migrations at once, so only the public schema's
-    # journal shows which of them were part of a rollout.
-    deployed = set(runs).union(*(record.migrations for record in shared_records))
+    # journal shows which of them were part of a deployment.
+    deployed = set(runs).union(*(record.migrations for record in shared_history))
     return Rollback(
         name=name,
         fingerprint=get_fingerprint(migrations),
-        records=release_records,
+        records=records,
         releases=releases,
         kept=kept,
         deployed=_add_squashes(loader, add_replaced(loader, deployed)),
-        settled=_find_settled(loader, shared_records, positions),
-        bypassed=_find_bypassed(loader, shared_records, positions),
+        settled=_find_settled(loader, shared_history, positions),
+        bypassed=_find_bypassed(loader, shared_history, positions),
         runs=runs,
-        deployments=[record for record in records if _ends(loader, record, kept)],
+        deployments=[record for record in history if _ends(loader, record, kept)],
     )
 
 
@@ -160,60 +158,60 @@ def _add_squashes(loader: Loader, keys: set[MigrationKey]) -> set[MigrationKey]:
 
 
 def _find_settled(
-    loader: Loader, records: list[DeploymentRecord], positions: list[Position]
+    loader: Loader, history: list[DeploymentRecord], positions: list[Position]
 ) -> set[MigrationKey]:
     """Return the migrations that were already deployed before a release.
 
-    ``positions`` are the points in the history of rollouts at which the release ran
+    ``positions`` are the points in the history of deployments at which the release ran
     ``migrate`` successfully. Migrations deployed before its first run are always
     included.
 
     A later run is ambiguous. Suppose that v1 runs ``migrate``, v2 deploys a new app,
     and then v1 is recorded again. Either a v1 pod restarted, or a newer commit switched
-    the app off and so has the same migrations as v1. If another rollout has begun since
-    that run, assume it was a newer commit, because a rollback usually targets the
-    commit just before a rollout. The migrations deployed before that run (here, the new
-    app's) are then included too. Otherwise, the run is ignored.
+    the app off and so has the same migrations as v1. If another deployment has begun
+    since that run, assume it was a newer commit, because a rollback usually targets the
+    commit just before a deployment. The migrations deployed before that run (here, the
+    new app's) are then included too. Otherwise, the run is ignored.
     """
     if not positions:
         return set()
-    ended = [_find_ended(loader, records, [position]) for position in positions]
-    last_id = records[-1].id if records else 0
+    ended = [_find_ended(loader, history, [position]) for position in positions]
+    last_id = history[-1].id if history else 0
     followed = [position for position in positions if position.last_rollout < last_id]
-    return set.intersection(*ended) | _find_ended(loader, records, followed)
+    return set.intersection(*ended) | _find_ended(loader, history, followed)
 
 
 def _find_bypassed(
-    loader: Loader, records: list[DeploymentRecord], positions: list[Position]
+    loader: Loader, history: list[DeploymentRecord], positions: list[Position]
 ) -> set[MigrationKey]:
     """Return the migrations that may have been in use before a release ran ``migrate``.
 
-    ``positions`` are the points in the history of rollouts at which it did so.
+    ``positions`` are the points in the history of deployments at which it did so.
 
     This includes migrations whose deployment never got past ``migrate --pre-deploy``
     before a release without them replaced it. Usually that deployment was abandoned,
     but it may have gone live, with someone forgetting to run ``migrate`` afterward.
     """
     newest = max((position.last_rollout for position in positions), default=0)
-    latest = {key: record for record in records for key in record.migrations}
+    latest = {key: record for record in history for key in record.migrations}
     withdrawn = {
         key
         for key, record in latest.items()
         if record.id <= newest and record.status is Status.COMPLETE
         if record.migrations[key].is_withdrawn
     }
-    return _find_ended(loader, records, positions) | add_replaced(loader, withdrawn)
+    return _find_ended(loader, history, positions) | add_replaced(loader, withdrawn)
 
 
 def _find_ended(
-    loader: Loader, records: list[DeploymentRecord], positions: list[Position]
+    loader: Loader, history: list[DeploymentRecord], positions: list[Position]
 ) -> set[MigrationKey]:
     """Return the migrations that were fully deployed at any of ``positions``.
 
-    A position is a point in the journal's history of rollouts.
+    A position is a point in the journal's history of deployments.
     """
     keys: set[MigrationKey] = set()
-    for record in records:
+    for record in history:
         # If a migration was deployed more than once, only the last time counts.
         keys -= record.migrations.keys()
         has_ended = any(position.is_after(record) for position in positions)
@@ -223,7 +221,7 @@ def _find_ended(
 
 
 def _ends(loader: Loader, record: DeploymentRecord, kept: set[MigrationKey]) -> bool:
-    """Return whether a rollback should close ``record`` as rolled back.
+    """Return whether a rollback should close a deployment as rolled back.
 
     ``kept`` holds the migrations of the release that the rollback returns to.
     """
@@ -231,9 +229,9 @@ def _ends(loader: Loader, record: DeploymentRecord, kept: set[MigrationKey]) -> 
         return False
     if not loader.get_known().isdisjoint(record.migrations):
         return True
-    # The command is running from code that has none of the rollout's migration files,
+    # The command is running from code that has none of the deployment's migrations,
     # such as the old release. It can't unapply those migrations, but it can clean up
-    # their temporary changes using the journal, so let it close an unfinished rollout.
+    # their temporary changes using the journal, so let it close an open deployment.
     return bool(record.remaining) and not record.status.is_closed
 
 

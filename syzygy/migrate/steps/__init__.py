@@ -6,8 +6,8 @@ such as ``migrate --plan``, goes through the same steps without running them.
 Start with ``step.py``. The other modules are:
 
 - ``database.py``: the database being migrated.
-- ``concerned_tables.py``: predicts whether a step may touch a large table.
-- ``adapted.py``: describes a migration that's ready to run.
+- ``large_tables.py``: predicts whether a step may touch a large table.
+- ``adapted_migration.py``: describes a migration that's ready to run.
 - ``collecting.py``: generates a migration's SQL without running it.
 - ``running.py``: runs the migration. A preview uses ``drafting.py`` instead.
 - ``resume/``: resumes interrupted steps on MySQL.

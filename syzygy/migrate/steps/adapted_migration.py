@@ -22,17 +22,17 @@ from syzygy.migrate.transitional.translation import TemporaryChanges
 class AdaptedMigration:
     """A migration whose operations have been adapted to the database's actual schema.
 
-    ``migrate/planning/single_migration.py`` plans its steps, and ``running.py`` runs it.
+    ``MigrationPlanner`` plans its steps, and ``Runner`` runs it.
     """
 
     description: str
     migration: Migration
     # The state of the database when the migration isn't applied.
     state: ProjectState
-    # The migration that this alteration belongs to. Any new temporary changes are
+    # The project's migration that this belongs to. Any new temporary changes are
     # attributed to it, unless ``only_ends_changes`` is set.
     owner: MigrationKey | None
-    # The temporary changes that exist before and after the alteration.
+    # The temporary changes that exist before and after it runs.
     before: TemporaryChanges = field(default_factory=dict)
     after: TemporaryChanges = field(default_factory=dict)
     only_ends_changes: bool = False
@@ -59,7 +59,7 @@ class AdaptedMigration:
 
     @cached_property
     def resulting_state(self) -> ProjectState:
-        """The state of the database after the alteration."""
+        """The state of the database once the migration is applied or unapplied."""
         if self.is_backward:
             return self.state
         return self.known_result or states.advance(self.state, self.migration)
@@ -80,5 +80,5 @@ class AdaptedMigration:
 
     @property
     def new_changes(self) -> set[EntryKey]:
-        """The temporary changes that the alteration makes."""
+        """The temporary changes that running the migration makes."""
         return self.after.keys() - self.before.keys()

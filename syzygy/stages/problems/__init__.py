@@ -1,1 +1,1 @@
-"""Extra safety checks that can make ``migrate`` refuse to run."""
+"""Additional problems that can make ``migrate`` refuse to run a schedule."""

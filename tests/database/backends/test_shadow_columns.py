@@ -210,10 +210,10 @@ def test_table_with_an_obstacle_is_altered_as_django_does_it(
 def test_allow_list_names_the_obstacle(case: str) -> None:
     sql, reason = OBSTACLES_OF_A_KEY[case]
     backend = get_backend(connection)
-    assert not allowlist.find_obstacle_to_replacement(backend, "item", "id", dropped=[])
+    assert not allowlist.find_reason_not_to_replace(backend, "item", "id", dropped=[])
     execute(sql)
-    obstacle = allowlist.find_obstacle_to_replacement(backend, "item", "id", dropped=[])
-    assert reason in str(obstacle)
+    found = allowlist.find_reason_not_to_replace(backend, "item", "id", dropped=[])
+    assert reason in str(found)
 
 
 @only_postgresql

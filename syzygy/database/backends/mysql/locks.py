@@ -152,9 +152,8 @@ def _estimate(statement: Statement) -> Access:
 def _describe_copy(statement: Statement, detail: str) -> Access:
     """Return the ``Access`` for a statement that's known to copy its table."""
     cause = f"the server copies the table {detail}"
-    lock_cause = _predict_lock_cause(statement) or LongLockCause(
-        cause, predictions.ACCEPT_COPY
-    )
+    fallback = LongLockCause(cause, predictions.ACCEPT_COPY)
+    lock_cause = _predict_lock_cause(statement) or fallback
     return Access(statement.table, SHARED, Work.REWRITE, lock_cause=lock_cause)
 
 

@@ -51,7 +51,7 @@ ACCEPT_COPY = (
 )
 _NO_ONLINE_WAY = f"Changing the migration won't avoid the copy. {ACCEPT_COPY}"
 
-# Values for Obstacle.depends_on. Each completes the sentence "That depends on ...".
+# Values for LongLockCause.depends_on. Each completes "That depends on ...".
 _VERSION = "the server version: MariaDB 11.2 and later may copy it online"
 _PRODUCT = "the server: MariaDB can usually do this without a copy"
 CHARACTER_SET = "the column's character set and the server"
@@ -75,8 +75,8 @@ def predict_lock_cause(change: TableChange) -> LongLockCause | None:
 def _find_lock_causes(change: TableChange) -> Iterator[LongLockCause]:
     """Yield each reason why a change may make the server copy its table.
 
-    Only the first obstacle is reported to the user, so its remedy must also avoid any
-    obstacles that are yielded after it.
+    Only the first reason is reported to the user, so its remedy must also avoid any
+    reasons that are yielded after it.
     """
     if isinstance(change, NewColumn):
         yield from _judge_new_column(change)
@@ -289,6 +289,5 @@ def _judge_index_or_constraint(change: NewIndexOrConstraint) -> Iterator[LongLoc
             "index or constraint on that field."
         )
         cause = f"MySQL blocks writes to build the expression index {definition.name}"
-        yield LongLockCause(
-            cause, remedy, "the server: the index isn't created on MariaDB"
-        )
+        depends_on = "the server: the index isn't created on MariaDB"
+        yield LongLockCause(cause, remedy, depends_on)

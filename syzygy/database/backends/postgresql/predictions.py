@@ -98,7 +98,7 @@ def _judge_new_column(field: Field) -> LongLockCause | None:
 
 
 def _judge_default(default: BaseExpression) -> LongLockCause | None:
-    """Return an obstacle if a new column's default may differ from row to row."""
+    """Return a long lock's cause if a new column's default may differ between rows."""
     nodes = list(default.flatten())
     if any(type(node).__name__ in _VOLATILE_FUNCTIONS for node in nodes):
         return VOLATILE_DEFAULT

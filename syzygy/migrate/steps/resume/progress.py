@@ -371,13 +371,13 @@ def read_history(journal: Journal) -> str:
     entry back in the journal, its signature would still be valid.
     """
     recorder = MigrationRecorder(journal.connection)
-    records = None
+    totals = None
     if recorder.has_table():
-        records = recorder.migration_qs.aggregate(Count("id"), Max("id"))
+        totals = recorder.migration_qs.aggregate(Count("id"), Max("id"))
     record = journal.get_last()
     if record is None:
-        return make_digest(records)
-    return make_digest(records, record.id, record.status.value)
+        return make_digest(totals)
+    return make_digest(totals, record.id, record.status.value)
 
 
 def _sign(value: str) -> str:
