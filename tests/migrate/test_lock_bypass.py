@@ -25,10 +25,10 @@ PASSES = "No need to keep waiting"
 # A command that looks at the journal at once, and exits with 9 if it keeps waiting.
 IMPATIENT = """
 import os, runpy
-from syzygy.database.journal import lock
-from syzygy.migrate import passing
+from syzygy.database.journal import migration_lock
+from syzygy.migrate import lock_bypass
 
-passing.SLOW_SECONDS = lock._RETRY_INTERVAL = 0
+lock_bypass.SLOW_SECONDS = migration_lock._RETRY_INTERVAL = 0
 looks = iter(range(3))
 can_pass = passing.LockWatcher.can_pass
 passing.LockWatcher.can_pass = lambda self: (
@@ -38,9 +38,9 @@ runpy.run_path({manage!r}, run_name="__main__")
 """
 # Planning fails as it can if a column appears between two queries of the catalog.
 FAILING_PLAN = """
-from syzygy.management.migrate_handler import Deployment
+from syzygy.management.migrate_handler import MigrateHandler
 
-Deployment._has_nothing_to_do = lambda self: {}["token"]
+MigrateHandler._has_nothing_to_do = lambda self: {}["token"]
 """
 batches: list[None] = []
 
