@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.base import SystemCheckError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import IntegerField
 
 from syzygy import Stage
@@ -15,9 +15,9 @@ from tests.support.fields import char
 PRE = "--pre-deploy"
 ADD_SQL = "ALTER TABLE shop_book ADD COLUMN pages integer NULL"
 DROP_SQL = "ALTER TABLE shop_book DROP COLUMN code"
-ADD = m.AddField("Book", "pages", IntegerField(null=True))
-REMOVE = m.RemoveField("Book", "code")
-MIXTURE = m.RunSQL([ADD_SQL, DROP_SQL], "", state_operations=[ADD, REMOVE])
+ADD = migrations.AddField("Book", "pages", IntegerField(null=True))
+REMOVE = migrations.RemoveField("Book", "code")
+MIXTURE = migrations.RunSQL([ADD_SQL, DROP_SQL], "", state_operations=[ADD, REMOVE])
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +28,7 @@ def _deploy(books: Books) -> None:
 def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
     books: Books,
 ) -> None:
-    books.add(m.AddField("Book", "stock", IntegerField(default=1)))
+    books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
     books.add(MIXTURE)
     with pytest.raises(CommandError) as refusal:
         migrate(PRE)
@@ -37,8 +37,10 @@ def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
     assert applied() == ["0001"]
 
     books.project.path("shop", "0003_step").unlink()
-    books.add_pre_deploy(m.RunSQL(ADD_SQL, "", state_operations=[ADD]))
-    books.add(m.RunSQL(DROP_SQL, "", state_operations=[REMOVE]), stage="post_deploy")
+    books.add_pre_deploy(migrations.RunSQL(ADD_SQL, "", state_operations=[ADD]))
+    books.add(
+        migrations.RunSQL(DROP_SQL, "", state_operations=[REMOVE]), stage="post_deploy"
+    )
     migrate(PRE)
     assert column("code") == ["abc"]
     assert column("pages") == [None]
@@ -48,7 +50,7 @@ def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
 
 def test_declared_stage_decides_on_sql_that_adds_and_drops(books: Books) -> None:
     archive = "CREATE TABLE shop_archive (code varchar(9))"
-    drop = m.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE])
+    drop = migrations.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE])
     books.add(drop, stage="post_deploy")
     call_command("check_migrations")
     migrate(PRE)
@@ -78,7 +80,7 @@ def test_procedure_that_drops_a_table_is_created_before_the_rollout(
     procedure = (
         "CREATE PROCEDURE tidy() BEGIN SELECT 1; DROP TABLE IF EXISTS picked; END"
     )
-    books.add_pre_deploy(m.RunSQL([procedure], ""))
+    books.add_pre_deploy(migrations.RunSQL([procedure], ""))
     assert "DESTROYS DATA" not in migrate(PRE, "--plan")
     migrate(PRE)
     execute("CALL tidy()")
@@ -87,7 +89,7 @@ def test_procedure_that_drops_a_table_is_created_before_the_rollout(
 @only_mysql
 def test_drop_in_a_procedure_that_is_called_is_postponed(books: Books) -> None:
     procedure = f"CREATE PROCEDURE once() BEGIN IF 1 THEN {DROP_SQL}; END IF; END"
-    books.add(m.RunSQL([procedure, "CALL once()", "DROP PROCEDURE once"], ""))
+    books.add(migrations.RunSQL([procedure, "CALL once()", "DROP PROCEDURE once"], ""))
     migrate(PRE)
     assert column("code") == ["abc"]
     migrate()
@@ -104,15 +106,15 @@ def test_drop_in_a_procedure_that_is_called_is_postponed(books: Books) -> None:
     ],
 )
 def test_archive_is_postponed_with_the_drop(books: Books, archive: str) -> None:
-    books.add(m.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE]))
+    books.add(migrations.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE]))
     migrate(PRE)
     assert applied() == ["0001"]
 
 
 def test_view_is_replaced_by_nested_operations(books: Books) -> None:
-    drop = m.RunSQL("DROP VIEW IF EXISTS titles", "")
-    create = m.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
-    books.add(m.SeparateDatabaseAndState([drop, REMOVE, create], [REMOVE]))
+    drop = migrations.RunSQL("DROP VIEW IF EXISTS titles", "")
+    create = migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
+    books.add(migrations.SeparateDatabaseAndState([drop, REMOVE, create], [REMOVE]))
     migrate(PRE)
     assert applied() == ["0001"]
 

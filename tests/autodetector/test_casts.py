@@ -8,8 +8,7 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import migrations as m
-from django.db import models
+from django.db import migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
@@ -124,9 +123,9 @@ def test_flag_becomes_a_choice_by_the_advised_conversion(books: Books) -> None:
     )
     flag = models.Case(models.When(state="live", then=True), default=False)
     books.add(
-        m.AddField("Book", "state", char(default="draft")),
+        migrations.AddField("Book", "state", char(default="draft")),
         ConvertFields("Book", {"state": state}, {"a": flag}),
-        m.RemoveField("Book", "a"),
+        migrations.RemoveField("Book", "a"),
     )
     roll_out()
     assert column("state") == ["live", "draft"]
@@ -189,7 +188,9 @@ def test_postponed_constraint_is_announced_below_its_own_file(books: Books) -> N
         ("id", models.AutoField(primary_key=True)),
         ("a", char(null=True)),
     ]
-    books.project.add("press", "0001_initial", [m.CreateModel("Author", fields)])
+    books.project.add(
+        "press", "0001_initial", [migrations.CreateModel("Author", fields)]
+    )
     books.deploy(a=char(null=True))
     for required, unrelated in permutations([("press", "author"), ("shop", "book")]):
         state = MigrationLoader(None).project_state()

@@ -30,8 +30,12 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 django.setup()
 
 from django.conf import settings  # noqa: E402 - Django has to be set up first
-from django.db import DatabaseError, connection, transaction  # noqa: E402
-from django.db import migrations as m  # noqa: E402
+from django.db import (  # noqa: E402
+    DatabaseError,
+    connection,
+    migrations,
+    transaction,
+)
 from django.db.migrations.loader import MigrationLoader  # noqa: E402
 from django.db.models import (  # noqa: E402
     CASCADE,
@@ -58,8 +62,8 @@ IS_PARTITIONED = "partitioned" in sys.argv
 UNIQUE_FIELDS = ["number", "id"] if IS_PARTITIONED else ["number"]
 KEY = ("id", BigAutoField(primary_key=True))
 OLD = [
-    m.CreateModel("Customer", [KEY, ("visits", IntegerField())]),
-    m.CreateModel(
+    migrations.CreateModel("Customer", [KEY, ("visits", IntegerField())]),
+    migrations.CreateModel(
         "Order",
         [
             KEY,
@@ -69,19 +73,23 @@ OLD = [
             ("note", CharField(max_length=20, null=True)),
         ],
     ),
-    m.CreateModel("Line", [KEY, ("order", ForeignKey("shop.Order", CASCADE))]),
-    m.CreateModel("Draft", [KEY, ("order", ForeignKey("shop.Order", CASCADE))]),
+    migrations.CreateModel("Line", [KEY, ("order", ForeignKey("shop.Order", CASCADE))]),
+    migrations.CreateModel(
+        "Draft", [KEY, ("order", ForeignKey("shop.Order", CASCADE))]
+    ),
 ]
 ADDITIONS = [
-    m.AddField("Order", "size", IntegerField(default=0)),
-    m.AddField("Order", "customer", ForeignKey("shop.Customer", CASCADE, null=True)),
-    m.AddIndex("Order", Index(fields=["stock"], name="by_stock")),
+    migrations.AddField("Order", "size", IntegerField(default=0)),
+    migrations.AddField(
+        "Order", "customer", ForeignKey("shop.Customer", CASCADE, null=True)
+    ),
+    migrations.AddIndex("Order", Index(fields=["stock"], name="by_stock")),
 ]
 REST = [
-    m.RemoveField("Order", "old"),
-    m.DeleteModel("Draft"),
-    m.AlterField("Order", "note", CharField(max_length=20, default="-")),
-    m.AddConstraint(
+    migrations.RemoveField("Order", "old"),
+    migrations.DeleteModel("Draft"),
+    migrations.AlterField("Order", "note", CharField(max_length=20, default="-")),
+    migrations.AddConstraint(
         "Order", UniqueConstraint(fields=UNIQUE_FIELDS, name="unique_number")
     ),
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import BigAutoField, CharField
 
 from syzygy.database.journal.records import Status
@@ -31,10 +31,12 @@ def test_example_has_the_sql_and_the_journal_of_the_page(books: Books) -> None:
         ("id", BigAutoField(primary_key=True)),
         ("phone", CharField(max_length=20)),
     ]
-    project.add("shop", "0001_initial", [m.CreateModel("Customer", fields)])
+    project.add("shop", "0001_initial", [migrations.CreateModel("Customer", fields)])
     migrate()
-    addition = m.AddField("customer", "language", CharField(max_length=5, default="en"))
-    removal = m.RemoveField("customer", "phone")
+    addition = migrations.AddField(
+        "customer", "language", CharField(max_length=5, default="en")
+    )
+    removal = migrations.RemoveField("customer", "phone")
     project.add("shop", "0002_customer_language", [addition])
     project.add("shop", "0003_remove_customer_phone", [removal])
     before, after = (text.splitlines() for _, _, text in find_blocks(PAGE))

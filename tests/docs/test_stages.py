@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState
 from django.db.models import (
@@ -39,71 +39,77 @@ REWORDED = UniqueConstraint(
 # the row mentions.
 EXAMPLES: dict[str, list[Operation]] = {
     "CreateModel, AddField, AddIndex": [
-        m.CreateModel("Review", []),
-        m.AddField("Product", "new", char()),
-        m.AddIndex("Product", Index(fields=["size"], name="by_size")),
+        migrations.CreateModel("Review", []),
+        migrations.AddField("Product", "new", char()),
+        migrations.AddIndex("Product", Index(fields=["size"], name="by_size")),
     ],
     "RemoveConstraint, or AlterUniqueTogether that removes a constraint": [
-        m.RemoveConstraint("Product", "one"),
-        m.AlterUniqueTogether("Product", set()),
+        migrations.RemoveConstraint("Product", "one"),
+        migrations.AlterUniqueTogether("Product", set()),
     ],
     "AlterField that allows NULL, removes unique, widens the column, or adds a "
     "db_default": [
-        m.AlterField("Product", "name", char(null=True)),
-        m.AlterField("Product", "sku", char()),
-        m.AlterField("Product", "name", char(30)),
-        m.AlterField("Product", "size", BigIntegerField()),
-        m.AlterField("Product", "name", char(db_default="x")),
+        migrations.AlterField("Product", "name", char(null=True)),
+        migrations.AlterField("Product", "sku", char()),
+        migrations.AlterField("Product", "name", char(30)),
+        migrations.AlterField("Product", "size", BigIntegerField()),
+        migrations.AlterField("Product", "name", char(db_default="x")),
     ],
     "RunPython, most RunSQL": [
-        m.RunPython(print),
-        m.RunSQL("UPDATE shop_product SET size = 0"),
+        migrations.RunPython(print),
+        migrations.RunSQL("UPDATE shop_product SET size = 0"),
     ],
     "DeleteModel, RemoveField": [
-        m.DeleteModel("Product"),
-        m.RemoveField("Product", "note"),
+        migrations.DeleteModel("Product"),
+        migrations.RemoveField("Product", "note"),
     ],
     "AddConstraint, or AlterUniqueTogether that adds a constraint": [
-        m.AddConstraint("Product", CheckConstraint(condition=Q(size__gt=0), name="c")),
-        m.AddConstraint("Product", UniqueConstraint(fields=["size"], name="u")),
-        m.AlterUniqueTogether("Product", {("name", "size"), ("name", "color")}),
+        migrations.AddConstraint(
+            "Product", CheckConstraint(condition=Q(size__gt=0), name="c")
+        ),
+        migrations.AddConstraint(
+            "Product", UniqueConstraint(fields=["size"], name="u")
+        ),
+        migrations.AlterUniqueTogether(
+            "Product", {("name", "size"), ("name", "color")}
+        ),
     ],
     "AlterField that disallows NULL, adds unique, narrows the column, or removes a "
     "db_default": [
-        m.AlterField("Product", "note", char()),
-        m.AlterField("Product", "name", char(unique=True)),
-        m.AlterField("Product", "name", char(10)),
-        m.AlterField("Product", "size", SmallIntegerField()),
-        m.AlterField("Product", "color", char()),
+        migrations.AlterField("Product", "note", char()),
+        migrations.AlterField("Product", "name", char(unique=True)),
+        migrations.AlterField("Product", "name", char(10)),
+        migrations.AlterField("Product", "size", SmallIntegerField()),
+        migrations.AlterField("Product", "color", char()),
     ],
     "RenameIndex, AlterModelTableComment": [
-        m.RenameIndex("Product", "new", "by_name"),
-        m.AlterModelTableComment("Product", "For sale."),
+        migrations.RenameIndex("Product", "new", "by_name"),
+        migrations.AlterModelTableComment("Product", "For sale."),
     ],
     "RemoveIndex, AlterIndexTogether": [
-        m.RemoveIndex("Product", "by_name"),
-        m.AlterIndexTogether("Product", set()),
+        migrations.RemoveIndex("Product", "by_name"),
+        migrations.AlterIndexTogether("Product", set()),
     ],
     "AlterModelOptions, AlterModelManagers, AlterConstraint": [
-        m.AlterModelOptions("Product", {"ordering": ["name"]}),
-        m.AlterModelManagers("Product", [("items", Manager())]),
-        m.AlterConstraint("Product", "one", REWORDED),
+        migrations.AlterModelOptions("Product", {"ordering": ["name"]}),
+        migrations.AlterModelManagers("Product", [("items", Manager())]),
+        migrations.AlterConstraint("Product", "one", REWORDED),
     ],
     "RenameField, RenameModel, or AlterModelTable that renames a column or table": [
-        m.RenameField("Product", "name", "title"),
-        m.RenameModel("Product", "Item"),
-        m.AlterModelTable("Product", "items"),
+        migrations.RenameField("Product", "name", "title"),
+        migrations.RenameModel("Product", "Item"),
+        migrations.AlterModelTable("Product", "items"),
     ],
     "AlterField that switches to an incompatible type, or to another column, primary "
     "key, or foreign key target": [
-        m.AlterField("Product", "size", DateField()),
-        m.AlterField("Product", "name", char(db_column="title")),
-        m.AlterField("Product", "sku", char(primary_key=True)),
-        m.AlterField("Product", "brand", ForeignKey("shop.Photo", CASCADE)),
+        migrations.AlterField("Product", "size", DateField()),
+        migrations.AlterField("Product", "name", char(db_column="title")),
+        migrations.AlterField("Product", "sku", char(primary_key=True)),
+        migrations.AlterField("Product", "brand", ForeignKey("shop.Photo", CASCADE)),
     ],
     "AlterOrderWithRespectTo that turns ordering on or off": [
-        m.AlterOrderWithRespectTo("Product", "brand"),
-        m.AlterOrderWithRespectTo("Photo", None),
+        migrations.AlterOrderWithRespectTo("Product", "brand"),
+        migrations.AlterOrderWithRespectTo("Photo", None),
     ],
 }
 

@@ -10,7 +10,7 @@ from hashlib import sha1
 from typing import Any
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import BooleanField
 
@@ -20,14 +20,22 @@ from syzygy.legacy import plan
 from tests.support import ROOT
 
 PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
-ADD, REMOVE = m.AddField("m", "new", BooleanField(null=True)), m.RemoveField("m", "old")
-ALTER, OPTIONS = m.AlterField("m", "old", BooleanField()), m.AlterModelOptions("m", {})
-CREATE, DELETE = m.CreateModel("m", []), m.DeleteModel("m")
+ADD, REMOVE = (
+    migrations.AddField("m", "new", BooleanField(null=True)),
+    migrations.RemoveField("m", "old"),
+)
+ALTER, OPTIONS = (
+    migrations.AlterField("m", "old", BooleanField()),
+    migrations.AlterModelOptions("m", {}),
+)
+CREATE, DELETE = migrations.CreateModel("m", []), migrations.DeleteModel("m")
 
 
-def migration(name: str, *operations: Operation, **attributes: Any) -> m.Migration:
+def migration(
+    name: str, *operations: Operation, **attributes: Any
+) -> migrations.Migration:
     """A migration that no file has, of an app that isn't installed."""
-    made = m.Migration(name, "tests")
+    made = migrations.Migration(name, "tests")
     made.operations = list(operations)
     for attribute, value in attributes.items():
         setattr(made, attribute, value)
@@ -102,7 +110,7 @@ def test_module_has_only_its_own_old_names() -> None:
         ([ADD, REMOVE], {"stage": "post_deploy"}, POST),
         ([CREATE, DELETE], {}, "before the rollout"),
         ([ADD, REMOVE], {}, "before the rollout"),
-        ([m.RenameField("m", "old", "new")], {}, "no stage is safe"),
+        ([migrations.RenameField("m", "old", "new")], {}, "no stage is safe"),
         ([], {"stage": "soon"}, "soon"),
     ],
 )
@@ -143,7 +151,7 @@ def test_settings_decide_the_stage_of_a_mixed_migration(
 
 
 def test_third_party_migrations_have_a_fallback(settings: Any) -> None:
-    ambiguous = m.Migration("0100", "auth")
+    ambiguous = migrations.Migration("0100", "auth")
     ambiguous.operations = [ADD, REMOVE]
     assert plan.get_migration_stage(ambiguous) is PRE
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
@@ -155,7 +163,9 @@ def test_pre_deploy_plan_leaves_out_postponed_migrations() -> None:
     add = migration("0001", ADD)
     remove = migration("0002", REMOVE, dependencies=[("tests", "0001")])
     later = migration("0003", ADD, dependencies=[("tests", "0002")])
-    sql = migration("0003", m.RunSQL("CREATE VIEW a"), dependencies=[("tests", "0002")])
+    sql = migration(
+        "0003", migrations.RunSQL("CREATE VIEW a"), dependencies=[("tests", "0002")]
+    )
     assert plan.get_pre_deploy_plan([]) == []
     steps = [(add, False), (remove, False), (later, False)]
     assert plan.get_pre_deploy_plan(steps) == [steps[0], steps[2]]
@@ -175,9 +185,9 @@ def test_pre_deploy_plan_leaves_out_postponed_migrations() -> None:
         ([], []),
         ([ADD, REMOVE, OPTIONS], [ADD, OPTIONS]),
         ([CREATE, DELETE], [CREATE]),
-        ([m.DeleteModel("other"), CREATE], [CREATE]),
+        ([migrations.DeleteModel("other"), CREATE], [CREATE]),
         ([DELETE, CREATE], None),
-        ([m.RenameField("m", "old", "new")], None),
+        ([migrations.RenameField("m", "old", "new")], None),
     ],
 )
 def test_operations_are_partitioned_by_stage(

@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, ProgrammingError, connection
-from django.db import migrations as m
+from django.db import IntegrityError, ProgrammingError, connection, migrations
 from django.db.migrations.exceptions import InconsistentMigrationHistory
 from django.db.models import (
     PROTECT,
@@ -52,7 +51,7 @@ def get_notes(error: BaseException) -> str:
 
 def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
     books.deploy("'a'", "'a'")
-    books.add(m.AlterField("Book", "title", char(unique=True)))
+    books.add(migrations.AlterField("Book", "title", char(unique=True)))
     with pytest.raises(IntegrityError) as caught:
         call_command("migrate", verbosity=0)
     notes = get_notes(caught.value)
@@ -82,7 +81,7 @@ def test_failed_data_migration_gives_its_first_error(
     books: Books, code: Any, error: type[Exception], message: str
 ) -> None:
     books.deploy("'a'")
-    books.add(m.RunPython(code))
+    books.add(migrations.RunPython(code))
     with pytest.raises(error, match=message):
         migrate(PRE)
     assert applied() == ["0001"]
@@ -103,17 +102,19 @@ def test_blocked_deletion_names_the_foreign_key(
     books.deploy("'a'")
     key = ForeignKey("shop.Book", on_delete)
     books.add(
-        m.CreateModel("Loan", [("id", BigAutoField(primary_key=True)), ("book", key)])
+        migrations.CreateModel(
+            "Loan", [("id", BigAutoField(primary_key=True)), ("book", key)]
+        )
     )
     migrate()
     execute("INSERT INTO shop_loan (book_id) VALUES (1)")
     arguments = []
     if is_reverse:
-        books.add(m.RunPython(m.RunPython.noop, delete_books))
+        books.add(migrations.RunPython(migrations.RunPython.noop, delete_books))
         migrate()
         arguments = ["shop", "0002"]
     else:
-        books.add(m.RunPython(delete_books))
+        books.add(migrations.RunPython(delete_books))
     with pytest.raises(CommandError, match=r"\n +Cannot delete .* 'Loan\.book'\.\n"):
         migrate(*arguments)
     assert column("title") == ["a"]
@@ -121,7 +122,7 @@ def test_blocked_deletion_names_the_foreign_key(
 
 def test_error_of_the_server_is_printed_without_its_number(books: Books) -> None:
     books.deploy()
-    books.add(m.RunSQL("UPDATE shop_missing SET id = 1"))
+    books.add(migrations.RunSQL("UPDATE shop_missing SET id = 1"))
     with pytest.raises(CommandError, match=r"\n +[a-zA-Z][^(\n]*shop_missing"):
         migrate()
 
@@ -139,7 +140,7 @@ def test_caller_gets_an_inconsistent_history_as_in_django(
     books: Books, command: str, settings: Any
 ) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "code", char(null=True)))
+    books.add(migrations.AddField("Book", "code", char(null=True)))
     migrate()
     execute("DELETE FROM django_migrations WHERE name LIKE '0001%'")
     # makemigrations checks the history only if an installed app has a model.
@@ -152,7 +153,7 @@ def test_caller_gets_an_inconsistent_history_as_in_django(
 
 def test_caller_gets_a_refusal_as_command_error(books: Books) -> None:
     books.deploy()
-    books.add(m.RenameField("Book", "title", "name"))
+    books.add(migrations.RenameField("Book", "title", "name"))
     with refused_with("rename-field"):
         call_command("migrate", PRE, verbosity=0)
 
@@ -161,7 +162,7 @@ def test_mistyped_constraint_name_fails(books: Books) -> None:
     books.deploy(
         options={"constraints": [UniqueConstraint(fields=["title"], name="one")]}
     )
-    books.add(m.RemoveConstraint("Book", "onee"))
+    books.add(migrations.RemoveConstraint("Book", "onee"))
     with pytest.raises(CommandError, match="onee"):
         migrate()
     assert applied() == ["0001"]
@@ -170,7 +171,9 @@ def test_mistyped_constraint_name_fails(books: Books) -> None:
 @only_mysql
 def test_sql_that_drops_a_missing_index_fails(books: Books) -> None:
     books.deploy()
-    books.add(m.RunSQL("ALTER TABLE shop_book DROP INDEX typo, ADD UNIQUE (title)"))
+    books.add(
+        migrations.RunSQL("ALTER TABLE shop_book DROP INDEX typo, ADD UNIQUE (title)")
+    )
     with pytest.raises(CommandError, match="typo"):
         migrate()
     assert applied() == ["0001"]
@@ -198,7 +201,7 @@ def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(
         return run(sql, *args)
 
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate(PRE)
     with (
         connection.execute_wrapper(deny),
@@ -211,7 +214,7 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
     books: Books,
 ) -> None:
     books.deploy(code=char(unique=True))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     assert "because existing rows violate it" in migrate(
@@ -222,8 +225,8 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
 @pytest.mark.parametrize(
     ("operation", "dropped"),
     [
-        (m.RemoveField("Book", "code"), "column shop_book.code"),
-        (m.DeleteModel("Book"), "table shop_book"),
+        (migrations.RemoveField("Book", "code"), "column shop_book.code"),
+        (migrations.DeleteModel("Book"), "table shop_book"),
     ],
 )
 def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
@@ -243,7 +246,7 @@ def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
 def test_view_of_other_columns_stops_nothing(books: Books) -> None:
     books.deploy("'a', 'x'", code=char(null=True))
     execute("CREATE VIEW report AS SELECT title FROM shop_book")
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate()
     assert query("SELECT title FROM report") == [("a",)]
 
@@ -251,16 +254,18 @@ def test_view_of_other_columns_stops_nothing(books: Books) -> None:
 def test_migration_may_drop_the_view_itself(books: Books) -> None:
     books.deploy(code=char(null=True))
     execute("CREATE VIEW report AS SELECT code FROM shop_book")
-    books.add(m.RunSQL("DROP VIEW report"), m.RemoveField("Book", "code"))
+    books.add(
+        migrations.RunSQL("DROP VIEW report"), migrations.RemoveField("Book", "code")
+    )
     migrate()
     assert applied() == ["0001", "0002"]
 
 
 @only_servers
 def test_view_stops_nothing_in_a_new_database(books: Books) -> None:
-    books.add(m.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
-    books.add(m.RunSQL("CREATE VIEW report AS SELECT id FROM shop_book"))
-    books.add(m.DeleteModel("Book"))
+    books.add(migrations.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
+    books.add(migrations.RunSQL("CREATE VIEW report AS SELECT id FROM shop_book"))
+    books.add(migrations.DeleteModel("Book"))
     migrate()
     assert applied() == ["0001", "0002", "0003"]
 
@@ -278,8 +283,10 @@ DESTRUCTIVE_SQL = [
 @pytest.mark.parametrize("sql", DESTRUCTIVE_SQL)
 def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) -> None:
     books.deploy("'a'")
-    operation = m.RunSQL(sql, "")
-    books.add(m.SeparateDatabaseAndState([operation]) if is_nested else operation)
+    operation = migrations.RunSQL(sql, "")
+    books.add(
+        migrations.SeparateDatabaseAndState([operation]) if is_nested else operation
+    )
     with pytest.raises(
         CommandError, match=r"contains (DROP|RENAME|TRUNCATE) and would run before"
     ):
@@ -298,10 +305,10 @@ def test_destructive_sql_is_accepted(
         "syzygy.conf.is_third_party", lambda app_label: reason == "third-party"
     )
     if reason == "postponed":
-        books.add(m.RunSQL("ALTER TABLE shop_book DROP COLUMN code", ""))
+        books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code", ""))
     else:
         stage = {"stage": "pre_deploy"} if reason == "declared" else {}
-        books.add(m.RunSQL("DROP VIEW IF EXISTS report", ""), **stage)
+        books.add(migrations.RunSQL("DROP VIEW IF EXISTS report", ""), **stage)
     migrate(PRE)
     assert ("0002" in applied()) is (reason != "postponed")
 
@@ -332,13 +339,13 @@ class Migration(migrations.Migration):  # syzygy: ignore[rehearsal]
     operations = [migrations.RunPython(copy, migrations.RunPython.noop)]
 """,
     )
-    books.project.add("shop", "0003_remove", [m.RemoveField("Book", "code")])
+    books.project.add("shop", "0003_remove", [migrations.RemoveField("Book", "code")])
     assert_rehearsal_fails_as_migrate_does("copy-then-drop")
 
 
 def test_rehearsal_of_nothing_fails_if_migrate_would(books: Books) -> None:
     books.deploy(code=char(null=True))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate()
     books.project.path("shop", "0002_step").unlink()
     with pytest.raises(CommandError, match="code was dropped"):

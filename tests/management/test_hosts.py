@@ -18,8 +18,7 @@ import pytest
 from django.core.cache import cache
 from django.core.files import locks
 from django.core.management import CommandError, call_command, execute_from_command_line
-from django.db import DatabaseError, connection, connections, transaction
-from django.db import migrations as m
+from django.db import DatabaseError, connection, connections, migrations, transaction
 from django.db.models import (
     CASCADE,
     BigIntegerField,
@@ -82,9 +81,9 @@ from tests.support.servers import (
 only_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 
 PRE = "--pre-deploy"
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
-ADD_INDEX = m.AddIndex("Book", Index(fields=["title"], name="by_title"))
-WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
+ADD_INDEX = migrations.AddIndex("Book", Index(fields=["title"], name="by_title"))
+WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
 CONVERSION = rename_by_conversion("n", "pages", IntegerField(null=True))
 NO_TEMPORARY = f"TEMPORARY ON DATABASE {DATABASES['default']['NAME']}"
 NO_CREATE = "CREATE ON SCHEMA public"
@@ -146,7 +145,7 @@ def test_progress_without_a_connection_is_mentioned_once(shop: Books) -> None:
     shop.count_as_large()
     shop.monkeypatch.setattr("syzygy.migrate.progress.POLL_SECONDS", 0)
     shop.add(ADD_INDEX)
-    shop.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    shop.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
     output = io.StringIO()
     message = "Can't show this step's progress"
 
@@ -208,8 +207,8 @@ def test_no_timeout_stays_in_a_pool(shop: Books, tmp_path: Path, atomic: bool) -
         "COMMIT",
         add("e"),
     ]
-    shop.add(m.RunSQL(scripts), atomic=atomic)
-    shop.add(m.RunSQL(f"DO $$ BEGIN COMMIT; {add('f')}; END $$"), atomic=False)
+    shop.add(migrations.RunSQL(scripts), atomic=atomic)
+    shop.add(migrations.RunSQL(f"DO $$ BEGIN COMMIT; {add('f')}; END $$"), atomic=False)
     with pgbouncer(tmp_path, size=2) as pool, connecting_with(shop, pool):
         migrate()
         # The open transaction keeps one session of the pool, so this sees both.
@@ -300,8 +299,8 @@ def test_privilege_to_create_the_journal_is_named(shop: Books) -> None:
 
 @only_postgresql
 def test_plain_command_goes_on_without_the_journal(shop: Books) -> None:
-    shop.add(m.AddField("Book", "stock", IntegerField(default=1)))
-    shop.add(m.RemoveField("Book", "n"))
+    shop.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
+    shop.add(migrations.RemoveField("Book", "n"))
     with as_role(shop, NO_CREATE):
         assert migrate().count("Couldn't create the journal") == 1
         migrate("shop", "0001")
@@ -324,7 +323,7 @@ def test_other_error_in_creating_the_journal_stops_the_command(shop: Books) -> N
 
 @only_postgresql
 def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
-    guarded.add(m.AlterField("Book", "n", IntegerField()))
+    guarded.add(migrations.AlterField("Book", "n", IntegerField()))
     original = schema()
     with (
         as_role(guarded, NO_CREATE),
@@ -348,7 +347,7 @@ def test_privileges_on_the_journal_are_named(shop: Books) -> None:
 
 @only_mysql
 def test_new_database_needs_no_privilege_to_drop(books: Books) -> None:
-    books.add(m.CreateModel("Book", [("id", IntegerField(primary_key=True))]))
+    books.add(migrations.CreateModel("Book", [("id", IntegerField(primary_key=True))]))
     with as_user(books, NO_DROP):
         assert migrate().count("Couldn't drop the empty journal tables") == 1
         books.add(ADD_STOCK)
@@ -365,7 +364,7 @@ def test_journal_is_not_read_where_caches_intercept_queries(shop: Books) -> None
         return execute_sql(compiler, *arguments, **options)
 
     shop.monkeypatch.setattr(SQLCompiler, "execute_sql", intercept)
-    shop.add(m.AddField("Book", "stock", IntegerField(default=1)))
+    shop.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
     migrate(PRE)
     assert read_status()["temporary"]
     migrate()
@@ -378,7 +377,7 @@ def cache_title(apps: Any, editor: Any) -> None:
 
 
 def test_rehearsal_has_cache_keys_of_its_own(shop: Books) -> None:
-    shop.add(m.RunPython(cache_title))
+    shop.add(migrations.RunPython(cache_title))
     cache.set("title", "real")
     call_command("rehearse", stdout=io.StringIO())
     assert cache.get("title") == "real"
@@ -392,13 +391,20 @@ def test_rehearsal_has_cache_keys_of_its_own(shop: Books) -> None:
     "operations",
     [
         [
-            m.AlterField("Book", "title", char(40)),
-            m.AlterField("Book", "title", char(60)),
+            migrations.AlterField("Book", "title", char(40)),
+            migrations.AlterField("Book", "title", char(60)),
         ],
-        [m.AddField("Book", "added", DateTimeField(default=timezone.now))],
-        [m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))],
-        [m.AddField("Book", "stock", IntegerField(default=1)), ADD_INDEX],
-        [m.RemoveField("Book", "n"), m.AlterField("Book", "title", char(null=True))],
+        [migrations.AddField("Book", "added", DateTimeField(default=timezone.now))],
+        [
+            migrations.AddField(
+                "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+            )
+        ],
+        [migrations.AddField("Book", "stock", IntegerField(default=1)), ADD_INDEX],
+        [
+            migrations.RemoveField("Book", "n"),
+            migrations.AlterField("Book", "title", char(null=True)),
+        ],
     ],
     ids=["longer", "timestamp", "relation", "index", "removal"],
 )
@@ -421,8 +427,8 @@ def test_offline_rules_accept_what_takes_no_long_lock(
     "operation",
     [
         WIDEN,
-        m.AlterField("Book", "title", char(5)),
-        m.AlterField(
+        migrations.AlterField("Book", "title", char(5)),
+        migrations.AlterField(
             "Book", "n", DecimalField(max_digits=20, decimal_places=2, null=True)
         ),
     ],
@@ -450,7 +456,7 @@ def test_what_offline_rules_do_not_know_is_a_long_lock(
 )
 def test_longer_column_may_have_to_be_scanned(guarded: Books, sql: str) -> None:
     execute(sql)
-    guarded.add(m.AlterField("Book", "title", char(60)))
+    guarded.add(migrations.AlterField("Book", "title", char(60)))
     with (
         as_role(guarded, NO_TEMPORARY),
         refused_with("long-lock"),
@@ -460,7 +466,7 @@ def test_longer_column_may_have_to_be_scanned(guarded: Books, sql: str) -> None:
 
 @only_mysql
 def test_second_length_byte_is_a_long_lock(guarded: Books) -> None:
-    guarded.add(m.AlterField("Book", "title", char(300)))
+    guarded.add(migrations.AlterField("Book", "title", char(300)))
     with as_user(guarded, NO_DROP), refused_with("long-lock"):
         migrate()
 
@@ -566,9 +572,9 @@ def test_type_changes_under_a_lock_without_the_privilege_for_triggers(
 def test_string_in_a_conversion_may_be_a_dollar_quote(shop: Books) -> None:
     name = NullIf("title", Value("$syzygy$"))
     shop.add(
-        m.AddField("Book", "name", char(null=True)),
+        migrations.AddField("Book", "name", char(null=True)),
         ConvertFields("Book", {"name": name}, {"title": F("name")}),
-        m.RemoveField("Book", "title"),
+        migrations.RemoveField("Book", "title"),
     )
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('$syzygy$')")
@@ -598,7 +604,7 @@ def test_type_changes_online_if_sessions_are_hidden(guarded: Books) -> None:
 
 @only_postgresql
 def test_missing_statistics_leave_the_transaction_usable(shop: Books) -> None:
-    shop.add(m.RemoveField("Book", "n"))
+    shop.add(migrations.RemoveField("Book", "n"))
     with transaction.atomic():
         migrate("--wait", "1")
     shop.assert_same_as_django()
@@ -607,7 +613,7 @@ def test_missing_statistics_leave_the_transaction_usable(shop: Books) -> None:
 @only_servers
 def test_hidden_statistics_are_mentioned_once(shop: Books) -> None:
     need_counts()
-    shop.add(m.RemoveField("Book", "n"))
+    shop.add(migrations.RemoveField("Book", "n"))
     with restricted(shop, "SELECT ON pg_stat_statements", "ALL"):
         assert migrate("--wait", "1").count("Can't read the query statistics") == 1
     shop.assert_same_as_django()
@@ -615,7 +621,7 @@ def test_hidden_statistics_are_mentioned_once(shop: Books) -> None:
 
 @only_postgresql
 def test_composed_sql_is_logged_without_an_error(shop: Books) -> None:
-    shop.add(m.RunPython(run_composed_sql))
+    shop.add(migrations.RunPython(run_composed_sql))
     migrate()
     assert column("n") == [2]
 
@@ -635,7 +641,7 @@ def run_composed_sql(apps: Any, editor: Any) -> None:
     [
         AlterField("Book", "n", TextField(null=True), stage=Stage.POST_DEPLOY),
         AlterField("Book", "n", char(5, null=True), stage=Stage.POST_DEPLOY),
-        m.AddConstraint(
+        migrations.AddConstraint(
             "Book", UniqueConstraint(fields=["n"], condition=Q(n__in=[]), name="none")
         ),
     ],
@@ -651,7 +657,9 @@ def test_count_finds_nothing_to_report(shop: Books, operation: Any) -> None:
 def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
     shop.add(
         AlterField("Book", "n", char(5, null=True), stage=Stage.POST_DEPLOY),
-        m.AddConstraint("Book", CheckConstraint(condition=~Q(n="x"), name="known")),
+        migrations.AddConstraint(
+            "Book", CheckConstraint(condition=~Q(n="x"), name="known")
+        ),
     )
     assert migrate(PRE).count("Can't yet count the rows") == 1
     migrate()
@@ -660,7 +668,7 @@ def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
 
 @only_postgresql
 def test_count_leaves_no_timeout_in_the_transaction(shop: Books) -> None:
-    shop.add(m.AlterField("Book", "title", char(unique=True)))
+    shop.add(migrations.AlterField("Book", "title", char(unique=True)))
     with transaction.atomic():
         migrate(PRE)
         assert query("SHOW statement_timeout") == [("0",)]
@@ -668,7 +676,7 @@ def test_count_leaves_no_timeout_in_the_transaction(shop: Books) -> None:
 
 @only_postgresql
 def test_cancelled_count_stops_the_command(shop: Books) -> None:
-    shop.add(m.AlterField("Book", "title", char(unique=True)))
+    shop.add(migrations.AlterField("Book", "title", char(unique=True)))
     shop.monkeypatch.setattr("syzygy.database.rows.violations.COUNT_TIMEOUT", 600)
     with (
         before(r"SELECT COUNT\(\*\) FROM \(", lambda: execute(CANCEL)),
@@ -761,7 +769,7 @@ def test_command_stops_although_a_migration_swallows_an_interrupt(
 def test_sigterm_does_not_wait_for_the_statement(
     clusters: Clusters, project: Project
 ) -> None:
-    project.add("shop", "0002_slow", [m.RunSQL("DO sleep(600)")])
+    project.add("shop", "0002_slow", [migrations.RunSQL("DO sleep(600)")])
     process = clusters.start()
     find = (
         "SELECT id FROM information_schema.processlist "
@@ -785,7 +793,7 @@ def test_rollback_runs_with_closed_input(shop: Books) -> None:
 
 def test_output_escapes_what_its_encoding_lacks(books: Books) -> None:
     books.deploy(code=char(db_column="код"))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="cp1252")
     call_command("migrate", PRE, stdout=stream)
@@ -803,10 +811,10 @@ def migrate_unsupported(*arguments: str) -> str:
 @pytest.mark.parametrize(
     "operations",
     [
-        [m.RunSQL("UPDATE shop_book SET n = 2", "")],
-        [m.AddField("Book", "stock", IntegerField(default=1)), ADD_INDEX],
-        [m.AlterField("Book", "n", IntegerField(default=1))],
-        [m.RemoveField("Book", "n")],
+        [migrations.RunSQL("UPDATE shop_book SET n = 2", "")],
+        [migrations.AddField("Book", "stock", IntegerField(default=1)), ADD_INDEX],
+        [migrations.AlterField("Book", "n", IntegerField(default=1))],
+        [migrations.RemoveField("Book", "n")],
     ],
 )
 def test_unsupported_database_is_migrated_without_the_journal(

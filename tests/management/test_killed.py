@@ -7,8 +7,7 @@ from typing import Any
 import django
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError, connections
-from django.db import migrations as m
+from django.db import IntegrityError, connections, migrations
 from django.db.migrations import operations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ProjectState
@@ -61,8 +60,8 @@ NOT_NEGATIVE = CheckConstraint(
     condition=Q(size__gte=0), name="positive", violation_error_message="no"
 )
 BEFORE = [
-    m.CreateModel("Brand", [KEY, ("name", char())]),
-    m.CreateModel(
+    migrations.CreateModel("Brand", [KEY, ("name", char())]),
+    migrations.CreateModel(
         "Product",
         [
             KEY,
@@ -73,11 +72,11 @@ BEFORE = [
             ("similar", refer("shop.Product", null=True)),
         ],
     ),
-    m.CreateModel("Note", [KEY, ("product", refer("shop.Product"))]),
+    migrations.CreateModel("Note", [KEY, ("product", refer("shop.Product"))]),
 ]
 # Each kind of operation.
 KINDS = [
-    m.CreateModel(
+    migrations.CreateModel(
         "Label",
         [KEY, ("name", char(unique=True)), ("brand", brand())],
         {
@@ -85,47 +84,52 @@ KINDS = [
             "indexes": [Index(fields=["name"], name="n")],
         },
     ),
-    m.AddField("Product", "label", refer("shop.Label", null=True)),
-    m.AddField("Product", "labels", ManyToManyField("shop.Label")),
-    m.AddField("Product", "half", part()),
-    m.AlterField("Product", "brand", brand(default=1)),
-    m.AlterField("Product", "size", IntegerField(default=3)),
-    m.AlterUniqueTogether("Product", {("brand", "name")}),
-    m.AlterUniqueTogether("Product", set()),
-    m.AddIndex("Product", Index(fields=["brand", "name"], name="one")),
-    m.RenameIndex("Product", "two", "one"),
-    m.RemoveIndex("Product", "two"),
-    m.AddConstraint("Product", CHECK),
-    m.AlterConstraint("Product", "positive", NOT_NEGATIVE),
-    m.RemoveConstraint("Product", "positive"),
-    m.AddConstraint(
+    migrations.AddField("Product", "label", refer("shop.Label", null=True)),
+    migrations.AddField("Product", "labels", ManyToManyField("shop.Label")),
+    migrations.AddField("Product", "half", part()),
+    migrations.AlterField("Product", "brand", brand(default=1)),
+    migrations.AlterField("Product", "size", IntegerField(default=3)),
+    migrations.AlterUniqueTogether("Product", {("brand", "name")}),
+    migrations.AlterUniqueTogether("Product", set()),
+    migrations.AddIndex("Product", Index(fields=["brand", "name"], name="one")),
+    migrations.RenameIndex("Product", "two", "one"),
+    migrations.RemoveIndex("Product", "two"),
+    migrations.AddConstraint("Product", CHECK),
+    migrations.AlterConstraint("Product", "positive", NOT_NEGATIVE),
+    migrations.RemoveConstraint("Product", "positive"),
+    migrations.AddConstraint(
         "Product", UniqueConstraint(fields=["label", "size"], name="only_one")
     ),
-    m.AlterOrderWithRespectTo("Note", "product"),
-    m.SeparateDatabaseAndState(
-        [m.RemoveField("Product", "old")], [m.RemoveField("Product", "old")]
+    migrations.AlterOrderWithRespectTo("Note", "product"),
+    migrations.SeparateDatabaseAndState(
+        [migrations.RemoveField("Product", "old")],
+        [migrations.RemoveField("Product", "old")],
     ),
-    m.RemoveField("Product", "similar"),
-    m.DeleteModel("Note"),
+    migrations.RemoveField("Product", "similar"),
+    migrations.DeleteModel("Note"),
 ]
 # On MySQL, only the user knows how far these have come.
 # See tests/migrate/steps/resume/test_kills.py.
 CODE = [
-    m.RunPython(add_row, m.RunPython.noop),
-    m.RunSQL("INSERT INTO shop_brand (name) VALUES ('by SQL')", m.RunSQL.noop),
-    m.RunSQL(["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], m.RunSQL.noop),
+    migrations.RunPython(add_row, migrations.RunPython.noop),
+    migrations.RunSQL(
+        "INSERT INTO shop_brand (name) VALUES ('by SQL')", migrations.RunSQL.noop
+    ),
+    migrations.RunSQL(
+        ["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], migrations.RunSQL.noop
+    ),
 ]
 # In one migration with those above, plain Django would make a foreign key twice, and
 # other names.
 RENAMES = [
-    m.AlterField("Brand", "id", AutoField(primary_key=True)),
-    m.RenameField("Product", "name", "title"),
-    m.RenameField("Product", "brand", "maker"),
-    m.RenameModel("Product", "Item"),
-    m.AlterModelTable("Item", "items"),
-    m.AlterModelTableComment("Item", "It's new."),
-    m.AlterModelOptions("Item", {"ordering": ["title"]}),
-    m.AlterModelManagers("Item", []),
+    migrations.AlterField("Brand", "id", AutoField(primary_key=True)),
+    migrations.RenameField("Product", "name", "title"),
+    migrations.RenameField("Product", "brand", "maker"),
+    migrations.RenameModel("Product", "Item"),
+    migrations.AlterModelTable("Item", "items"),
+    migrations.AlterModelTableComment("Item", "It's new."),
+    migrations.AlterModelOptions("Item", {"ordering": ["title"]}),
+    migrations.AlterModelManagers("Item", []),
 ]
 OLD_KINDS = {"AlterIndexTogether"}  # Only files from before Django 5.1 have them.
 
@@ -168,7 +172,9 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
     migrate_quietly()
     rows = state.apps.get_model("shop", "Product")._base_manager
     rows.bulk_create([rows.model(number=1), rows.model(number=1)])
-    develop(project, state, [m.AlterField("product", "number", kind(unique=True))])
+    develop(
+        project, state, [migrations.AlterField("product", "number", kind(unique=True))]
+    )
     with pytest.raises(CommandError):
         migrate_quietly()
     rows.all().delete()

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
 
 from syzygy.management.commands.migrate import Command as MigrateCommand
@@ -34,13 +34,16 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 
 PRE = "--pre-deploy"
-ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
-REMOVE_CODE = m.RemoveField("Book", "code")
+ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
+REMOVE_CODE = migrations.RemoveField("Book", "code")
 NO_MIGRATIONS = "No migrations to apply."
 
 
 def add_fields(count: int) -> list[Any]:
-    return [m.AddField("Book", f"n{n}", IntegerField(null=True)) for n in range(count)]
+    return [
+        migrations.AddField("Book", f"n{n}", IntegerField(null=True))
+        for n in range(count)
+    ]
 
 
 def find_commands(text: str) -> list[list[str]]:
@@ -61,7 +64,7 @@ def run_next_command(text: str) -> str:
 def test_step_on_a_small_table_takes_one_line(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(*add_fields(6), REMOVE_CODE)
-    books.add(m.RunPython(m.RunPython.noop))
+    books.add(migrations.RunPython(migrations.RunPython.noop))
     steps = json.loads(migrate("--plan", "--format", "json"))["steps"]
     assert "n5" in steps[1]["description"]
     _, _, plan = migrate("--plan").partition("Steps:\n")
@@ -81,11 +84,15 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
 ) -> None:
     books.deploy(code=char(), price=DecimalField(max_digits=9, decimal_places=2))
     constraints = [
-        m.AddConstraint("Book", CheckConstraint(condition=Q(id__gt=-n), name=f"c{n}"))
+        migrations.AddConstraint(
+            "Book", CheckConstraint(condition=Q(id__gt=-n), name=f"c{n}")
+        )
         for n in range(5)
     ]
     rounded = DecimalField(max_digits=8, decimal_places=1)
-    books.add(*constraints, m.AlterField("Book", "price", rounded), REMOVE_CODE)
+    books.add(
+        *constraints, migrations.AlterField("Book", "price", rounded), REMOVE_CODE
+    )
     plan = migrate(PRE, "--plan")
     assert "now, 1 migration postponed" in plan
     assert (
@@ -107,7 +114,9 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
 def test_plan_has_everything_about_large_tables(books: Books) -> None:
     books.deploy("'a'")
     books.count_as_large()
-    books.add(*add_fields(6), m.RunSQL("CLUSTER shop_book USING shop_book_pkey"))
+    books.add(
+        *add_fields(6), migrations.RunSQL("CLUSTER shop_book USING shop_book_pkey")
+    )
     _, _, plan = migrate("--plan").partition("Steps:\n")
     assert "shop_book is locked" in read_warnings(plan)
     assert ", 1 warning.\n" in plan
@@ -116,8 +125,8 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
 
 def test_only_the_operation_that_destroys_data_is_marked(books: Books) -> None:
     books.deploy(code=char())
-    drop = m.RunSQL("ALTER TABLE shop_book DROP COLUMN code")
-    books.add(m.RunSQL("SELECT 1"), drop, stage="post_deploy")
+    drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code")
+    books.add(migrations.RunSQL("SELECT 1"), drop, stage="post_deploy")
     listing = "    Raw SQL operation\n    Raw SQL operation (DESTROYS DATA)\n"
     assert listing in migrate(PRE, "--plan")
     assert "DESTROYS DATA" not in migrate(PRE, "--fake")
@@ -256,7 +265,7 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
     books.deploy(n=IntegerField(), options={"constraints": [positive]})
     before = snapshot()
-    books.add(m.RemoveConstraint("Book", "positive"))
+    books.add(migrations.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     text = migrate("--rollback-to", old_release())

@@ -5,16 +5,18 @@ from __future__ import annotations
 import re
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import CheckConstraint, Index, IntegerField, Q
 
 from tests.support.books import Books, migrate, rename_by_conversion
 
-ADD = m.AddField("Book", "new", IntegerField(null=True))
-REMOVE = m.RemoveField("Book", "old")
-CHECK = m.AddConstraint("Book", CheckConstraint(condition=Q(n__gte=1), name="positive"))
-INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
-OPTIONS = m.AlterModelOptions("Book", {"ordering": ["n"]})
+ADD = migrations.AddField("Book", "new", IntegerField(null=True))
+REMOVE = migrations.RemoveField("Book", "old")
+CHECK = migrations.AddConstraint(
+    "Book", CheckConstraint(condition=Q(n__gte=1), name="positive")
+)
+INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
+OPTIONS = migrations.AlterModelOptions("Book", {"ordering": ["n"]})
 
 
 @pytest.fixture(autouse=True)
@@ -45,7 +47,7 @@ def test_reasons_follow_their_operations_backwards(books: Books) -> None:
 def test_flexible_operation_shows_when_it_really_runs(books: Books) -> None:
     books.add(INDEX)
     migrate()
-    books.add(m.RemoveIndex("Book", "by_n"), OPTIONS, ADD)
+    books.add(migrations.RemoveIndex("Book", "by_n"), OPTIONS, ADD)
     *flexible, _ = read_labels()
     assert flexible == ["pre-deploy: It runs with the rest of its migration."] * 2
 
@@ -57,13 +59,17 @@ def test_migration_without_an_effect_suits_either_stage(books: Books) -> None:
 
 
 def test_declared_stage_explains_every_operation(books: Books) -> None:
-    books.add(INDEX, m.RunSQL("UPDATE shop_book SET n = 1"), stage="post_deploy")
+    books.add(
+        INDEX, migrations.RunSQL("UPDATE shop_book SET n = 1"), stage="post_deploy"
+    )
     assert read_labels() == ["post-deploy: The migration declares this stage."] * 2
 
 
 def test_postponed_dependency_is_the_reason(books: Books) -> None:
-    books.add(m.AlterField("Book", "n", IntegerField(default=0)))
-    books.add(m.AlterField("Book", "n", IntegerField(default=0, db_index=True)))
+    books.add(migrations.AlterField("Book", "n", IntegerField(default=0)))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=0, db_index=True))
+    )
     _, label = read_labels()
     assert label.startswith("post-deploy: It depends on shop.0002_step")
 

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
 
 from tests.support.books import Books, migrate, only_postgresql
@@ -56,15 +56,15 @@ def test_rollout_keeps_its_limits(
     # Only the key of a shelf concerns the books, so its owners aren't rendered.
     owners = [f"owner{number}" for number in range(10)]
     keys = [(name, ForeignKey(f"shop.{name}", CASCADE)) for name in owners]
-    books.add(*[m.CreateModel(name, [ID]) for name in owners])
-    books.add(m.CreateModel("Shelf", [ID, *keys]))
+    books.add(*[migrations.CreateModel(name, [ID]) for name in owners])
+    books.add(migrations.CreateModel("Shelf", [ID, *keys]))
     shelf = ForeignKey("shop.Shelf", CASCADE, null=True)
     books.deploy("'Emma', 'a'", code=char())
     # This rollout creates the journal.
-    books.add(m.AddField("Book", "shelf", shelf))
+    books.add(migrations.AddField("Book", "shelf", shelf))
     migrate()
-    books.add(m.AddField("Book", "pages", IntegerField(default=0)))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.AddField("Book", "pages", IntegerField(default=0)))
+    books.add(migrations.RemoveField("Book", "code"))
     if size == "large":
         books.count_as_large()
     with counting() as counts:
@@ -76,10 +76,10 @@ def test_rollout_keeps_its_limits(
 
 def test_each_removed_field_renders_only_its_own_model(books: Books) -> None:
     names = [f"model{number}" for number in range(20)]
-    books.add(*[m.CreateModel(name, [ID, ("code", char())]) for name in names])
+    books.add(*[migrations.CreateModel(name, [ID, ("code", char())]) for name in names])
     books.deploy()
-    books.add(*[m.RemoveField(name, "code") for name in names])
-    books.add(m.RemoveField("Book", "title"))
+    books.add(*[migrations.RemoveField(name, "code") for name in names])
+    books.add(migrations.RemoveField("Book", "title"))
     with counting() as counts:
         migrate("--pre-deploy")
     assert counts["models"] <= 10 * len(names), counts

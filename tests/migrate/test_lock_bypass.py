@@ -7,8 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import IntegerField, UUIDField
 
 from syzygy.operations import Backfill
@@ -61,13 +60,15 @@ def deploy_books(books: Books, count: int) -> None:
 def add_tokens(books: Books) -> None:
     """Deploy the old release, and write a migration that fills a column early."""
     deploy_books(books, 1)
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)))
+    books.add(
+        migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
+    )
 
 
 def add_backfill(books: Books) -> None:
-    books.add(m.AddField("Book", "place", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "place", IntegerField(null=True)))
     books.add(Backfill("Book", "place", 7), atomic=False)
-    books.add(m.RemoveField("Book", "pages"))
+    books.add(migrations.RemoveField("Book", "pages"))
 
 
 def passes(books: Books, *arguments: str, is_old: bool, preamble: str = "") -> bool:
@@ -126,7 +127,7 @@ def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
     books: Books,
 ) -> None:
     add_tokens(books)
-    books.add(m.RemoveField("Book", "pages"))
+    books.add(migrations.RemoveField("Book", "pages"))
     count = "SELECT COUNT.*token"
     with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
         migrate(PRE)
@@ -222,7 +223,7 @@ def test_pipeline_of_the_manual_deploys_during_a_backfill(
         return job
 
     job = deploy(job)  # An urgent fix.
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     job = deploy(job)
     assert applied() == ["0001", "0002", "0005"]
     assert column("place").count(7) == 300
@@ -240,8 +241,8 @@ def test_live_release_resumes_its_job_after_a_failed_deployment(
     shutil.copytree(
         books.project.path("shop", "").parent, books.project.folder / "live"
     )
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
-    books.add_pre_deploy(m.RunSQL("SELECT * FROM missing_table", ""))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    books.add_pre_deploy(migrations.RunSQL("SELECT * FROM missing_table", ""))
     assert clusters.start(PRE).end() == 1
     live = clusters.start("--wait", "0", MIGRATION_MODULES={"shop": "live"})
     assert live.end() == 0

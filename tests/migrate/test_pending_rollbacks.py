@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import IntegerField
 
 from tests.support.books import (
@@ -24,8 +24,8 @@ from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.rollbacks import old_release, read_next_command
 from tests.support.schema import schema
 
-ADD = m.AddField("book", "total", IntegerField(null=True))
-DROP = m.RemoveField("book", "pages")
+ADD = migrations.AddField("book", "total", IntegerField(null=True))
+DROP = migrations.RemoveField("book", "pages")
 
 
 def get_target(by_release: bool) -> list[str]:
@@ -69,7 +69,9 @@ def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
 def fail_first_stage(books: Books, by_release: bool) -> None:
     books.deploy("'a', 1", pages=IntegerField(default=0))
     books.add(DROP)
-    books.add(m.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy")
+    books.add(
+        migrations.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy"
+    )
     migrate()
     with pytest.raises(CommandError, match="missing"):
         migrate("--pre-deploy", *get_target(by_release))
@@ -117,8 +119,8 @@ def test_irreversible_release_is_announced_before_the_old_release_starts(
     books: Books, way_out: str
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("book", "total", IntegerField(default=1)))
-    books.add(m.RunSQL("UPDATE shop_book SET title = 'b'"))
+    books.add(migrations.AddField("book", "total", IntegerField(default=1)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
     migrate("--pre-deploy")
     migrate()
     [warning] = find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
@@ -127,7 +129,11 @@ def test_irreversible_release_is_announced_before_the_old_release_starts(
     with refused_with("irreversible-release"):
         migrate("--rollback-to", old_release())
     if way_out == "reverse":
-        books.correct(m.RunSQL("UPDATE shop_book SET title = 'b'", m.RunSQL.noop))
+        books.correct(
+            migrations.RunSQL(
+                "UPDATE shop_book SET title = 'b'", migrations.RunSQL.noop
+            )
+        )
         assert not find_warnings(
             migrate("--pre-deploy", "--rollback-to", old_release())
         )

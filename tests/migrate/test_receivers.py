@@ -7,15 +7,14 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import IntegerField
 from django.db.models.signals import post_migrate
 
 from tests.support.books import Books, column, execute, migrate
 from tests.support.moments import before
 
-NEEDS_TABLE = m.RunSQL(
+NEEDS_TABLE = migrations.RunSQL(
     "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM t)"
 )
 LOST = f"- {__name__}.fill_titles, from shop.0002_step"
@@ -50,7 +49,7 @@ def fail(*arguments: str) -> str:
 def test_lost_receiver_is_named_and_can_be_connected_again(
     books: Books, arguments: list[str]
 ) -> None:
-    books.add(m.RunPython(connect))
+    books.add(migrations.RunPython(connect))
     books.add(NEEDS_TABLE)
     message = fail(*arguments)
     assert message.count(LOST) == 1
@@ -58,7 +57,7 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
     execute("CREATE TABLE t (n integer)")
     migrate(*arguments)
     assert column("title") == ["a"]
-    books.add(m.RunPython(connect))
+    books.add(migrations.RunPython(connect))
     migrate(*arguments)
     assert column("title") == ["done"]
 
@@ -66,8 +65,8 @@ def test_lost_receiver_is_named_and_can_be_connected_again(
 def test_receiver_of_the_failed_migration_is_lost_only_if_that_is_resumed(
     books: Books,
 ) -> None:
-    pages = m.AddField("Book", "pages", IntegerField(null=True))
-    books.add(m.RunPython(connect), pages)
+    pages = migrations.AddField("Book", "pages", IntegerField(null=True))
+    books.add(migrations.RunPython(connect), pages)
     execute("ALTER TABLE shop_book RENAME TO away")
     message = fail()
     execute("ALTER TABLE away RENAME TO shop_book")
@@ -84,7 +83,7 @@ def test_interruption_names_the_lost_receiver(books: Books) -> None:
     def interrupt() -> None:
         raise KeyboardInterrupt
 
-    books.add(m.RunPython(connect))
+    books.add(migrations.RunPython(connect))
     books.add(NEEDS_TABLE)
     with (
         before("UPDATE shop_book", interrupt),

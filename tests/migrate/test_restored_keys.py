@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import CASCADE, BigIntegerField, IntegerField, OneToOneField
 
 from syzygy import Stage
@@ -23,14 +23,14 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-REMOVE = m.RemoveField("Book", "shelf")
-REFILL = m.RunSQL("", "UPDATE shop_book SET shelf_id = 1")
-UNRELATED = m.RunSQL("", "UPDATE shop_book SET title = 'a'")
+REMOVE = migrations.RemoveField("Book", "shelf")
+REFILL = migrations.RunSQL("", "UPDATE shop_book SET shelf_id = 1")
+UNRELATED = migrations.RunSQL("", "UPDATE shop_book SET title = 'a'")
 
 
 def deploy_key(books: Books, field: Any, *, has_rows: bool = True) -> None:
     books.deploy()
-    books.add(create("Shelf"), m.AddField("Book", "shelf", field))
+    books.add(create("Shelf"), migrations.AddField("Book", "shelf", field))
     migrate()
     execute("INSERT INTO shop_shelf (id) VALUES (1), (2)")
     if has_rows:
@@ -99,7 +99,7 @@ def test_second_command_fills_the_key_only_if_it_has_a_default(
     ],
 )
 def test_no_warning_only_if_a_reverse_has_filled_the_key(
-    books: Books, reverse: m.RunSQL, stage: str, is_empty: bool
+    books: Books, reverse: migrations.RunSQL, stage: str, is_empty: bool
 ) -> None:
     deploy_key(books, link_to("Shelf"))
     books.add(reverse, stage=stage)
@@ -131,9 +131,15 @@ def test_no_warning_if_the_old_release_finds_no_empty_key(
 
 def test_no_warning_about_a_key_that_only_the_new_release_has(books: Books) -> None:
     deploy_key(books, link_to("Shelf"))
-    books.add(m.AddField("Book", "home", link_to("Shelf", null=True, related_name="+")))
-    books.add(m.RunSQL("UPDATE shop_book SET home_id = 1", ""), stage="post_deploy")
-    books.add(m.AlterField("Book", "home", link_to("Shelf", related_name="+")))
+    books.add(
+        migrations.AddField(
+            "Book", "home", link_to("Shelf", null=True, related_name="+")
+        )
+    )
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET home_id = 1", ""), stage="post_deploy"
+    )
+    books.add(migrations.AlterField("Book", "home", link_to("Shelf", related_name="+")))
     roll_out()
     migrate(PRE, "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, shelf_id) VALUES ('old', 1)")
@@ -163,12 +169,12 @@ UNCONSTRAINED = link_to("Shelf", null=True, db_column="shelf_id", db_constraint=
 @pytest.mark.parametrize(
     "operations",
     [
-        [m.AlterField("Book", "shelf", UNCONSTRAINED)],
+        [migrations.AlterField("Book", "shelf", UNCONSTRAINED)],
         [TO_NUMBER],
         [
             TO_NUMBER,
-            m.RenameField("Book", "shelf", "shelf_id"),
-            m.AlterField("Book", "shelf_id", BigIntegerField(null=True)),
+            migrations.RenameField("Book", "shelf", "shelf_id"),
+            migrations.AlterField("Book", "shelf_id", BigIntegerField(null=True)),
         ],
     ],
     ids=["db_constraint", "integer", "renamed-integer"],

@@ -14,8 +14,7 @@ from django.apps import AppConfig
 from django.core import mail
 from django.core.files.storage import storages
 from django.core.management import call_command
-from django.db import migrations as m
-from django.db import models
+from django.db import migrations, models
 
 from syzygy.rehearsal import values
 from tests.support.books import Books, migrate
@@ -173,7 +172,7 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     books.deploy(address=char())
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
     write(books, 2, RUN, head=NEEDS_ADDRESS)
-    books.project.add("press", "0001_own", [m.RunSQL("", "")])
+    books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
     *_, failure, omitted, outcome = call_rehearse().splitlines()
     assert "Not tested: shop.0002_step" in read_warnings(failure)
     assert '--pre-deploy" onward, as well as press.0001_own, shop.0002_step' in omitted
@@ -183,8 +182,8 @@ def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
     assert find_diagnostics(call_rehearse(), "error", "rehearsal")
 
 
-def make_model(name: str, key: models.Field) -> m.CreateModel:
-    return m.CreateModel(
+def make_model(name: str, key: models.Field) -> migrations.CreateModel:
+    return migrations.CreateModel(
         name, [("id", models.AutoField(primary_key=True)), ("to", key)]
     )
 
@@ -211,7 +210,7 @@ def test_prevented_deletion_is_found_among_many_relations(
         ),
     )
     migrate()
-    books.add(m.AddField("Shelf", "book", key))
+    books.add(migrations.AddField("Shelf", "book", key))
     assert "The old release can't delete shop.Book rows" in call_rehearse()
 
 
@@ -224,7 +223,7 @@ def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> N
     books.add(loan, view)
     if is_deployed:
         migrate()
-    books.add(m.AddField("Book", "n", models.IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "n", models.IntegerField(null=True)))
     report = call_rehearse()
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
@@ -242,8 +241,8 @@ def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> N
 @pytest.mark.parametrize(
     "operation",
     [
-        m.AddField("Book", "code", char(default=None)),
-        m.AlterField("Book", "name", char(default=None)),
+        migrations.AddField("Book", "code", char(default=None)),
+        migrations.AlterField("Book", "name", char(default=None)),
     ],
 )
 def test_none_as_a_default_gives_the_old_release_no_value(

@@ -4,8 +4,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError, connection
-from django.db import migrations as m
+from django.db import IntegrityError, connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.migrations.state import ProjectState
 from django.db.models import (
@@ -39,7 +38,7 @@ from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 ID = "id", BigAutoField(primary_key=True)
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
 
 
 def insert_book(title: str, n: object = "NULL") -> None:
@@ -72,7 +71,10 @@ def test_check_of_new_column_is_validated_online(
     # PostgreSQL cuts off the last two names at the same place.
     names = ["stock", "taken", "x" * 60 + "a", "x" * 60 + "b"]
     books.add(
-        *[m.AddField("Book", name, PositiveIntegerField(**options)) for name in names]
+        *[
+            migrations.AddField("Book", name, PositiveIntegerField(**options))
+            for name in names
+        ]
     )
     steps = migrate_as_planned(PRE, verbosity=0)
     validations = [sql for step in steps for sql in step["sql"] if "VALIDATE" in sql]
@@ -103,7 +105,7 @@ def validated(books: Books) -> Books:
 @only_postgresql
 def test_unrelated_migrations_overtake_a_validation(validated: Books) -> None:
     validated.add(ADD_STOCK)
-    validated.add(m.RunSQL("UPDATE shop_book SET stock = 2", ""))
+    validated.add(migrations.RunSQL("UPDATE shop_book SET stock = 2", ""))
     migrate(PRE)
     assert applied() == ["0001", "0004", "0005"]
     insert_book("b", -1)
@@ -116,7 +118,7 @@ def test_unrelated_migrations_overtake_a_validation(validated: Books) -> None:
 def test_removal_of_the_constraint_does_not_overtake_its_validation(
     validated: Books,
 ) -> None:
-    validated.add(m.RemoveConstraint("Book", "positive"))
+    validated.add(migrations.RemoveConstraint("Book", "positive"))
     assert_refused("lifts a restriction")
 
 
@@ -131,23 +133,23 @@ def forgotten(books: Books) -> Books:
     """The books, after a release has removed fields and a model from the state."""
     books.deploy("'a', 1, 'abc'", n=IntegerField(null=True), code=char(null=True))
     removals = [
-        m.RemoveField("Book", "code"),
-        m.RemoveField("Book", "tags"),
-        m.DeleteModel("Tag"),
+        migrations.RemoveField("Book", "code"),
+        migrations.RemoveField("Book", "tags"),
+        migrations.DeleteModel("Tag"),
     ]
     books.add(
-        m.CreateModel("Tag", [ID]),
-        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
-        m.SeparateDatabaseAndState(state_operations=removals),
+        migrations.CreateModel("Tag", [ID]),
+        migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+        migrations.SeparateDatabaseAndState(state_operations=removals),
     )
     migrate()
     return books
 
 
 def test_additions_overtake_sql_that_drops(forgotten: Books) -> None:
-    forgotten.add(m.RunSQL(f"{DROP_CODE}; {DROP_TAGS}"))
+    forgotten.add(migrations.RunSQL(f"{DROP_CODE}; {DROP_TAGS}"))
     # SQLite copies the table for the new field.
-    forgotten.add(ADD_STOCK, m.CreateModel("Shelf", [ID, ("code", char())]))
+    forgotten.add(ADD_STOCK, migrations.CreateModel("Shelf", [ID, ("code", char())]))
     migrate_as_planned(PRE, verbosity=0)
     assert applied() == ["0001", "0002", "0004"]
     assert column("code") == ["abc"]
@@ -156,8 +158,10 @@ def test_additions_overtake_sql_that_drops(forgotten: Books) -> None:
 
 
 def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> None:
-    forgotten.add(m.RunSQL(DROP_CODE))
-    forgotten.add(m.AddField("Book", "stock", IntegerField(default=1, db_index=True)))
+    forgotten.add(migrations.RunSQL(DROP_CODE))
+    forgotten.add(
+        migrations.AddField("Book", "stock", IntegerField(default=1, db_index=True))
+    )
     migrate(PRE)
     migrate(PRE, "shop", "0002")
     migrate("shop", "0002")
@@ -166,8 +170,8 @@ def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> Non
 
 
 def test_addition_overtakes_sql_that_follows_a_postponed_drop(forgotten: Books) -> None:
-    forgotten.add(m.RemoveField("Book", "n"))
-    forgotten.add(m.RunSQL(DROP_CODE))
+    forgotten.add(migrations.RemoveField("Book", "n"))
+    forgotten.add(migrations.RunSQL(DROP_CODE))
     forgotten.add(ADD_STOCK)
     migrate(PRE)
     assert applied() == ["0001", "0002", "0005"]
@@ -178,21 +182,24 @@ def test_addition_overtakes_sql_that_follows_a_postponed_drop(forgotten: Books) 
 @pytest.mark.parametrize(
     ("sql", "operation"),
     [
-        (DROP_CODE, m.AddField("Book", "isbn", char(null=True, db_column="CODE"))),
-        (DROP_CODE, m.RunSQL("DELETE FROM shop_book")),
+        (
+            DROP_CODE,
+            migrations.AddField("Book", "isbn", char(null=True, db_column="CODE")),
+        ),
+        (DROP_CODE, migrations.RunSQL("DELETE FROM shop_book")),
         (f"{DROP_CODE}, ALTER COLUMN n SET DEFAULT 1", ADD_STOCK),
         (
             f"DROP INDEX IF EXISTS by_n; {DROP_CODE}",
-            m.AddIndex("Book", Index(fields=["n"], name="by_n")),
+            migrations.AddIndex("Book", Index(fields=["n"], name="by_n")),
         ),
-        (DROP_TAGS, m.CreateModel("Tag", [ID])),
-        (DROP_TAGS, m.AddField("Book", "tags", ManyToManyField("shop.Book"))),
+        (DROP_TAGS, migrations.CreateModel("Tag", [ID])),
+        (DROP_TAGS, migrations.AddField("Book", "tags", ManyToManyField("shop.Book"))),
     ],
 )
 def test_what_may_need_the_drop_does_not_overtake_it(
     forgotten: Books, sql: str, operation: Any
 ) -> None:
-    forgotten.add(m.RunSQL(sql))
+    forgotten.add(migrations.RunSQL(sql))
     forgotten.add(operation)
     assert_refused("It depends on shop.0003_step")
 
@@ -210,17 +217,17 @@ def is_postponed(books: Books) -> bool:
     return f"{books.count:04}" not in applied()
 
 
-ADD_WEAKER = m.AddConstraint("Book", new_unique("title", "n"))
+ADD_WEAKER = migrations.AddConstraint("Book", new_unique("title", "n"))
 ONE_TITLE = {"constraints": [new_unique("title", name="old")]}
-REMOVE_OLD = m.RemoveConstraint("Book", "old")
+REMOVE_OLD = migrations.RemoveConstraint("Book", "old")
 
 
 @pytest.mark.parametrize(
     "operations",
     [
         [REMOVE_OLD, ADD_WEAKER],
-        [REMOVE_OLD, m.AlterUniqueTogether("Book", {("n", "title")})],
-        [REMOVE_OLD, m.AlterField("Book", "title", char(unique=True))],
+        [REMOVE_OLD, migrations.AlterUniqueTogether("Book", {("n", "title")})],
+        [REMOVE_OLD, migrations.AlterField("Book", "title", char(unique=True))],
     ],
 )
 def test_weaker_unique_constraint_replaces_the_old_one_at_once(
@@ -256,12 +263,12 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
         # The old release doesn't have the constraint that implies the new one.
         (
             new_unique("id", name="old"),
-            [m.AlterField("Book", "title", char(unique=True))],
+            [migrations.AlterField("Book", "title", char(unique=True))],
             new_unique("title", "n"),
         ),
         (
             new_unique("title", name="old"),
-            [m.AlterField("Book", "title", char(5))],
+            [migrations.AlterField("Book", "title", char(5))],
             new_unique("title", "n"),
         ),
     ],
@@ -271,7 +278,7 @@ def test_unique_constraint_that_the_old_release_may_violate_is_postponed(
 ) -> None:
     books.deploy(n=IntegerField(null=True), options={"constraints": [old]})
     books.add(*earlier)
-    books.add(m.AddConstraint("Book", new))
+    books.add(migrations.AddConstraint("Book", new))
     assert is_postponed(books)
 
 
@@ -280,7 +287,7 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
     collations = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_unicode_ci"}
     title = char(db_collation=collations[VENDOR])
     books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
-    books.add_pre_deploy(REMOVE_OLD, m.AlterField("Book", "title", title))
+    books.add_pre_deploy(REMOVE_OLD, migrations.AlterField("Book", "title", title))
     books.add(ADD_WEAKER)
     books.project.accept_gaps()
     migrate(PRE)
@@ -295,9 +302,12 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
     options = {"unique_together": {("title",)}}
     fields = {name: char(null=True) for name in ("n", "code", "note")}
     books.deploy(options=options, **fields)
-    books.add(m.AlterUniqueTogether("Book", {("n",)}), m.RemoveField("Book", "code"))
+    books.add(
+        migrations.AlterUniqueTogether("Book", {("n",)}),
+        migrations.RemoveField("Book", "code"),
+    )
     migrate(PRE)
-    books.add(m.AddConstraint("Book", new_unique(*names)))
+    books.add(migrations.AddConstraint("Book", new_unique(*names)))
     books.project.accept_gaps()
     assert is_postponed(books)
     execute("INSERT INTO shop_book (title, note) VALUES ('a', 'b'), ('a', 'b')")
@@ -306,8 +316,8 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
 def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -> None:
     options = {"unique_together": {("title",)}}
     books.deploy("'a', 1", n=IntegerField(null=True), options=options)
-    books.add(m.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
-    books.add(m.AlterUniqueTogether("Book", {("title", "n")}))
+    books.add(migrations.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
+    books.add(migrations.AlterUniqueTogether("Book", {("title", "n")}))
     books.project.accept_gaps()
     assert is_postponed(books)
     insert_book("a", 2)
@@ -317,9 +327,9 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
     options = {"unique_together": {("title",)}}
     books.deploy(n=IntegerField(null=True), code=char(null=True), options=options)
     books.add(
-        m.RunSQL("UPDATE shop_book SET n = n", ""),
-        m.AlterUniqueTogether("Book", {("title", "n")}),
-        m.RemoveField("Book", "code"),
+        migrations.RunSQL("UPDATE shop_book SET n = n", ""),
+        migrations.AlterUniqueTogether("Book", {("title", "n")}),
+        migrations.RemoveField("Book", "code"),
     )
     books.project.accept_gaps()
     assert is_postponed(books)
@@ -329,11 +339,13 @@ def test_weaker_unique_together_can_share_a_post_deploy_migration(books: Books) 
 
 # Checks that the old release can't violate
 
-ADD_SIZE = m.AddField("Book", "size", IntegerField(null=True))
+ADD_SIZE = migrations.AddField("Book", "size", IntegerField(null=True))
 
 
-def add_check(condition: Q) -> m.AddConstraint:
-    return m.AddConstraint("Book", CheckConstraint(condition=condition, name="valid"))
+def add_check(condition: Q) -> migrations.AddConstraint:
+    return migrations.AddConstraint(
+        "Book", CheckConstraint(condition=condition, name="valid")
+    )
 
 
 @pytest.mark.parametrize(
@@ -370,14 +382,14 @@ POSITIVE = Q(size__gt=0)
         (
             IntegerField(null=True),
             POSITIVE,
-            [m.AlterField("Book", "size", IntegerField(default=0))],
+            [migrations.AlterField("Book", "size", IntegerField(default=0))],
         ),
         (
             IntegerField(null=True),
             POSITIVE,
             [
                 ConvertFields("Book", {"size": F("n")}, {"n": F("size")}),
-                m.RemoveField("Book", "n"),
+                migrations.RemoveField("Book", "n"),
             ],
         ),
     ],
@@ -386,7 +398,7 @@ def test_check_that_the_old_release_may_violate_is_postponed(
     books: Books, field: Any, condition: Q, later: list[Any]
 ) -> None:
     books.deploy(n=IntegerField(null=True))
-    books.add(m.AddField("Book", "size", field))
+    books.add(migrations.AddField("Book", "size", field))
     books.add(add_check(condition))
     books.add(*later)
     migrate(PRE)
@@ -440,8 +452,8 @@ UNIQUE_TITLE = "CREATE UNIQUE INDEX one ON shop_book (title)"
 )
 def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
     books.deploy("'a', 1", n=IntegerField(null=True))
-    books.add(m.RunSQL(sql), atomic=False)
-    books.add(m.AddField("Book", "note", char(null=True)))
+    books.add(migrations.RunSQL(sql), atomic=False)
+    books.add(migrations.AddField("Book", "note", char(null=True)))
     migrate(PRE)
     assert applied() == ["0001", "0003"]
     insert_book("a", 2)
@@ -453,11 +465,14 @@ def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
 @pytest.mark.parametrize(
     "operations",
     [
-        [m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, n)")],
-        [ADD_SIZE, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, size)")],
+        [migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, n)")],
         [
-            m.CreateModel("Shelf", [ID, ("title", char())]),
-            m.RunSQL("CREATE UNIQUE INDEX one ON shop_shelf (title)"),
+            ADD_SIZE,
+            migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (title, size)"),
+        ],
+        [
+            migrations.CreateModel("Shelf", [ID, ("title", char())]),
+            migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_shelf (title)"),
         ],
     ],
 )
@@ -475,15 +490,21 @@ def test_unique_index_that_the_old_release_obeys_is_not_postponed(
     ("operations", "reason"),
     [
         (
-            [m.RunSQL(f"ALTER TABLE shop_book ADD x integer; {UNIQUE_TITLE}")],
+            [migrations.RunSQL(f"ALTER TABLE shop_book ADD x integer; {UNIQUE_TITLE}")],
             "its own RunSQL",
         ),
         (
-            [ADD_STOCK, m.RunSQL(f"UPDATE shop_book SET stock = n; {UNIQUE_TITLE}")],
+            [
+                ADD_STOCK,
+                migrations.RunSQL(f"UPDATE shop_book SET stock = n; {UNIQUE_TITLE}"),
+            ],
             "its own RunSQL",
         ),
         (
-            [ADD_STOCK, m.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)")],
+            [
+                ADD_STOCK,
+                migrations.RunSQL("CREATE UNIQUE INDEX one ON shop_book (stock)"),
+            ],
             "has to run after",
         ),
     ],
@@ -503,7 +524,7 @@ CONDITIONAL = UniqueConstraint(fields=["title"], condition=Q(n=1), name="one")
 DEFERRED = UniqueConstraint(
     fields=["title"], deferrable=Deferrable.DEFERRED, name="one"
 )
-ADD_NOTE = m.AddField("Book", "note", char(null=True))
+ADD_NOTE = migrations.AddField("Book", "note", char(null=True))
 with_omitted_constraint = pytest.mark.skipif(
     VENDOR == "postgresql", reason="PostgreSQL creates all constraints."
 )
@@ -514,7 +535,7 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
     books: Books, constraint: UniqueConstraint
 ) -> None:
     books.deploy("'a', 1", n=IntegerField(null=True))
-    books.add(ADD_NOTE, m.AddConstraint("Book", constraint))
+    books.add(ADD_NOTE, migrations.AddConstraint("Book", constraint))
     is_created = VENDOR == "postgresql" or (VENDOR, constraint) == (
         "sqlite",
         CONDITIONAL,
@@ -530,7 +551,7 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
     books.assert_same_as_django()
 
 
-class AddOwnConstraint(m.AddConstraint):
+class AddOwnConstraint(migrations.AddConstraint):
     """It may have SQL of its own."""
 
 
@@ -538,7 +559,10 @@ class OwnConstraint(UniqueConstraint):
     """It may have SQL of its own."""
 
 
-ADD_DEFERRED_AND_CHECK = [m.AddConstraint("Book", DEFERRED), add_check(Q(n__gt=0))]
+ADD_DEFERRED_AND_CHECK = [
+    migrations.AddConstraint("Book", DEFERRED),
+    add_check(Q(n__gt=0)),
+]
 
 
 @with_omitted_constraint
@@ -546,8 +570,10 @@ ADD_DEFERRED_AND_CHECK = [m.AddConstraint("Book", DEFERRED), add_check(Q(n__gt=0
     "operation",
     [
         AddOwnConstraint("Book", DEFERRED),
-        m.AddConstraint("Book", OwnConstraint(**DEFERRED.deconstruct()[2])),
-        m.SeparateDatabaseAndState(ADD_DEFERRED_AND_CHECK, ADD_DEFERRED_AND_CHECK),
+        migrations.AddConstraint("Book", OwnConstraint(**DEFERRED.deconstruct()[2])),
+        migrations.SeparateDatabaseAndState(
+            ADD_DEFERRED_AND_CHECK, ADD_DEFERRED_AND_CHECK
+        ),
     ],
     ids=["operation", "constraint", "nested"],
 )
@@ -567,7 +593,10 @@ def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
         code=char(),
         n=IntegerField(),
     )
-    books.add(m.RemoveConstraint("Book", "one"), m.RemoveField("Book", "code"))
+    books.add(
+        migrations.RemoveConstraint("Book", "one"),
+        migrations.RemoveField("Book", "code"),
+    )
     migrate_as_planned(PRE)
     assert applied() == ["0001"]
     migrate("--wait", "0")
@@ -577,8 +606,8 @@ def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
 @with_omitted_constraint
 def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField(null=True))
-    books.add(m.AddConstraint("Book", DEFERRED))
-    books.add(m.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
+    books.add(migrations.AddConstraint("Book", DEFERRED))
+    books.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
     migrate(PRE)
     assert applied() == ["0001", "0002", "0003"]
 
@@ -586,8 +615,11 @@ def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -
 @with_omitted_constraint
 def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) -> None:
     books.deploy("'a', 'x', 1", code=char(), n=IntegerField())
-    books.add(m.AddConstraint("Book", DEFERRED), m.RemoveField("Book", "code"))
-    books.add(m.RemoveConstraint("Book", "one"), ADD_NOTE)
+    books.add(
+        migrations.AddConstraint("Book", DEFERRED),
+        migrations.RemoveField("Book", "code"),
+    )
+    books.add(migrations.RemoveConstraint("Book", "one"), ADD_NOTE)
     migrate(PRE)
     assert applied() == ["0001", "0003"]
 
@@ -595,7 +627,10 @@ def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) ->
 # A deletion that is declared to run before the rollout
 
 ACCEPTED = "# syzygy: ignore[wrong-stage]\n"
-RECREATE_JOB = [m.DeleteModel("Job"), m.CreateModel("Job", [ID, ("size", char())])]
+RECREATE_JOB = [
+    migrations.DeleteModel("Job"),
+    migrations.CreateModel("Job", [ID, ("size", char())]),
+]
 
 
 def deploy_jobs(books: Books, field: Any, *between: Any) -> None:
@@ -603,12 +638,12 @@ def deploy_jobs(books: Books, field: Any, *between: Any) -> None:
     books.deploy("'a'")
     relations = [("book", refer("shop.Book")), ("shelf", refer("shop.Shelf"))]
     books.add(
-        m.CreateModel("Shelf", [ID]),
-        m.CreateModel("Job", [ID, *relations]),
-        m.AddField("Book", "extra", field),
+        migrations.CreateModel("Shelf", [ID]),
+        migrations.CreateModel("Job", [ID, *relations]),
+        migrations.AddField("Book", "extra", field),
     )
     migrate()
-    books.add(m.RemoveField("Book", "extra"), *between)
+    books.add(migrations.RemoveField("Book", "extra"), *between)
 
 
 def add_accepted(books: Books, *operations: Any) -> None:
@@ -651,7 +686,7 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
 def test_declared_deletion_waits_for_a_field_that_refers_to_the_model(
     books: Books, field: Any
 ) -> None:
-    deploy_jobs(books, field, m.RemoveField("Book", "title"))
+    deploy_jobs(books, field, migrations.RemoveField("Book", "title"))
     add_accepted(books, *RECREATE_JOB)
     assert_refused("Deploy shop.0003_step in an earlier release")
 
@@ -660,19 +695,21 @@ def test_declared_deletion_waits_for_a_relation_to_its_earlier_name(
     books: Books,
 ) -> None:
     deploy_jobs(books, refer("shop.Job", null=True, related_name="+"))
-    add_accepted(books, m.RenameModel("Job", "Task"), m.DeleteModel("Task"))
+    add_accepted(
+        books, migrations.RenameModel("Job", "Task"), migrations.DeleteModel("Task")
+    )
     assert_refused("Deploy shop.0003_step in an earlier release")
 
 
 def test_declared_deletion_waits_for_another_deletion(books: Books) -> None:
-    deploy_jobs(books, char(default=""), m.DeleteModel("Job"))
-    add_accepted(books, m.DeleteModel("Shelf"))
+    deploy_jobs(books, char(default=""), migrations.DeleteModel("Job"))
+    add_accepted(books, migrations.DeleteModel("Shelf"))
     assert_refused("Deploy shop.0003_step in an earlier release")
 
 
 def test_undeclared_deletion_keeps_its_place(books: Books) -> None:
     deploy_jobs(books, char(default=""))
-    books.add(m.DeleteModel("Job"))
+    books.add(migrations.DeleteModel("Job"))
     MigrationRecorder(connection).record_applied("shop", "0004_step")
     with pytest.raises(CommandError, match="is applied before its dependency"):
         migrate()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.migrations.graph import MigrationGraph
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
@@ -47,22 +47,22 @@ BOOK_CONSTRAINTS = [
     UniqueConstraint(Lower("title"), name="any_case"),
 ]
 DEPLOYED: list[Any] = [
-    m.CreateModel("Shelf", [ID]),
-    m.CreateModel("Book", BOOK_FIELDS, {"constraints": BOOK_CONSTRAINTS}),
-    m.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)),
+    migrations.CreateModel("Shelf", [ID]),
+    migrations.CreateModel("Book", BOOK_FIELDS, {"constraints": BOOK_CONSTRAINTS}),
+    migrations.CreateModel("Novel", [], {"proxy": True}, ("shop.book",)),
 ]
 
-UPDATE = m.RunSQL("UPDATE shop_book SET n = n", "")
-CREATE_VIEW = m.RunSQL("CREATE VIEW one AS SELECT 1")
-ADD_SIZE = m.AddField("Book", "size", IntegerField(null=True))
-REMOVE_N = m.RemoveField("Book", "n")
-REQUIRE_N = m.AlterField("Book", "n", IntegerField(default=0, db_column="n"))
-ALLOW_NULL = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
-LONGER_TITLE = m.AlterField("Book", "title", char(30))
+UPDATE = migrations.RunSQL("UPDATE shop_book SET n = n", "")
+CREATE_VIEW = migrations.RunSQL("CREATE VIEW one AS SELECT 1")
+ADD_SIZE = migrations.AddField("Book", "size", IntegerField(null=True))
+REMOVE_N = migrations.RemoveField("Book", "n")
+REQUIRE_N = migrations.AlterField("Book", "n", IntegerField(default=0, db_column="n"))
+ALLOW_NULL = migrations.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
+LONGER_TITLE = migrations.AlterField("Book", "title", char(30))
 ONE_N = UniqueConstraint(fields=["n"], name="one_n")
-ADD_ONE_N = m.AddConstraint("Book", ONE_N)
-REMOVE_ONE_N = m.RemoveConstraint("Book", "one_n")
-TOGETHER = m.AlterUniqueTogether("Book", {("n", "rank")})
+ADD_ONE_N = migrations.AddConstraint("Book", ONE_N)
+REMOVE_ONE_N = migrations.RemoveConstraint("Book", "one_n")
+TOGETHER = migrations.AlterUniqueTogether("Book", {("n", "rank")})
 
 # The operations of a migration. A stage among them is the one that it declares.
 Step = list[Operation | Stage]
@@ -72,7 +72,7 @@ def make_graph(*steps: Step) -> MigrationGraph:
     """Return the deployed migration "0001", followed by one for each step."""
     graph = MigrationGraph()
     for number, step in enumerate([DEPLOYED, *steps], start=1):
-        migration: Any = m.Migration(f"{number:04}", "shop")
+        migration: Any = migrations.Migration(f"{number:04}", "shop")
         migration.operations = [item for item in step if isinstance(item, Operation)]
         migration.stage = next((item for item in step if isinstance(item, Stage)), None)
         key = "shop", migration.name
@@ -117,7 +117,7 @@ class OwnUnique(UniqueConstraint):
     ("earlier", "constraint"),
     [
         pytest.param(
-            [m.AlterField("Book", "title", char(db_column="name"))],
+            [migrations.AlterField("Book", "title", char(db_column="name"))],
             UniqueConstraint(fields=["title", "n"], name="new"),
             id="other-column",
         ),
@@ -128,12 +128,14 @@ class OwnUnique(UniqueConstraint):
 def test_unique_constraint_that_is_not_implied_needs_the_post_deploy_stage(
     earlier: Step, constraint: UniqueConstraint
 ) -> None:
-    addition = m.AddConstraint("Book", constraint)
+    addition = migrations.AddConstraint("Book", constraint)
     assert find_needed_stage(addition, earlier, [addition]) is POST
 
 
 def test_constraint_of_the_same_rollout_is_not_obeyed_by_the_old_release() -> None:
-    second = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="again"))
+    second = migrations.AddConstraint(
+        "Book", UniqueConstraint(fields=["n"], name="again")
+    )
     assert find_needed_stage(second, [ADD_ONE_N], [REMOVE_ONE_N, second]) is POST
 
 
@@ -144,7 +146,7 @@ class OwnCheck(CheckConstraint):
     """It may have SQL of its own."""
 
 
-class AddFilledField(m.AddField):
+class AddFilledField(migrations.AddField):
     """It may give the column values."""
 
 
@@ -174,8 +176,8 @@ NO_SIZE = Q(size__isnull=True)
 
 def add_check_of_kind(
     condition: Q, kind: type[CheckConstraint] = CheckConstraint
-) -> m.AddConstraint:
-    return m.AddConstraint("Book", kind(condition=condition, name="valid"))
+) -> migrations.AddConstraint:
+    return migrations.AddConstraint("Book", kind(condition=condition, name="valid"))
 
 
 def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
@@ -186,14 +188,20 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
 @pytest.mark.parametrize(
     "addition",
     [
-        pytest.param(m.AddField("Book", "size", IntegerField()), id="not-null"),
-        pytest.param(m.AddField("Book", "size", Domain(null=True)), id="custom-type"),
         pytest.param(
-            m.AddField("Book", "size", DateTimeField(null=True, auto_now=True)),
+            migrations.AddField("Book", "size", IntegerField()), id="not-null"
+        ),
+        pytest.param(
+            migrations.AddField("Book", "size", Domain(null=True)), id="custom-type"
+        ),
+        pytest.param(
+            migrations.AddField(
+                "Book", "size", DateTimeField(null=True, auto_now=True)
+            ),
             id="timestamp",
         ),
         pytest.param(
-            m.AddField(
+            migrations.AddField(
                 "Book",
                 "size",
                 GeneratedField(
@@ -206,7 +214,9 @@ def test_check_of_a_new_nullable_field_needs_no_stage() -> None:
             id="generated",
         ),
         pytest.param(AddFilledField("Book", "size", ADD_SIZE.field), id="subclass"),
-        pytest.param(m.SeparateDatabaseAndState([], [ADD_SIZE]), id="existing-column"),
+        pytest.param(
+            migrations.SeparateDatabaseAndState([], [ADD_SIZE]), id="existing-column"
+        ),
     ],
 )
 def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
@@ -217,12 +227,12 @@ def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
 
 
 def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
-    addition = m.AddField("Shelf", "n", IntegerField(null=True))
+    addition = migrations.AddField("Shelf", "n", IntegerField(null=True))
     check = add_check_of_kind(Q(n__gt=0))
     assert find_needed_stage(check, [addition], [check]) is POST
 
 
-SET_DEFAULT = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
+SET_DEFAULT = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
 
 
 @pytest.mark.parametrize(
@@ -230,19 +240,28 @@ SET_DEFAULT = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
     [
         [SET_DEFAULT],
         [
-            m.RenameField("Book", "size", "pages"),
-            m.AlterField("Book", "pages", IntegerField(null=True, db_default=0)),
+            migrations.RenameField("Book", "size", "pages"),
+            migrations.AlterField(
+                "Book", "pages", IntegerField(null=True, db_default=0)
+            ),
         ],
         [
-            m.RenameModel("Book", "Volume"),
-            m.AlterField("Volume", "size", IntegerField(null=True, db_default=0)),
+            migrations.RenameModel("Book", "Volume"),
+            migrations.AlterField(
+                "Volume", "size", IntegerField(null=True, db_default=0)
+            ),
         ],
         [
-            m.AlterField("Book", "size", IntegerField(null=True, db_column="size")),
-            m.RenameField("Book", "size", "pages"),
+            migrations.AlterField(
+                "Book", "size", IntegerField(null=True, db_column="size")
+            ),
+            migrations.RenameField("Book", "size", "pages"),
             SET_DEFAULT,
         ],
-        [m.RenameField("Book", "size", "pages"), m.RenameField("Book", "n", "size")],
+        [
+            migrations.RenameField("Book", "size", "pages"),
+            migrations.RenameField("Book", "n", "size"),
+        ],
         [AddTrigger()],
     ],
     ids=["default", "rename-field", "rename-model", "pinned", "name-taken", "trigger"],
@@ -268,7 +287,7 @@ def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
 def test_check_that_is_not_understood_needs_the_post_deploy_stage(
     field: Field, check: Operation
 ) -> None:
-    addition = m.AddField("Book", "size", field)
+    addition = migrations.AddField("Book", "size", field)
     assert find_needed_stage(check, [addition], [check]) is POST
 
 
@@ -276,7 +295,7 @@ def test_check_that_is_not_understood_needs_the_post_deploy_stage(
 
 before_restriction = pytest.mark.parametrize(
     "restriction",
-    [ADD_ONE_N, m.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)")],
+    [ADD_ONE_N, migrations.RunSQL("CREATE UNIQUE INDEX i ON shop_book (n)")],
     ids=["constraint", "sql"],
 )
 
@@ -295,17 +314,19 @@ def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
 
 @pytest.mark.parametrize("stage", [PRE, POST])
 def test_new_field_becomes_required_in_the_stage_of_its_fill(stage: Stage) -> None:
-    required = m.AlterField("Book", "size", IntegerField(default=0))
+    required = migrations.AlterField("Book", "size", IntegerField(default=0))
     assert find_needed_stage(required, [ADD_SIZE, stage, UPDATE, required]) is stage
 
 
 def test_field_that_neither_release_has_is_removed_before_the_rollout() -> None:
-    assert not schedule_steps([ADD_SIZE], [m.RemoveField("Book", "size")]).postponed
+    assert not schedule_steps(
+        [ADD_SIZE], [migrations.RemoveField("Book", "size")]
+    ).postponed
 
 
 @pytest.mark.parametrize("earlier", [[], [REMOVE_N]], ids=["declared", "removed"])
 def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
-    drop = m.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
+    drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN IF EXISTS n")
     verdict = schedule_steps(earlier, [drop]).verdicts["shop", "0003"]
     assert verdict.reason.startswith("The old release uses")
 
@@ -318,37 +339,45 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
     [
         pytest.param(
             [
-                [m.AlterField("Book", "shelf", refer("shop.Shelf"))],
-                [m.DeleteModel("Novel"), m.DeleteModel("Book")],
+                [migrations.AlterField("Book", "shelf", refer("shop.Shelf"))],
+                [migrations.DeleteModel("Novel"), migrations.DeleteModel("Book")],
             ],
             id="foreign-key-of-a-deleted-model",
         ),
         pytest.param(
             [
-                [m.AlterField("Book", "rank", IntegerField())],
-                [m.RemoveField("Book", "rank")],
+                [migrations.AlterField("Book", "rank", IntegerField())],
+                [migrations.RemoveField("Book", "rank")],
             ],
             id="no-default-of-a-removed-field",
         ),
         pytest.param(
             [
                 [REQUIRE_N],
-                [m.RenameField("Book", "n", "k")],
-                [m.RemoveField("Book", "k")],
+                [migrations.RenameField("Book", "n", "k")],
+                [migrations.RemoveField("Book", "k")],
             ],
             id="renamed-field",
         ),
         # Only a mere constraint is skipped, and only if a later command can tell.
         pytest.param(
             [
-                [m.AlterField("Book", "n", IntegerField(unique=True, db_column="n"))],
+                [
+                    migrations.AlterField(
+                        "Book", "n", IntegerField(unique=True, db_column="n")
+                    )
+                ],
                 [ALLOW_NULL],
             ],
             id="more-than-a-constraint",
         ),
         pytest.param(
             [
-                [m.AlterUniqueTogether("Book", {("n", "rank"), ("n", "shelf")})],
+                [
+                    migrations.AlterUniqueTogether(
+                        "Book", {("n", "rank"), ("n", "shelf")}
+                    )
+                ],
                 [TOGETHER],
             ],
             id="lifted-in-part",
@@ -357,8 +386,8 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
             [
                 [TOGETHER],
                 [
-                    m.RemoveConstraint("Book", "one_title"),
-                    m.AlterUniqueTogether("Book", {("title",)}),
+                    migrations.RemoveConstraint("Book", "one_title"),
+                    migrations.AlterUniqueTogether("Book", {("title",)}),
                 ],
             ],
             id="replaced",
@@ -366,7 +395,7 @@ def test_drop_by_sql_of_a_field_concerns_the_old_release(earlier: Step) -> None:
         pytest.param(
             [
                 [ADD_ONE_N],
-                [m.AlterConstraint("Book", "one_n", ONE_N)],
+                [migrations.AlterConstraint("Book", "one_n", ONE_N)],
                 [REMOVE_ONE_N],
             ],
             id="needed-in-between",
@@ -379,7 +408,7 @@ def test_restriction_that_the_rollout_lifts_again_is_refused(steps: list[Step]) 
 
 # Constraints that are skipped, because an applied migration has removed them
 
-UNIQUE_N = m.AlterField("Book", "n", IntegerField(unique=True))
+UNIQUE_N = migrations.AlterField("Book", "n", IntegerField(unique=True))
 
 
 def is_skipped(graph: MigrationGraph, *applied: tuple[str, str]) -> bool:
@@ -396,21 +425,29 @@ def test_constraint_is_skipped_only_once_its_removal_is_applied() -> None:
 
 
 def test_foreign_key_is_skipped_only_if_its_constraint_is_removed() -> None:
-    addition = m.AlterField("Book", "shelf", refer("shop.Shelf"))
+    addition = migrations.AlterField("Book", "shelf", refer("shop.Shelf"))
     for stays in (False, True):
-        later = m.AlterField("Book", "shelf", refer("shop.Shelf", db_constraint=stays))
+        later = migrations.AlterField(
+            "Book", "shelf", refer("shop.Shelf", db_constraint=stays)
+        )
         assert is_skipped(make_graph([addition], [later]), ("shop", "0003")) != stays
 
 
 @pytest.mark.parametrize(
     ("addition", "later"),
     [
-        (ADD_ONE_N, m.RemoveConstraint("Shelf", "one_n")),
-        (ADD_ONE_N, m.RemoveConstraint("Book", "one_title")),
-        (TOGETHER, m.AlterUniqueTogether("Shelf", set())),
-        (TOGETHER, m.AlterUniqueTogether("Book", {("n", "rank"), ("n", "title")})),
+        (ADD_ONE_N, migrations.RemoveConstraint("Shelf", "one_n")),
+        (ADD_ONE_N, migrations.RemoveConstraint("Book", "one_title")),
+        (TOGETHER, migrations.AlterUniqueTogether("Shelf", set())),
+        (
+            TOGETHER,
+            migrations.AlterUniqueTogether("Book", {("n", "rank"), ("n", "title")}),
+        ),
         (UNIQUE_N, LONGER_TITLE),
-        (UNIQUE_N, m.AlterField("Book", "n", IntegerField(unique=True, null=True))),
+        (
+            UNIQUE_N,
+            migrations.AlterField("Book", "n", IntegerField(unique=True, null=True)),
+        ),
     ],
 )
 def test_constraint_that_stays_is_not_skipped(
@@ -422,7 +459,7 @@ def test_constraint_that_stays_is_not_skipped(
 def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
     graph = make_graph([ADD_ONE_N])
     key = "press", "0001"
-    removal = m.Migration("0001", "press")
+    removal = migrations.Migration("0001", "press")
     removal.operations = [REMOVE_ONE_N]
     graph.add_node(key, removal)
     graph.add_dependency(removal, key, ("shop", "0002"))
@@ -447,7 +484,7 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
             [
                 [POST, UPDATE],
                 [
-                    m.AlterField(
+                    migrations.AlterField(
                         "Book", "id", BigAutoField(primary_key=True, db_default=1)
                     )
                 ],
@@ -458,7 +495,7 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
             [
                 [POST, UPDATE],
                 [
-                    m.AlterField(
+                    migrations.AlterField(
                         "Book",
                         "shelf",
                         refer("shop.Shelf", db_constraint=False, db_default=1),
@@ -470,7 +507,10 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
         pytest.param(
             [
                 [REQUIRE_N],
-                [REQUIRE_N, m.AlterField("Book", "title", char(help_text="Short"))],
+                [
+                    REQUIRE_N,
+                    migrations.AlterField("Book", "title", char(help_text="Short")),
+                ],
                 [PRE, LONGER_TITLE],
             ],
             id="indirect",
@@ -500,24 +540,32 @@ def test_deletion_in_a_first_part_does_not_count_as_declared(
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-    mixed: Step = [m.DeleteModel("Novel"), ADD_SIZE, m.RemoveField("Book", "rank")]
+    mixed: Step = [
+        migrations.DeleteModel("Novel"),
+        ADD_SIZE,
+        migrations.RemoveField("Book", "rank"),
+    ]
     assert "It depends on shop.0002" in find_problems([REMOVE_N], mixed)
 
 
 # Names that the old release still uses
 
-DELETE_SHELF = m.DeleteModel("Shelf")
-REUSE_TABLE = m.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
+DELETE_SHELF = migrations.DeleteModel("Shelf")
+REUSE_TABLE = migrations.CreateModel("Rack", [ID], {"db_table": "shop_shelf"})
 
 
 @pytest.mark.parametrize(
     ("earlier", "later", "reason"),
     [
         (DELETE_SHELF, REUSE_TABLE, "already exists"),
-        (m.SeparateDatabaseAndState([], [DELETE_SHELF]), REUSE_TABLE, "already exists"),
         (
-            m.RenameField("Book", "rank", "place"),
-            m.AddField("Book", "rank", char(null=True)),
+            migrations.SeparateDatabaseAndState([], [DELETE_SHELF]),
+            REUSE_TABLE,
+            "already exists",
+        ),
+        (
+            migrations.RenameField("Book", "rank", "place"),
+            migrations.AddField("Book", "rank", char(null=True)),
             "removes or renames a field",
         ),
     ],
@@ -537,9 +585,9 @@ def test_name_of_the_old_release_is_not_used_again(
     [
         (REMOVE_N, PRE, True),
         (REMOVE_N, POST, False),
-        (m.RemoveField("Book", "shelf"), PRE, False),
-        (m.RemoveField("Shelf", "id"), PRE, False),
-        (m.RemoveField("Book", "unknown"), PRE, False),
+        (migrations.RemoveField("Book", "shelf"), PRE, False),
+        (migrations.RemoveField("Shelf", "id"), PRE, False),
+        (migrations.RemoveField("Book", "unknown"), PRE, False),
     ],
 )
 def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
@@ -553,20 +601,22 @@ def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
 def test_parent_is_not_renamed_before_its_child_is_deleted(
     model: str, overtakes: bool
 ) -> None:
-    graph = make_graph([m.DeleteModel("Novel")], [m.RenameModel(model, "Other")])
+    graph = make_graph(
+        [migrations.DeleteModel("Novel")], [migrations.RenameModel(model, "Other")]
+    )
     assert bool(find_blockers(graph, ("shop", "0003"), {("shop", "0002")})) != overtakes
 
 
 # Constraints that Django drops with the index of their column
 
-UNINDEX = m.AlterField(
+UNINDEX = migrations.AlterField(
     "Book", "shelf", refer("shop.Shelf", db_constraint=False, db_index=False)
 )
 
 
 def add_unique_with_size(*keys: Any, **options: Any) -> Operation:
     unique = UniqueConstraint(*keys, name="new", condition=Q(size=1), **options)
-    return m.AddConstraint("Book", unique)
+    return migrations.AddConstraint("Book", unique)
 
 
 @pytest.mark.parametrize("others", [[], [REMOVE_N]], ids=["preferred", "required"])
@@ -577,7 +627,7 @@ def add_unique_with_size(*keys: Any, **options: Any) -> Operation:
         (add_unique_with_size(F("shelf_id").desc()), True),
         (add_unique_with_size(F("shelf") + 1), False),
         (add_unique_with_size(fields=["shelf", "rank"]), False),
-        (m.AlterUniqueTogether("Book", {("shelf",)}), False),
+        (migrations.AlterUniqueTogether("Book", {("shelf",)}), False),
     ],
 )
 def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
@@ -591,8 +641,8 @@ def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
 
 # Third-party apps
 
-REMOVE_ONE_TITLE = m.RemoveConstraint("Book", "one_title")
-RESTORE_ONE_TITLE = m.AddConstraint("Book", BOOK_CONSTRAINTS[0])
+REMOVE_ONE_TITLE = migrations.RemoveConstraint("Book", "one_title")
+RESTORE_ONE_TITLE = migrations.AddConstraint("Book", BOOK_CONSTRAINTS[0])
 
 
 @pytest.fixture

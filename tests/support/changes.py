@@ -38,8 +38,7 @@ from unittest.mock import patch
 
 from django.contrib.postgres.fields import ArrayField
 from django.core.management import call_command
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ModelState, ProjectState, StateApps
@@ -114,9 +113,11 @@ def part(factor: int = 2) -> Field:
     )
 
 
-def create_child(name: str) -> m.CreateModel:
+def create_child(name: str) -> migrations.CreateModel:
     parent = refer("shop.Product", OneToOneField, parent_link=True, primary_key=True)
-    return m.CreateModel(name, [("product_ptr", parent)], bases=("shop.product",))
+    return migrations.CreateModel(
+        name, [("product_ptr", parent)], bases=("shop.product",)
+    )
 
 
 def make_text() -> str:
@@ -170,7 +171,7 @@ class Drop(Operation):
     """A custom operation that drops a column."""
 
     def __init__(self, model_name: str, name: str) -> None:
-        self.state_operations = [m.RemoveField(model_name, name)]
+        self.state_operations = [migrations.RemoveField(model_name, name)]
 
     def state_forwards(self, *args: Any) -> None:
         self.state_operations[0].state_forwards(*args)
@@ -190,13 +191,13 @@ NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 C = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_bin"}[connection.vendor]
 INDEX = {"indexes": [Index(fields=["name"], name="by_name")]}
 SIZE = {"Product.size": IntegerField()}
-CREATE_PROXY = m.CreateModel("Cheap", [], {"proxy": True}, ("shop.product",))
+CREATE_PROXY = migrations.CreateModel("Cheap", [], {"proxy": True}, ("shop.product",))
 BRANDS: dict[str, Field] = {"Product.brands": ManyToManyField("shop.Brand")}
 SAME_BRANDS: Field = ManyToManyField("shop.Brand", db_table="shop_product_brands")
 MODEL_FOR_LINKS: list[Operation] = [
-    m.SeparateDatabaseAndState(
+    migrations.SeparateDatabaseAndState(
         state_operations=[
-            m.CreateModel(
+            migrations.CreateModel(
                 "Link",
                 [
                     ("id", BigAutoField(primary_key=True)),
@@ -208,15 +209,15 @@ MODEL_FOR_LINKS: list[Operation] = [
                     "unique_together": {("product", "brand")},
                 },
             ),
-            m.AlterField(
+            migrations.AlterField(
                 "Product", "brands", ManyToManyField("shop.Brand", through="shop.Link")
             ),
         ]
     )
 ]
 KEEP_TABLE: list[Operation] = [
-    m.AlterModelTable("Product", "shop_product"),
-    m.RenameModel("Product", "Item"),
+    migrations.AlterModelTable("Product", "shop_product"),
+    migrations.RenameModel("Product", "Item"),
 ]
 TYPES = {
     "Product.f_binary": BinaryField(default=b"it's 5 %, \\ \0 \xff"),
@@ -242,11 +243,18 @@ CHANGES = [
     change("add-default-of-each-type", {}, TYPES),
     change("add-implicit-default", {}, {"Product.note": char(blank=True)}),
     change("add-auto-now", {}, {"Product.changed": DateTimeField(auto_now=True)}),
-    change("add-one-off-default", {}, [
-        m.AddField("product", "size", IntegerField(default=3), preserve_default=False),
-        m.AddField("product", "made", DateTimeField(auto_now_add=True, default=NOON),
-                   False),
-    ]),
+    change(
+        "add-one-off-default",
+        {},
+        [
+            migrations.AddField(
+                "product", "size", IntegerField(default=3), preserve_default=False
+            ),
+            migrations.AddField(
+                "product", "made", DateTimeField(auto_now_add=True, default=NOON), False
+            ),
+        ],
+    ),
     change("add-db-default", {}, {"Product.made": DateTimeField(db_default=Now())}),
     change("add-unique-null", {}, {"Product.sku": char(unique=True, null=True)}),
     change("add-unique", {},
@@ -256,8 +264,15 @@ CHANGES = [
     change("add-unique-constant", {}, {"Product.sku": char(unique=True, default="x")},
            refused="unique"),
     change("add-foreign-key", {}, {"Product.brand": brand(null=True)}),
-    change("add-required-foreign-key", {},
-           [m.AddField("product", "brand", brand(default=1), preserve_default=False)]),
+    change(
+        "add-required-foreign-key",
+        {},
+        [
+            migrations.AddField(
+                "product", "brand", brand(default=1), preserve_default=False
+            )
+        ],
+    ),
     change("add-one-to-one", {}, {"Product.brand": brand(OneToOneField, null=True)}),
     change("add-many-to-many", {}, {"Product.brands": ManyToManyField("shop.Brand")}),
     change("add-generated", SIZE, {"Product.part": part()}),
@@ -292,9 +307,16 @@ CHANGES = [
             "Product.brands": ManyToManyField("shop.Brand", through="shop.Deal")},
            {"Product.brands": None}),
     change("remove-generated", SIZE | {"Product.part": part()}, {"Product.part": None}),
-    change("remove-separately", SIZE, [m.SeparateDatabaseAndState(
-        [m.RemoveField("product", "size")], [m.RemoveField("product", "size")],
-    )]),
+    change(
+        "remove-separately",
+        SIZE,
+        [
+            migrations.SeparateDatabaseAndState(
+                [migrations.RemoveField("product", "size")],
+                [migrations.RemoveField("product", "size")],
+            )
+        ],
+    ),
     change("remove-by-own-operation", SIZE, [Drop("product", "size")],
            {"Product.note": char(default="x")}),
     # Altering fields.
@@ -313,9 +335,9 @@ CHANGES = [
     change("widen-and-tighten-text", {"Product.note": char(10, null=True)},
            {"Product.note": char(30, default="x")}),
     change("widen-and-tighten-separately", {"Product.note": char(10, null=True)},
-           [m.SeparateDatabaseAndState(
-               [m.AlterField("product", "note", char(30, default="x"))],
-               [m.AlterField("product", "note", char(30, default="x"))])]),
+           [migrations.SeparateDatabaseAndState(
+               [migrations.AlterField("product", "note", char(30, default="x"))],
+               [migrations.AlterField("product", "note", char(30, default="x"))])]),
     change("widen-then-tighten-text", {"Product.note": char(10, null=True)},
            {"Product.note": char(30, null=True)},
            {"Product.note": char(30, default="x")}),
@@ -332,8 +354,8 @@ CHANGES = [
     change("other-target", {"Product.brand": brand(null=True)},
            {"Product.brand": refer("shop.Product", null=True)}, refused="new targets"),
     change("other-target-same-table", {"Product.brand": brand(null=True)}, [
-        m.CreateModel("Maker", [], {"proxy": True}, ("shop.brand",)),
-        m.AlterField("product", "brand", refer("shop.Maker", null=True)),
+        migrations.CreateModel("Maker", [], {"proxy": True}, ("shop.brand",)),
+        migrations.AlterField("product", "brand", refer("shop.Maker", null=True)),
     ]),
     change("other-column", {},
            {"Product.name": char(db_column="title")}, refused="column"),
@@ -362,14 +384,27 @@ CHANGES = [
            {"Offer.product": refer("shop.Product"), "Offer.note": char()}),
     change("create-child-model", {}, [create_child("Book")]),
     change("create-proxy", {}, [CREATE_PROXY]),
-    change("delete-proxy", {}, [CREATE_PROXY],
-           [m.DeleteModel("Cheap"), m.AddField("product", "note", char(null=True))]),
+    change(
+        "delete-proxy",
+        {},
+        [CREATE_PROXY],
+        [
+            migrations.DeleteModel("Cheap"),
+            migrations.AddField("product", "note", char(null=True)),
+        ],
+    ),
     change("proxy-to-child", {},
            [CREATE_PROXY],
-           [m.DeleteModel("Cheap"), create_child("Cheap")]),
+           [migrations.DeleteModel("Cheap"), create_child("Cheap")]),
     change("delete-model", {"Offer.price": money(6, 2)}, {"Offer": None}),
-    change("alter-and-delete-model", {"Offer.price": money(6, 2)},
-           [m.AlterField("offer", "price", char()), m.DeleteModel("Offer")]),
+    change(
+        "alter-and-delete-model",
+        {"Offer.price": money(6, 2)},
+        [
+            migrations.AlterField("offer", "price", char()),
+            migrations.DeleteModel("Offer"),
+        ],
+    ),
     change("delete-model-with-relations",
            {"Offer.product": refer("shop.Product"),
             "Offer.brands": ManyToManyField("shop.Brand")},
@@ -377,21 +412,27 @@ CHANGES = [
     change("delete-model-and-reference",
            {"Offer.note": char(), "Product.offer": refer("shop.Offer")},
            {"Offer": None, "Product.offer": None}),
-    change("rename-model", {}, [m.RenameModel("Product", "Item")], refused="table"),
+    change(
+        "rename-model", {}, [migrations.RenameModel("Product", "Item")], refused="table"
+    ),
     change("rename-model-keep-table", {}, KEEP_TABLE),
     change("rename-field", {},
-           [m.RenameField("Product", "name", "title")], refused="column"),
+           [migrations.RenameField("Product", "name", "title")], refused="column"),
     change("rename-field-keep-column", {}, [
-        m.AlterField("Product", "name", char(db_column="name")),
-        m.RenameField("Product", "name", "title"),
+        migrations.AlterField("Product", "name", char(db_column="name")),
+        migrations.RenameField("Product", "name", "title"),
     ]),
-    change("rename-many-to-many", BRANDS,
-           [m.RenameField("Product", "brands", "makers")], refused="join table"),
+    change(
+        "rename-many-to-many",
+        BRANDS,
+        [migrations.RenameField("Product", "brands", "makers")],
+        refused="join table",
+    ),
     change("rename-many-to-many-keep-table", BRANDS,
            {"Product.brands": None, "Product.makers": SAME_BRANDS}),
     change("replace-many-to-many", BRANDS, [
-        m.RemoveField("Product", "brands"),
-        m.AddField("Product", "makers", SAME_BRANDS),
+        migrations.RemoveField("Product", "brands"),
+        migrations.AddField("Product", "makers", SAME_BRANDS),
     ], refused="already exists"),
     change("join-table-to-model", BRANDS, MODEL_FOR_LINKS,
            {"Link.since": DateField(default=timezone.now)}),
@@ -410,7 +451,7 @@ CHANGES = [
     change("add-index", {}, {"Product": INDEX}),
     change("remove-index", {"Product": INDEX}, {"Product": {"indexes": []}}),
     change("rename-index", {"Product": INDEX},
-           [m.RenameIndex("Product", "by_title", "by_name")]),
+           [migrations.RenameIndex("Product", "by_title", "by_name")]),
     change("add-unique-set", SIZE, {"Product": UNIQUE}),
     change("remove-unique-set", SIZE | {"Product": UNIQUE},
            {"Product": {"constraints": []}}),
@@ -428,15 +469,22 @@ CHANGES = [
            {"Product.size": None, "Product": {"unique_together": {("name", "note")}}}),
     change("swap-together-at-once",
            SIZE | {"Product.note": char(), "Product": TOGETHER},
-           [m.AlterUniqueTogether("product", {("name", "note")})]),
+           [migrations.AlterUniqueTogether("product", {("name", "note")})]),
     change("together-to-constraint", SIZE | {"Product": TOGETHER},
            {"Product": UNIQUE | {"unique_together": set()}}),
-    change("run-sql", {},
-           [m.RunSQL("UPDATE shop_product SET name = 'x'", m.RunSQL.noop)]),
-    change("run-sql-drop", {"Product.note": char()}, [m.RunSQL(
+    change(
+        "run-sql",
+        {},
+        [
+            migrations.RunSQL(
+                "UPDATE shop_product SET name = 'x'", migrations.RunSQL.noop
+            )
+        ],
+    ),
+    change("run-sql-drop", {"Product.note": char()}, [migrations.RunSQL(
         "ALTER TABLE shop_product DROP COLUMN note",
         "ALTER TABLE shop_product ADD COLUMN note varchar(20) NOT NULL DEFAULT ''",
-        [m.RemoveField("Product", "note")],
+        [migrations.RemoveField("Product", "note")],
     )], {"Product.size": IntegerField(default=3)}),
     # Two or three pull requests that are deployed together.
     change("required-after-required", {}, {"Product.size": IntegerField(default=3)},
@@ -466,20 +514,26 @@ CHANGES = [
     change("add-then-remove-then-add-it", {}, {"Product.size": IntegerField(default=3)},
            {"Product.size": None}, {"Product.size": IntegerField(default=3)}),
     change("add-then-rename-it", {}, {"Product.note": char(default="x")},
-           [m.RenameField("Product", "note", "text")]),
+           [migrations.RenameField("Product", "note", "text")]),
     change("add-then-rename-model", {},
            {"Product.size": IntegerField(default=3)},
            KEEP_TABLE),
     change("rename-model-and-remove", SIZE,
-           [*KEEP_TABLE, m.RemoveField("Item", "size")]),
-    change("tighten-then-rename-it", {"Product.note": char(10, null=True)},
-           {"Product.note": char(30, default="x")}, [
-               m.AlterField("Product", "note", char(30, default="x", db_column="note")),
-               m.RenameField("Product", "note", "text"),
-           ]),
+           [*KEEP_TABLE, migrations.RemoveField("Item", "size")]),
+    change(
+        "tighten-then-rename-it",
+        {"Product.note": char(10, null=True)},
+        {"Product.note": char(30, default="x")},
+        [
+            migrations.AlterField(
+                "Product", "note", char(30, default="x", db_column="note")
+            ),
+            migrations.RenameField("Product", "note", "text"),
+        ],
+    ),
     change("create-then-rename-it", {}, {"Offer.note": char(default="x")},
-           [m.RenameModel("Offer", "Deal")],
-           [m.AlterField("Deal", "note", IntegerField(default=1))]),
+           [migrations.RenameModel("Offer", "Deal")],
+           [migrations.AlterField("Deal", "note", IntegerField(default=1))]),
     change("create-then-delete-it", {}, {"Offer.brand": brand()}, {"Offer": None}),
     change("reference-to-number", {"Product.brand": brand()}, {"Product.brand": None},
            {"Product.brand_id": IntegerField(default=1)}, refused="you renamed"),
@@ -492,11 +546,16 @@ CHANGES = [
            {"Product.size": IntegerField(null=True)}),
     change("add-then-check-it", {}, {"Product.size": IntegerField(default=3)},
            {"Product": POSITIVE}),
-    change("add-then-fill-then-tighten-it", {}, {"Product.slug": char(null=True)},
-           [m.RunPython(fill, m.RunPython.noop)], {"Product.slug": char(default="")}),
+    change(
+        "add-then-fill-then-tighten-it",
+        {},
+        {"Product.slug": char(null=True)},
+        [migrations.RunPython(fill, migrations.RunPython.noop)],
+        {"Product.slug": char(default="")},
+    ),
     change("add-then-fill-then-make-it-unique", {},
            {"Product.slug": char(null=True, default="")},
-           [m.RunPython(fill, m.RunPython.noop)],
+           [migrations.RunPython(fill, migrations.RunPython.noop)],
            {"Product.slug": char(default="", unique=True)},
            refused="same default value"),
     change("tighten-then-add", {"Product.note": char(null=True)},
@@ -567,26 +626,53 @@ CHANGES = [
            {"Product.note": char(default="x")}),
     change("remove-then-fill", SIZE | {"Product.slug": char(null=True)},
            {"Product.size": None},
-           [m.RunPython(fill, m.RunPython.noop)]),
+           [migrations.RunPython(fill, migrations.RunPython.noop)]),
     change("rename-index-then-fill",
            {"Product": INDEX, "Product.slug": char(null=True)} | SIZE,
            {"Product.size": None},
-           [m.RenameIndex("Product", "by_title", "by_name")],
-           [m.RunPython(fill, m.RunPython.noop)]),
-    change("tighten-then-fill", {"Product.slug": char(null=True)},
-           {"Product.slug": char(default="x")},
-           [m.RunPython(fill, m.RunPython.noop)], refused="depends on"),
-    change("remove-then-run-sql", SIZE, {"Product.size": None},
-           [m.RunSQL("UPDATE shop_product SET name = 'x'", m.RunSQL.noop)]),
-    change("remove-then-run-list-of-sql", SIZE,
-           {"Product.size": None},
-           [m.RunSQL(["UPDATE shop_product SET name = 'x'", "SELECT 1"],
-                     m.RunSQL.noop)]),
-    change("remove-then-run-ddl", SIZE, {"Product.size": None},
-           [m.RunSQL("CREATE INDEX extra ON shop_product (name)", "DROP INDEX extra")],
-           refused="depends on"),
+           [migrations.RenameIndex("Product", "by_title", "by_name")],
+           [migrations.RunPython(fill, migrations.RunPython.noop)]),
+    change(
+        "tighten-then-fill",
+        {"Product.slug": char(null=True)},
+        {"Product.slug": char(default="x")},
+        [migrations.RunPython(fill, migrations.RunPython.noop)],
+        refused="depends on",
+    ),
+    change(
+        "remove-then-run-sql",
+        SIZE,
+        {"Product.size": None},
+        [
+            migrations.RunSQL(
+                "UPDATE shop_product SET name = 'x'", migrations.RunSQL.noop
+            )
+        ],
+    ),
+    change(
+        "remove-then-run-list-of-sql",
+        SIZE,
+        {"Product.size": None},
+        [
+            migrations.RunSQL(
+                ["UPDATE shop_product SET name = 'x'", "SELECT 1"],
+                migrations.RunSQL.noop,
+            )
+        ],
+    ),
+    change(
+        "remove-then-run-ddl",
+        SIZE,
+        {"Product.size": None},
+        [
+            migrations.RunSQL(
+                "CREATE INDEX extra ON shop_product (name)", "DROP INDEX extra"
+            )
+        ],
+        refused="depends on",
+    ),
     change("remove-with-own-operation-then-add", SIZE,
-           [Note(), m.RemoveField("product", "size")],
+           [Note(), migrations.RemoveField("product", "size")],
            {"Product.note": char(default="x")}),
     change("two-apps", SIZE | {"press.Article.title": char()}, {"Product.size": None},
            {"press.Article.product": refer("shop.Product", null=True)},
@@ -604,14 +690,22 @@ CHANGES = [
     change("together-then-another", SIZE | {"Product.note": char()},
            {"Product": TOGETHER},
            {"Product": {"unique_together": {("name", "note")}}}, refused="lifts"),
-    change("create-and-allow-pairs", {}, [
-        m.CreateModel("Deal", [
-            ("id", BigAutoField(primary_key=True)),
-            ("size", IntegerField()),
-            ("note", char()),
-        ], {"unique_together": {("size", "note")}}),
-        m.AlterUniqueTogether("Deal", set()),
-    ]),
+    change(
+        "create-and-allow-pairs",
+        {},
+        [
+            migrations.CreateModel(
+                "Deal",
+                [
+                    ("id", BigAutoField(primary_key=True)),
+                    ("size", IntegerField()),
+                    ("note", char()),
+                ],
+                {"unique_together": {("size", "note")}},
+            ),
+            migrations.AlterUniqueTogether("Deal", set()),
+        ],
+    ),
 ]
 if connection.vendor == "postgresql":
     CHANGES += [

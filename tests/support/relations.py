@@ -6,8 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from django.db import connection, models
-from django.db import migrations as m
+from django.db import connection, migrations, models
 from django.db.models import CASCADE, ForeignKey, OneToOneField
 from django.db.models.signals import class_prepared
 
@@ -15,7 +14,7 @@ from django.db.models.signals import class_prepared
 def create(name: str, options: Any = None, bases: Any = None, **fields: Any) -> Any:
     if not bases and not any(field.primary_key for field in fields.values()):
         fields = {"id": models.AutoField(primary_key=True), **fields}
-    return m.CreateModel(name, list(fields.items()), options, bases)
+    return migrations.CreateModel(name, list(fields.items()), options, bases)
 
 
 def key_to(model: str, **options: Any) -> Any:

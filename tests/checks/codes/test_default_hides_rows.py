@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import F, IntegerField, Q
 
 from syzygy.operations import Backfill
 from tests.support.books import Books, applied, column, execute, migrate
 
-ADD_TOTAL = m.AddField("Book", "total", IntegerField(null=True))
-GIVE_DB_DEFAULT = m.AlterField("Book", "total", IntegerField(db_default=0))
+ADD_TOTAL = migrations.AddField("Book", "total", IntegerField(null=True))
+GIVE_DB_DEFAULT = migrations.AlterField("Book", "total", IntegerField(db_default=0))
 INSERT_AS_OLD_RELEASE = "INSERT INTO shop_book (title, n) VALUES ('b', 5)"
 
 
@@ -26,7 +26,7 @@ def test_db_default_has_to_wait_for_a_later_rollout(books: Books) -> None:
         migrate("--pre-deploy")
     assert applied() == ["0001"]
 
-    books.correct(m.AlterField("Book", "total", IntegerField()))
+    books.correct(migrations.AlterField("Book", "total", IntegerField()))
     migrate("--pre-deploy")
     execute(INSERT_AS_OLD_RELEASE)
     migrate()
@@ -58,7 +58,9 @@ def test_backfill_that_misses_nothing_is_accepted(
 def test_field_of_the_old_release_may_get_a_db_default(books: Books) -> None:
     books.deploy("'a', 2, NULL", n=IntegerField(), total=IntegerField(null=True))
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
-    books.add(m.AlterField("Book", "total", IntegerField(null=True, db_default=0)))
+    books.add(
+        migrations.AlterField("Book", "total", IntegerField(null=True, db_default=0))
+    )
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n, total) VALUES ('b', 5, NULL)")
     migrate()

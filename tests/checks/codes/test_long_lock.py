@@ -15,8 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
-from django.db import connection, connections, models
-from django.db import migrations as m
+from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, F, Field, Q
 from django.db.models.functions import Cast, Lower, Now, Random
@@ -92,14 +91,14 @@ class Case(NamedTuple):
     def make_operation(self, model: str) -> Operation:
         new = self.new
         if isinstance(new, models.Index):
-            return m.AddIndex(model, with_name(new, f"{model}_new"))
+            return migrations.AddIndex(model, with_name(new, f"{model}_new"))
         if isinstance(new, models.BaseConstraint):
-            return m.AddConstraint(model, with_name(new, f"{model}_new"))
+            return migrations.AddConstraint(model, with_name(new, f"{model}_new"))
         if new is None:
-            return m.RemoveField(model, "x")
+            return migrations.RemoveField(model, "x")
         if self.old is None:
-            return m.AddField(model, "x", new)
-        return m.AlterField(model, "x", new)
+            return migrations.AddField(model, "x", new)
+        return migrations.AlterField(model, "x", new)
 
     def create_model(self, model: str) -> Operation:
         fields: dict[str, Field] = {"n": models.IntegerField(null=True)}
@@ -110,7 +109,7 @@ class Case(NamedTuple):
         options = {}
         if self.existing_index:
             options["indexes"] = [with_name(self.existing_index, f"{model}_old")]
-        return m.CreateModel(model, list(fields.items()), options)
+        return migrations.CreateModel(model, list(fields.items()), options)
 
     def is_supported(self) -> bool:
         """Virtual columns need PostgreSQL 18, and a version of Django that knows it."""
@@ -309,7 +308,9 @@ def test_check_without_a_database_agrees_with_the_plan(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, cases: list[Case]
 ) -> None:
     cases = [case for case in cases if case.is_supported()]
-    books.add(m.CreateModel("Book", [("id", models.BigAutoField(primary_key=True))]))
+    books.add(
+        migrations.CreateModel("Book", [("id", models.BigAutoField(primary_key=True))])
+    )
     books.add(*(case.create_model(f"t{n}") for n, case in enumerate(cases)))
     migrate()
     for number, case in enumerate(cases):

@@ -10,8 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import BigIntegerField, IntegerField
 
 from syzygy.database.backends.base import OwnQuery
@@ -76,7 +75,7 @@ def test_rollout_does_not_read_the_catalog_of_other_schemas(books: Books) -> Non
 
     books.deploy("'a', 1, 2", n=IntegerField(), pages=IntegerField(null=True))
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", BigIntegerField(db_index=True)))
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(db_index=True)))
     books.add(*rename_by_conversion("pages", "length", IntegerField(null=True)))
     with connection.execute_wrapper(explain):
         migrate("--pre-deploy")

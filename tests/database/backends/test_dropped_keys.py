@@ -4,8 +4,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.test.utils import CaptureQueriesContext
 
 from tests.support.books import Books, migrate, only_postgresql
@@ -15,14 +14,14 @@ from tests.support.relations import create, link_to
 
 pytestmark = only_postgresql
 
-REMOVAL = m.RemoveField("Note", "book")
+REMOVAL = migrations.RemoveField("Note", "book")
 each_drop = pytest.mark.parametrize(
     "operation",
     [
         REMOVAL,
-        m.DeleteModel("Note"),
-        m.AlterField("Note", "book", link_to("Book", db_constraint=False)),
-        m.RunSQL("alter table public.Shop_Note drop if exists Book_Id"),
+        migrations.DeleteModel("Note"),
+        migrations.AlterField("Note", "book", link_to("Book", db_constraint=False)),
+        migrations.RunSQL("alter table public.Shop_Note drop if exists Book_Id"),
     ],
     ids=["field", "model", "constraint", "sql"],
 )
@@ -67,15 +66,17 @@ def test_long_lock_on_the_target_is_refused(
 ) -> None:
     shop.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add(operation, m.RunSQL("SELECT pg_sleep(0)"))
+    shop.add(operation, migrations.RunSQL("SELECT pg_sleep(0)"))
     with pytest.raises(CommandError, match="shop_book is locked"):
         migrate()
 
 
 def test_key_counts_only_while_the_plan_has_not_dropped_it(shop: Books) -> None:
-    shop.add(m.AlterField("Note", "book", link_to("Book", null=True)))
-    shop.add(m.AlterField("Note", "book", link_to("Book", db_constraint=False)))
-    shop.add(m.DeleteModel("Note"))
+    shop.add(migrations.AlterField("Note", "book", link_to("Book", null=True)))
+    shop.add(
+        migrations.AlterField("Note", "book", link_to("Book", db_constraint=False))
+    )
+    shop.add(migrations.DeleteModel("Note"))
     assert count_steps_on_target() == 2
 
 

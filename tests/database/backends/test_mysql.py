@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import DatabaseError, OperationalError, connection
-from django.db import migrations as m
+from django.db import DatabaseError, OperationalError, connection, migrations
 from django.db.backends.signals import connection_created
 from django.db.models import (
     CASCADE,
@@ -77,8 +76,8 @@ from tests.support.schema import schema
 pytestmark = only_mysql
 
 PRE = "--pre-deploy"
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
-WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
+WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
 COPY = "syzygy_probe_copy"
 
 
@@ -128,7 +127,7 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) 
         return django_execute(cursor, sql, params)
 
     large.monkeypatch.setattr(MySQLCursor, "execute", execute_slowly)
-    large.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    large.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
     assert "may block" not in migrate()
     large.add(WIDEN)
     is_reported = "may block other queries: ALTER TABLE" in migrate()
@@ -138,11 +137,15 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) 
 def test_server_tells_what_each_statement_does_after_the_earlier_ones(
     large: Books,
 ) -> None:
-    large.add(m.AddField("Book", "code", char(null=True)))
-    large.add(m.AlterField("Book", "code", char(30, null=True)))
-    large.add(m.AddIndex("Book", Index(fields=["code"], name="by_code")))
-    large.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
-    large.add(m.AlterField("Book", "title", char(null=True)))
+    large.add(migrations.AddField("Book", "code", char(null=True)))
+    large.add(migrations.AlterField("Book", "code", char(30, null=True)))
+    large.add(migrations.AddIndex("Book", Index(fields=["code"], name="by_code")))
+    large.add(
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        )
+    )
+    large.add(migrations.AlterField("Book", "title", char(null=True)))
     large.add(WIDEN)
     tables = connection.introspection.table_names()
     steps = plan_migrations()
@@ -166,10 +169,14 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
 def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(
     large: Books,
 ) -> None:
-    large.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
-    large.add(m.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
     large.add(
-        m.RunSQL(
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        )
+    )
+    large.add(migrations.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
+    large.add(
+        migrations.RunSQL(
             ["ALTER TABLE shop_book ADD y char(2) DEFAULT '\\''; DROP TABLE shop_book"]
         )
     )
@@ -297,7 +304,7 @@ def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
         "ALTER TABLE shop_book MODIFY changed datetime(6) NOT NULL "
         "ON UPDATE CURRENT_TIMESTAMP(6)"
     )
-    books.add(m.RemoveField("Book", "changed"))
+    books.add(migrations.RemoveField("Book", "changed"))
     migrate(PRE)
     migrate("--rollback-to", old_release())
     assert "ON UPDATE" in str(schema())
@@ -370,7 +377,7 @@ def test_relaxed_column_keeps_a_check_from_sql(
     books.deploy("'a', 1", n=field)
     execute(f"ALTER TABLE shop_book MODIFY n {definition} CHECK (n NOT LIKE '%7')")
     first_schema = schema()
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     with pytest.raises(DatabaseError, match=r"(?i)constraint"):
@@ -388,7 +395,7 @@ def test_column_keeps_its_check_without_a_long_lock(
     checks = count_checks()
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     if not can_probe:
         with as_user(books, "SELECT"):
             assert not any(step["long_lock"] for step in read_plan(PRE))
@@ -399,7 +406,9 @@ def test_column_keeps_its_check_without_a_long_lock(
 def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
     books.deploy("'a', 1", "'b', NULL", n=IntegerField(null=True))
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", IntegerField(default=7, db_column="m")))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=7, db_column="m"))
+    )
     migrate()
     books.assert_same_as_django()
 
@@ -412,8 +421,8 @@ def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
     books.deploy("'a', 1", "'b', NULL", options=options, n=IntegerField(null=True))
     books.count_as_large()
     books.add(
-        m.RemoveConstraint("Book", "small"),
-        m.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.RemoveConstraint("Book", "small"),
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
     )
     migrate()
     books.assert_same_as_django()
@@ -486,7 +495,7 @@ def test_read_only_session_creates_no_copy(large: Books) -> None:
 
 def test_user_without_global_privileges_can_probe(large: Books) -> None:
     large.add(ADD_STOCK)
-    large.add(m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
+    large.add(migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
     with as_user(large, "ALL"):
         assert [summarize_work(step) for step in plan_migrations()] == [
             "instant",
@@ -497,9 +506,13 @@ def test_user_without_global_privileges_can_probe(large: Books) -> None:
 def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     guarded: Books,
 ) -> None:
-    guarded.add(ADD_STOCK, m.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
     guarded.add(
-        m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+        ADD_STOCK, migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock"))
+    )
+    guarded.add(
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        )
     )
     steps = migrate_as_planned(verbosity=0)
     addition, index, relation = (
@@ -521,7 +534,7 @@ def test_statements_below_the_limit_are_those_of_django(large: Books) -> None:
 def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> None:
     # No server makes a column AUTO_INCREMENT online.
     execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
-    guarded.add(m.RunPython(widen_by_code, atomic=False))
+    guarded.add(migrations.RunPython(widen_by_code, atomic=False))
     table_id = read_table_id()
     with pytest.raises(
         CommandError, match=r"(?s)would block writes to shop_book.*--allow-long-locks"
@@ -535,7 +548,9 @@ def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> N
 def test_copy_that_no_server_makes_online_is_refused(guarded: Books) -> None:
     execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
     guarded.add(ADD_STOCK)
-    guarded.add(m.RunSQL("ALTER TABLE shop_book MODIFY id bigint AUTO_INCREMENT"))
+    guarded.add(
+        migrations.RunSQL("ALTER TABLE shop_book MODIFY id bigint AUTO_INCREMENT")
+    )
     with pytest.raises(CommandError, match=r"(?s)is locked.*Nothing was applied"):
         migrate()
     assert applied() == ["0001"]
@@ -591,7 +606,10 @@ def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> No
 
 @pytest.mark.parametrize(
     "operation",
-    [m.AddField("Book", "stock", IntegerField(default=1)), m.RemoveField("Book", "n")],
+    [
+        migrations.AddField("Book", "stock", IntegerField(default=1)),
+        migrations.RemoveField("Book", "n"),
+    ],
     ids=["add", "drop"],
 )
 def test_fulltext_index_makes_a_column_need_a_copy(
@@ -615,9 +633,11 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
     guarded: Books,
 ) -> None:
     guarded.add(
-        m.AddField("Book", "note", TextField(blank=True, db_comment="It's empty.")),
-        m.AddField("Book", "cover", BinaryField(default=b"")),
-        m.AddField("Book", "changed", DateTimeField(auto_now=True)),
+        migrations.AddField(
+            "Book", "note", TextField(blank=True, db_comment="It's empty.")
+        ),
+        migrations.AddField("Book", "cover", BinaryField(default=b"")),
+        migrations.AddField("Book", "changed", DateTimeField(auto_now=True)),
         allow_long_locks=is_mysql_9(),
     )
     execute("SET SESSION time_zone = '+10:00', sql_mode = 'TRADITIONAL'")
@@ -667,8 +687,8 @@ def test_interrupted_between_a_column_and_its_default(
     if is_mysql_9():
         settings.MIGRATION_LONG_LOCK_LIMIT = None
     guarded.add_pre_deploy(
-        m.AddField("Book", "note", TextField(blank=True)),
-        m.AddField("Book", "remark", TextField(null=True, default="")),
+        migrations.AddField("Book", "note", TextField(blank=True)),
+        migrations.AddField("Book", "remark", TextField(null=True, default="")),
     )
     with interrupted_after("ADD COLUMN `remark`"):
         migrate(PRE)
@@ -683,7 +703,7 @@ def test_migration_that_allows_long_locks_is_resumed_without_the_option(
     guarded: Books,
 ) -> None:
     guarded.add(
-        m.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)),
+        migrations.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)),
         allow_long_locks=True,
     )
     with interrupted_after("`n_id`"):
@@ -697,7 +717,7 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
 ) -> None:
     books.deploy("'a'")
     books.add(
-        m.AddField(
+        migrations.AddField(
             "Book", "note", TextField(default="", null=True, db_comment="100% x")
         )
     )
@@ -708,7 +728,7 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
 
 def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> None:
     field = UUIDField(unique=True, default=uuid.uuid4)
-    guarded.add(m.AddField("Book", "token", field))
+    guarded.add(migrations.AddField("Book", "token", field))
     migrate_as_planned(PRE, verbosity=0)
     rows = ", ".join(["('old')"] * 50)
     execute(f"INSERT INTO shop_book (title) VALUES {rows}")
@@ -730,15 +750,15 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
     indexes = [] if has_db_index else [Index(fields=["code"], name="by_code")]
     code = char(null=True, db_index=has_db_index)
     books.deploy("'a', 'x'", options={"indexes": indexes}, code=code)
-    removals = [m.RemoveIndex("Book", index.name) for index in indexes]
-    to_text = m.AlterField("Book", "code", TextField())
+    removals = [migrations.RemoveIndex("Book", index.name) for index in indexes]
+    to_text = migrations.AlterField("Book", "code", TextField())
     books.add(ADD_STOCK)
     books.add(*removals, to_text)
     if not is_mariadb():
         with refused_with("index-on-text"):
             migrate(PRE)
         assert applied() == ["0001"]
-        books.correct(*removals, m.AlterField("Book", "code", char(null=True)))
+        books.correct(*removals, migrations.AlterField("Book", "code", char(null=True)))
         books.declare_pre_deploy("shop", "0003_step")
         books.add(to_text)
     migrate(PRE)
@@ -753,9 +773,9 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
         pytest.skip("MariaDB indexes a prefix.")
     index = Index(fields=["title"], name="by_title")
     books.deploy("'a'", options={"indexes": [index]})
-    add = m.AddField("Book", "note", char(null=True))
-    to_text = m.AlterField("Book", "title", TextField())
-    removal = m.RemoveIndex("Book", "by_title")
+    add = migrations.AddField("Book", "note", char(null=True))
+    to_text = migrations.AlterField("Book", "title", TextField())
+    removal = migrations.RemoveIndex("Book", "by_title")
     books.add(add, to_text)
     with pytest.raises(CommandError, match="used in key specification"):
         migrate(PRE)
@@ -787,7 +807,7 @@ class FullTextIndex(Index):
 def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
     index = FullTextIndex(fields=["code"], name="by_code")
     books.deploy("'a', 'x'", options={"indexes": [index]}, code=char(null=True))
-    books.add(m.AlterField("Book", "code", TextField()))
+    books.add(migrations.AlterField("Book", "code", TextField()))
     migrate(PRE)
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")

@@ -12,8 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import IntegerField
 
 from syzygy.database.backends.timeouts import LockNotGranted
@@ -49,7 +48,7 @@ def _deployed(_server: None, books: Books) -> None:
     [enable] = re.findall(r"UPDATE performance_schema[^;]*", page)
     execute(enable)
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
 
 
 def get_id(session: Any) -> int:
@@ -199,7 +198,7 @@ def test_table_of_the_same_name_in_another_database_is_ignored() -> None:
 
 def test_session_that_holds_the_target_of_a_new_key_is_found(books: Books) -> None:
     fields = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
-    books.correct(m.CreateModel("Review", fields))
+    books.correct(migrations.CreateModel("Review", fields))
     with client("BEGIN", "UPDATE shop_book SET title = 'b'") as holder:
         expected = "transactions: process" if is_mariadb() else "lock. Process"
         assert f"{expected} {get_id(holder)} " in give_up()

@@ -14,8 +14,7 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, connection, models
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import CASCADE, Field, Q, Value
@@ -119,12 +118,12 @@ class AvoidableCopy(NamedTuple):
     is_only_for_mysql: bool = True
 
 
-def add_x(field: Field) -> m.AddField:
-    return m.AddField("Book", "x", field)
+def add_x(field: Field) -> migrations.AddField:
+    return migrations.AddField("Book", "x", field)
 
 
-def alter_x(field: Field) -> m.AlterField:
-    return m.AlterField("Book", "x", field)
+def alter_x(field: Field) -> migrations.AlterField:
+    return migrations.AlterField("Book", "x", field)
 
 
 def relation(**options: Any) -> Field:
@@ -191,12 +190,12 @@ RECIPES = {
         is_only_for_mysql=False,
     ),
     "index-on-expression": AvoidableCopy(
-        m.AddIndex("Book", models.Index(Lower("title"), name="lower")),
+        migrations.AddIndex("Book", models.Index(Lower("title"), name="lower")),
         "to build the expression index lower",
         "Add the expression as a GeneratedField",
         [
             add_x(lower_title(db_persist=False)),
-            m.AddIndex("Book", models.Index(fields=["x"], name="lower")),
+            migrations.AddIndex("Book", models.Index(fields=["x"], name="lower")),
         ],
     ),
 }
@@ -307,7 +306,7 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
         "foreign key x, which Django re-adds", "in the state_operations"
     )
     delete_last_migration(books)
-    books.add(m.SeparateDatabaseAndState(state_operations=[operation]))
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[operation]))
     assert "long-lock" not in check_migrations("--all")
     migrate(PRE)
     books.assert_same_as_django()
@@ -318,7 +317,10 @@ def test_each_cause_in_a_migration_has_its_own_advice(
 ) -> None:
     make_large(books, settings, x=models.IntegerField())
     check = models.CheckConstraint(condition=Q(x__gt=0), name="positive")
-    operations = [alter_x(models.SmallIntegerField()), m.AddConstraint("Book", check)]
+    operations = [
+        alter_x(models.SmallIntegerField()),
+        migrations.AddConstraint("Book", check),
+    ]
     books.add(*operations)
     assert_advice_everywhere("to change the type of x", 'db_column="x_new"')
     assert_advice_everywhere(
@@ -338,8 +340,8 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
     books: Books, settings: Any
 ) -> None:
     books.add(
-        m.CreateModel("Book", [("id", models.AutoField(primary_key=True))]),
-        m.CreateModel(
+        migrations.CreateModel("Book", [("id", models.AutoField(primary_key=True))]),
+        migrations.CreateModel(
             "Shelf",
             [
                 ("id", models.BigAutoField(primary_key=True)),
@@ -349,12 +351,17 @@ def test_new_type_of_a_key_is_announced_for_the_tables_that_refer_to_it(
         ),
     )
     migrate()
-    books.add(m.AlterField("Book", "id", models.BigAutoField(primary_key=True)))
+    books.add(
+        migrations.AlterField("Book", "id", models.BigAutoField(primary_key=True))
+    )
     sentences = re.findall("This can lock (.+?) for a", check_migrations("--all"))
     announced = ", ".join(sentences).split(", ")
     assert sorted(announced) == ["shop_book", "shop_shelf", "shop_shelf_books"]
     migrate()
-    books.add(m.RenameModel("Book", "Volume"), comment="# syzygy: ignore[rename-model]")
+    books.add(
+        migrations.RenameModel("Book", "Volume"),
+        comment="# syzygy: ignore[rename-model]",
+    )
     books.declare_pre_deploy("shop", "0003_step")
     assert "to check a foreign key to shop_book again" in check_migrations("--all")
 
@@ -471,12 +478,14 @@ def test_fake_is_offered_only_if_it_records_nothing_else(
     books.deploy("'a', 1", n=models.IntegerField(null=True))
     operations = [add_x(models.IntegerField(null=True))]
     if obstacle == "postponed":
-        books.add(m.RemoveField("Book", "n"))
+        books.add(migrations.RemoveField("Book", "n"))
     elif obstacle == "second operation":
-        operations.append(m.AddField("Book", "y", models.IntegerField(null=True)))
+        operations.append(
+            migrations.AddField("Book", "y", models.IntegerField(null=True))
+        )
     books.add(*operations)
     name = f"{books.count:04}_step"
-    books.add(m.AddField("Book", "z", models.IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "z", models.IntegerField(null=True)))
     execute("ALTER TABLE shop_book ADD x integer NULL")
     with pytest.raises(CommandError) as error:
         migrate(PRE)

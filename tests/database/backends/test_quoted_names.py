@@ -4,8 +4,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import IntegerField, UniqueConstraint
 
 from syzygy.database.journal.tables import ENTRIES_TABLE
@@ -25,15 +24,19 @@ from tests.support.schema import schema
 PRE = "--pre-deploy"
 quote = connection.ops.quote_name
 CHANGES: dict[str, list[Any]] = {
-    "add": [m.AddField("Book", "size", IntegerField(default=7))],
+    "add": [migrations.AddField("Book", "size", IntegerField(default=7))],
     "add-quoted-column": [
-        m.AddField("Book", "size", IntegerField(default=7, db_column=quote("size")))
+        migrations.AddField(
+            "Book", "size", IntegerField(default=7, db_column=quote("size"))
+        )
     ],
-    "remove": [m.RemoveField("Book", "pages")],
-    "remove-unique": [m.RemoveField("Book", "code")],
-    "allow-null": [m.AlterField("Book", "pages", IntegerField(null=True))],
-    "narrow": [m.AlterField("Book", "title", char(5))],
-    "constrain": [m.AddConstraint("Book", UniqueConstraint("title", name="one"))],
+    "remove": [migrations.RemoveField("Book", "pages")],
+    "remove-unique": [migrations.RemoveField("Book", "code")],
+    "allow-null": [migrations.AlterField("Book", "pages", IntegerField(null=True))],
+    "narrow": [migrations.AlterField("Book", "title", char(5))],
+    "constrain": [
+        migrations.AddConstraint("Book", UniqueConstraint("title", name="one"))
+    ],
     "convert": rename_by_conversion("pages", "size", IntegerField(null=True)),
 }
 
@@ -97,7 +100,7 @@ def test_temporary_change_keeps_attributes_that_were_set_by_hand(books: Books) -
     books.deploy(options={"db_table": quote("shop_book")}, code=char(unique=True))
     definition = "varchar(10) COLLATE utf8mb4_bin NOT NULL COMMENT 'by hand'"
     execute(f"ALTER TABLE shop_book MODIFY code {definition}")
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     [line] = [line for line in schema() if line.startswith("shop_book `code`")]
     assert "NOT NULL" not in line

@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.db import connection, connections
-from django.db import migrations as m
+from django.db import connection, connections, migrations
 from django.db.models import BigAutoField, IntegerField
 
 from syzygy.database.backends import replicas
@@ -36,7 +35,7 @@ from tests.support.servers import (
 
 pytestmark = only_servers
 
-ADD_PAGES = m.AddField("Book", "pages", IntegerField(null=True))
+ADD_PAGES = migrations.AddField("Book", "pages", IntegerField(null=True))
 WAITING = 'for the replica "replica" to catch up'
 SETTINGS = """
 from syzygy.database.backends import replicas
@@ -123,7 +122,7 @@ def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]
         ("id", BigAutoField(primary_key=True)),
         ("code", char(null=True)),
     ]
-    project.add("shop", "0001_initial", [m.CreateModel("Book", fields)])
+    project.add("shop", "0001_initial", [migrations.CreateModel("Book", fields)])
     site.run("migrate")
     wait_until(
         lambda: replication.has_on_replica(site.name, "SELECT 1 FROM django_migrations")
@@ -153,7 +152,9 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -
     [
         pytest.param(ADD_PAGES, id="applied"),
         pytest.param(
-            m.RemoveField("Book", "code"), id="postponed", marks=only_postgresql
+            migrations.RemoveField("Book", "code"),
+            id="postponed",
+            marks=only_postgresql,
         ),
     ],
 )
@@ -219,7 +220,7 @@ def test_replica_that_is_down_gives_one_warning(
     site.project.add(
         "shop",
         "0003_remove",
-        [m.RemoveField("Book", "code")],
+        [migrations.RemoveField("Book", "code")],
         comment="# syzygy: ignore[copy-then-drop]",
     )
     with socket.create_server((HOST, 0)) as silent:  # It never accepts a connection.
@@ -245,7 +246,7 @@ def test_server_that_is_no_replica_gives_a_warning(site: ReplicatedSite) -> None
 
 
 def test_wait_sees_the_queries_on_the_replica(site: ReplicatedSite) -> None:
-    site.project.add("shop", "0002_remove", [m.RemoveField("Book", "code")])
+    site.project.add("shop", "0002_remove", [migrations.RemoveField("Book", "code")])
     report = f"SELECT count({connection.ops.quote_name('code')}) FROM shop_book"
     site.on_replica(report)
     process = site.start("migrate", "--wait", "1")
@@ -289,7 +290,9 @@ def test_loop_in_batches_slows_down_while_the_replica_lags(
     site.replication.pause()
     rows = ", ".join(["(NULL)"] * 500)
     site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
-    site.project.add("shop", "0002_fill", [m.RunPython(fill_codes)], atomic=False)
+    site.project.add(
+        "shop", "0002_fill", [migrations.RunPython(fill_codes)], atomic=False
+    )
     site.configure(IMPATIENT)
 
     output = site.run("migrate", "--wait", "0")

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import OperationalError, connection, transaction
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations, transaction
 from django.db.models import (
     CASCADE,
     AutoField,
@@ -57,8 +56,8 @@ from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
 PRE = "--pre-deploy"
-WIDEN = m.AlterField("Book", "n", BigIntegerField(null=True))
-WIDEN_KEY = m.AlterField("Book", "id", BigAutoField(primary_key=True))
+WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
+WIDEN_KEY = migrations.AlterField("Book", "id", BigAutoField(primary_key=True))
 USES_SHADOW_COLUMN = "a shadow column for the new type of shop_book.n"
 CHANGED_EARLIER = "its migration first changes the column in another way"
 
@@ -305,9 +304,11 @@ def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
 
 @only_postgresql
 def test_index_keeps_the_name_that_the_migration_gives_it(large: Books) -> None:
-    large.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    large.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
     migrate()
-    large.add(m.RenameIndex("Book", new_name="by_pages", old_name="by_n"), WIDEN)
+    large.add(
+        migrations.RenameIndex("Book", new_name="by_pages", old_name="by_n"), WIDEN
+    )
     migrate()
     large.assert_same_as_django()
 
@@ -424,7 +425,7 @@ def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> N
 
     large.execute_in_both("ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9)")
     before = schema()
-    large.add(m.AddField("Book", "note", char(null=True)), WIDEN)
+    large.add(migrations.AddField("Book", "note", char(null=True)), WIDEN)
     with (
         before_statement('ALTER TABLE "shop_book" ADD COLUMN "note"', interfere),
         pytest.raises(CommandError, match=r"missing a copy of (small|unplanned)\."),
@@ -435,34 +436,40 @@ def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> N
     large.assert_same_as_django()
 
 
-def alter_n(field_class: Any = IntegerField, **options: Any) -> m.AlterField:
-    return m.AlterField("Book", "n", field_class(**options))
+def alter_n(field_class: Any = IntegerField, **options: Any) -> migrations.AlterField:
+    return migrations.AlterField("Book", "n", field_class(**options))
 
 
 WIDEN_N = alter_n(BigIntegerField)
-WIDEN_ROW = m.AlterField("Book", "row", BigIntegerField())
+WIDEN_ROW = migrations.AlterField("Book", "row", BigIntegerField())
 UNIQUE_PAIR = UniqueConstraint(fields=["title", "n"], name="pair")
-NOT_TOGETHER = m.AlterUniqueTogether("Book", set())
+NOT_TOGETHER = migrations.AlterUniqueTogether("Book", set())
 # The operations of one file, and whether they run online.
 LONG_FILES = {
     "null-first": ([alter_n(null=True), alter_n(BigIntegerField, null=True)], False),
     "comment-first": ([alter_n(db_comment="pages"), WIDEN_N], False),
     "type-first": ([alter_n(SmallIntegerField), WIDEN_N], False),
     "check-first": ([alter_n(PositiveIntegerField), WIDEN_N], False),
-    "unique-first": ([m.AddConstraint("Book", UNIQUE_PAIR), WIDEN_N], False),
+    "unique-first": ([migrations.AddConstraint("Book", UNIQUE_PAIR), WIDEN_N], False),
     "included-first": (
-        [m.AddIndex("Book", Index(fields=["id"], include=["n"], name="i")), WIDEN_N],
+        [
+            migrations.AddIndex("Book", Index(fields=["id"], include=["n"], name="i")),
+            WIDEN_N,
+        ],
         False,
     ),
     "no-sql-first": ([alter_n(default=1, help_text="Pages."), WIDEN_N], True),
     "other-column-first": (
-        [m.AddIndex("Book", Index(fields=["-title"], name="i")), WIDEN_N],
+        [migrations.AddIndex("Book", Index(fields=["-title"], name="i")), WIDEN_N],
         True,
     ),
     "drop-first": ([NOT_TOGETHER, WIDEN_N], True),
-    "column-drop-first": ([NOT_TOGETHER, m.RemoveField("Book", "row"), WIDEN_N], True),
-    "unique-last": ([WIDEN_N, m.AddConstraint("Book", UNIQUE_PAIR)], True),
-    "drop-last": ([WIDEN_N, NOT_TOGETHER, m.RemoveField("Book", "row")], True),
+    "column-drop-first": (
+        [NOT_TOGETHER, migrations.RemoveField("Book", "row"), WIDEN_N],
+        True,
+    ),
+    "unique-last": ([WIDEN_N, migrations.AddConstraint("Book", UNIQUE_PAIR)], True),
+    "drop-last": ([WIDEN_N, NOT_TOGETHER, migrations.RemoveField("Book", "row")], True),
     "drop-between": ([WIDEN_N, NOT_TOGETHER, WIDEN_ROW], True),
     "two-columns": ([WIDEN_N, WIDEN_ROW], True),
 }
@@ -495,19 +502,19 @@ def test_keys_of_related_models_are_widened_online_unless_changed_first(
 ) -> None:
     books.deploy("'a'", id=AutoField(primary_key=True))
     books.add(
-        m.CreateModel("Author", [("id", AutoField(primary_key=True))]),
-        m.AddField("Book", "author", ForeignKey("Author", CASCADE, null=True)),
+        migrations.CreateModel("Author", [("id", AutoField(primary_key=True))]),
+        migrations.AddField("Book", "author", ForeignKey("Author", CASCADE, null=True)),
     )
     migrate()
     execute("INSERT INTO shop_author VALUES (1)")
     books.count_as_large()
     operations = [
-        m.AlterField("Author", "id", BigAutoField(primary_key=True)),
+        migrations.AlterField("Author", "id", BigAutoField(primary_key=True)),
         WIDEN_KEY,
     ]
     if alters_foreign_key:
         foreign_key = ForeignKey("Author", CASCADE, null=True, default=None)
-        operations.insert(0, m.AlterField("Book", "author", foreign_key))
+        operations.insert(0, migrations.AlterField("Book", "author", foreign_key))
     books.add(*operations)
     assert (CHANGED_EARLIER in check_migrations("--all")) == alters_foreign_key
     output = migrate(PRE)
@@ -519,8 +526,8 @@ def test_keys_of_related_models_are_widened_online_unless_changed_first(
 @only_postgresql
 def test_new_column_that_is_extended_leaves_others_online(large: Books) -> None:
     large.add(
-        m.AddField("Book", "note", CharField(max_length=5, null=True)),
-        m.AlterField("Book", "note", CharField(max_length=9, null=True)),
+        migrations.AddField("Book", "note", CharField(max_length=5, null=True)),
+        migrations.AlterField("Book", "note", CharField(max_length=9, null=True)),
         WIDEN,
     )
     assert USES_SHADOW_COLUMN in migrate(PRE)
@@ -608,7 +615,8 @@ def test_old_release_can_write_after_a_failure(
 ) -> None:
     unique = UniqueConstraint(fields=["title"], name="one")
     large.add(
-        m.AlterField("Book", "n", SmallIntegerField()), m.AddConstraint("Book", unique)
+        migrations.AlterField("Book", "n", SmallIntegerField()),
+        migrations.AddConstraint("Book", unique),
     )
     with (
         before_statement("LOCK TABLE", failure),
@@ -622,7 +630,7 @@ def test_old_release_can_write_after_a_failure(
 def test_old_release_can_write_after_a_row_was_rejected(large: Books) -> None:
     execute("UPDATE shop_book SET n = 1000000 WHERE id = 2")
     before = schema()
-    large.add(m.AlterField("Book", "n", SmallIntegerField(null=True)))
+    large.add(migrations.AlterField("Book", "n", SmallIntegerField(null=True)))
     with pytest.raises(CommandError, match="Row 2 of shop_book"):
         migrate()
     assert schema() == before
@@ -631,12 +639,12 @@ def test_old_release_can_write_after_a_row_was_rejected(large: Books) -> None:
 
 @only_postgresql
 def test_column_is_kept_whose_migration_was_completed_by_hand(large: Books) -> None:
-    large.add(m.AddField("Book", "code", char(null=True, db_index=True)))
+    large.add(migrations.AddField("Book", "code", char(null=True, db_index=True)))
     with before_statement("CREATE INDEX", fill_the_disk), pytest.raises(CommandError):
         migrate()
     migrate("--fake")
     execute("UPDATE shop_book SET code = title")
-    large.add(m.AddField("Book", "note", char(null=True)))
+    large.add(migrations.AddField("Book", "note", char(null=True)))
     migrate("shop", "0003")
     assert column("code") == ["a", "b"]
 
@@ -648,8 +656,8 @@ def test_generated_column_gets_no_shadow_column(large: Books) -> None:
             expression=F("n") * 2, output_field=output_field, db_persist=True
         )
 
-    large.add(m.AddField("Book", "twice", twice(IntegerField())))
-    large.add(m.AlterField("Book", "twice", twice(BigIntegerField())))
+    large.add(migrations.AddField("Book", "twice", twice(IntegerField())))
+    large.add(migrations.AlterField("Book", "twice", twice(BigIntegerField())))
     assert "twice is a generated column" in migrate()
     large.assert_same_as_django()
 
@@ -659,16 +667,18 @@ def test_generated_column_gets_no_shadow_column(large: Books) -> None:
     "operations",
     [
         [
-            m.RemoveField("Book", "n"),
-            m.AddField("Book", "n", IntegerField(null=True)),
+            migrations.RemoveField("Book", "n"),
+            migrations.AddField("Book", "n", IntegerField(null=True)),
             WIDEN,
         ],
         [
-            m.DeleteModel("Book"),
-            m.CreateModel(
+            migrations.DeleteModel("Book"),
+            migrations.CreateModel(
                 "Book", [("id", BigAutoField(primary_key=True)), ("n", IntegerField())]
             ),
-            m.AddConstraint("Book", CheckConstraint(condition=Q(n=7), name="seven")),
+            migrations.AddConstraint(
+                "Book", CheckConstraint(condition=Q(n=7), name="seven")
+            ),
         ],
     ],
     ids=["column", "table"],
@@ -690,7 +700,8 @@ def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(
     books.count_as_large()
     positive = CheckConstraint(condition=Q(n__gte=0), name="positive")
     books.add(
-        m.AlterField("Book", "n", IntegerField()), m.AddConstraint("Book", positive)
+        migrations.AlterField("Book", "n", IntegerField()),
+        migrations.AddConstraint("Book", positive),
     )
     migrate()
     books.assert_same_as_django()
@@ -707,7 +718,9 @@ def test_type_change_leaves_string_literals_alone(books: Books) -> None:
     new_check = CheckConstraint(condition=condition, name="new_check")
     new_index = UniqueConstraint(fields=["n"], condition=condition, name="new_index")
     books.add(
-        WIDEN, m.AddConstraint("Book", new_check), m.AddConstraint("Book", new_index)
+        WIDEN,
+        migrations.AddConstraint("Book", new_check),
+        migrations.AddConstraint("Book", new_index),
     )
     assert USES_SHADOW_COLUMN in migrate()
     definitions = query(

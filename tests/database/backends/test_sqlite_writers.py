@@ -9,8 +9,7 @@ from threading import Timer
 from typing import Any
 
 import pytest
-from django.db import connection, connections
-from django.db import migrations as m
+from django.db import connection, connections, migrations
 from django.db.models import IntegerField
 
 from syzygy.operations import Backfill
@@ -59,15 +58,17 @@ def count_letters(book: Any) -> int:
 def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
     books.deploy("'Emma', 'x', 'y'", shelf=char(default="x"), code=char())
     old = read_status()["release"]["name"]
-    books.add(m.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic)
-    books.add(m.AddField("Book", "letters", IntegerField(null=True)))
+    books.add(
+        migrations.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic
+    )
+    books.add(migrations.AddField("Book", "letters", IntegerField(null=True)))
     books.add(
         Backfill("Book", "letters", from_row=count_letters),
         atomic=False,
         comment="# syzygy: ignore[copy-then-drop]",
     )
     books.add(*rename_by_conversion("code", "isbn", char(default="")), atomic=atomic)
-    books.add(m.RemoveField("Book", "shelf"), atomic=atomic)
+    books.add(migrations.RemoveField("Book", "shelf"), atomic=atomic)
     with beside_writer():
         roll_out()
         migrate("--pre-deploy", "--rollback-to", old)

@@ -6,8 +6,7 @@ from secrets import token_hex
 from typing import Any
 
 import pytest
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import GeneratedField, IntegerField, TextField
 from django.db.models.functions import Length
 
@@ -47,7 +46,7 @@ def test_few_rows_with_large_values_are_not_rewritten(
     size = GeneratedField(
         expression=Length("body"), output_field=IntegerField(), db_persist=True
     )
-    books.add(m.AddField("book", "size", size))
+    books.add(migrations.AddField("book", "size", size))
     if copies_online():
         # Only a table above the limit gets these clauses.
         assert "ALGORITHM=COPY, LOCK=NONE" in migrate("--plan", "-v", "2")

@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.db import connection, transaction
-from django.db import migrations as m
+from django.db import connection, migrations, transaction
 from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
 from django.test.utils import CaptureQueriesContext
 
@@ -61,8 +60,11 @@ def writing_book_then_archive() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("operation", "mode"),
     [
-        (m.AddField("Book", "n", NUMBER), "ACCESS EXCLUSIVE"),
-        (m.CreateModel("Note", [ID, ("book", TO_BOOK)]), "SHARE ROW EXCLUSIVE"),
+        (migrations.AddField("Book", "n", NUMBER), "ACCESS EXCLUSIVE"),
+        (
+            migrations.CreateModel("Note", [ID, ("book", TO_BOOK)]),
+            "SHARE ROW EXCLUSIVE",
+        ),
     ],
     ids=["altered", "referenced"],
 )
@@ -70,9 +72,9 @@ def test_migration_gets_through_requests_that_write_in_the_other_order(
     books: Books, monkeypatch: pytest.MonkeyPatch, operation: Any, mode: str
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 20)
-    books.add(m.CreateModel("Archive", [ID]))
+    books.add(migrations.CreateModel("Archive", [ID]))
     books.deploy()
-    books.add(m.AddField("Archive", "n", NUMBER), operation)
+    books.add(migrations.AddField("Archive", "n", NUMBER), operation)
     with writing_book_then_archive(), CaptureQueriesContext(connection) as sent:
         migrate("--pre-deploy")
     assert f'LOCK TABLE "shop_book" IN {mode} MODE' in [each["sql"] for each in sent]
@@ -85,7 +87,10 @@ def test_retry_does_not_lock_a_table_during_the_slow_work_before_it(
     books: Books,
 ) -> None:
     books.deploy()
-    books.add(m.RunSQL("SELECT pg_sleep(0.6)"), m.AddField("Book", "n", NUMBER))
+    books.add(
+        migrations.RunSQL("SELECT pg_sleep(0.6)"),
+        migrations.AddField("Book", "n", NUMBER),
+    )
     with (
         client("BEGIN", "SELECT * FROM shop_book") as reader,
         before("LOCK TABLE shop_book", lambda: reader.execute("COMMIT")),
@@ -97,7 +102,10 @@ def test_retry_does_not_lock_a_table_during_the_slow_work_before_it(
 
 def test_each_alteration_has_the_timeouts_and_none_stays(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "a", NUMBER), m.AddField("Book", "b", NUMBER))
+    books.add(
+        migrations.AddField("Book", "a", NUMBER),
+        migrations.AddField("Book", "b", NUMBER),
+    )
     timeouts = []
 
     def wrap(run: Any, sql: str, *args: Any) -> Any:
@@ -116,7 +124,7 @@ def test_each_alteration_has_the_timeouts_and_none_stays(books: Books) -> None:
 
 def test_no_timeout_stays_in_the_transaction_of_the_caller(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "n", NUMBER))
+    books.add(migrations.AddField("Book", "n", NUMBER))
     with transaction.atomic():
         migrate()
         assert query(READ_TIMEOUTS) == [("0", "0")]
@@ -133,7 +141,7 @@ def test_first_migration_has_a_timeout_if_the_database_has_tables(
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     execute("CREATE TABLE legacy (id integer)")
-    books.add(m.RunSQL("ALTER TABLE legacy ADD n integer"))
+    books.add(migrations.RunSQL("ALTER TABLE legacy ADD n integer"))
     end_eventually = "SET idle_in_transaction_session_timeout = '20s'"
     with (
         client(end_eventually, "BEGIN", "SELECT * FROM legacy"),

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import DatabaseError, OperationalError, connection
-from django.db import migrations as m
+from django.db import DatabaseError, OperationalError, connection, migrations
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Index, IntegerField
 
@@ -64,7 +63,7 @@ def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def add_each(books: Books, scripts: list[str], **attributes: Any) -> None:
     """Write a migration in which each script is an operation, and is sent whole."""
-    books.add(*(m.RunSQL([script]) for script in scripts), **attributes)
+    books.add(*(migrations.RunSQL([script]) for script in scripts), **attributes)
 
 
 def migrate_behind_a_reader(**options: Any) -> None:
@@ -131,7 +130,7 @@ def test_failed_transaction_is_rolled_back(books: Books, scripts: list[str]) -> 
 
 def test_named_parameters(books: Books) -> None:
     sql = "INSERT INTO shop_book (title) VALUES (%(title)s)"
-    books.add(m.RunSQL([(sql, {"title": "it's 100%"})]))
+    books.add(migrations.RunSQL([(sql, {"title": "it's 100%"})]))
     assert "100%" in migrate("--plan", "--verbosity", "2")
     migrate()
     books.assert_same_as_django()
@@ -146,16 +145,16 @@ def test_script_that_has_committed_is_not_retried(books: Books, atomic: bool) ->
     assert query("SELECT count(*) FROM notes") == [(1,)]
     assert applied() == ["0001"]
     # The advice.
-    books.correct(m.RunSQL(f"BEGIN; {NOTE}; COMMIT"), atomic=atomic)
-    books.add(m.RunSQL(ALTER))
+    books.correct(migrations.RunSQL(f"BEGIN; {NOTE}; COMMIT"), atomic=atomic)
+    books.add(migrations.RunSQL(ALTER))
     migrate_behind_a_reader(resume_at="shop.0002_step:2" if VENDOR == "mysql" else None)
 
 
 @both_atomicities
 def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> None:
     books.add(
-        m.RunSQL(f"BEGIN; {NOTE}; COMMIT;"),
-        m.AddField("Book", "stock", IntegerField(null=True)),
+        migrations.RunSQL(f"BEGIN; {NOTE}; COMMIT;"),
+        migrations.AddField("Book", "stock", IntegerField(null=True)),
         atomic=atomic,
     )
     if atomic and VENDOR == "postgresql" and IS_PSYCOPG2:
@@ -169,7 +168,7 @@ def test_retry_does_not_repeat_an_earlier_commit(books: Books, atomic: bool) -> 
 
 @both_atomicities
 def test_single_transaction_is_retried(books: Books, atomic: bool) -> None:
-    books.add(m.RunSQL(f"BEGIN; {NOTE}; {ALTER}; COMMIT;"), atomic=atomic)
+    books.add(migrations.RunSQL(f"BEGIN; {NOTE}; {ALTER}; COMMIT;"), atomic=atomic)
     migrate_behind_a_reader()
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
@@ -185,7 +184,7 @@ def alter_without_autocommit(apps: Any, editor: Any) -> None:
 
 @only_postgresql
 def test_code_that_turns_autocommit_off(books: Books) -> None:
-    books.add(m.RunPython(alter_without_autocommit), atomic=False)
+    books.add(migrations.RunPython(alter_without_autocommit), atomic=False)
     migrate_behind_a_reader()
     assert query("SELECT count(*) FROM notes") == [(1,)]
 
@@ -197,7 +196,7 @@ def test_block_that_commits(books: Books, commit: str) -> None:
         "CREATE OR REPLACE PROCEDURE save() LANGUAGE plpgsql AS 'BEGIN COMMIT; END'"
     )
     block = f"DO $$ BEGIN {NOTE}; {commit}; {ALTER}; END $$"
-    books.add(m.RunSQL(block), atomic=False)
+    books.add(migrations.RunSQL(block), atomic=False)
     with client(*READER), pytest.raises(CommandError, match="wasn't retried"):
         migrate()
     assert query("SELECT count(*) FROM notes") == [(1,)]
@@ -215,7 +214,7 @@ def test_batches_that_lock_no_table_have_no_timeout(books: Books) -> None:
             DROP TABLE todo;
         END $$
     """
-    books.add(m.RunSQL(block), atomic=False)
+    books.add(migrations.RunSQL(block), atomic=False)
     migrate()
     books.assert_same_as_django()
 
@@ -244,8 +243,8 @@ def test_pooled_session_gets_no_setting_outside_of_a_transaction(books: Books) -
     books.count_as_large()
     execute("CREATE TABLE parts (n integer PRIMARY KEY) PARTITION BY RANGE (n)")
     execute("SET statement_timeout = '1h'")
-    books.add(m.RunSQL("REINDEX TABLE parts"), atomic=False)
-    books.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    books.add(migrations.RunSQL("REINDEX TABLE parts"), atomic=False)
+    books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
     with recording(books) as sent:
         migrate()
     assert not any("SET SESSION" in sql for sql in sent)
@@ -266,9 +265,9 @@ def test_own_lock_timeout_outlasts_a_statement_with_syzygys(
         value = "concat(@@lock_wait_timeout, @@innodb_lock_wait_timeout)"
     scripts: list[Any] = [assignment(77), ALTER]
     books.add(
-        m.RunSQL(";".join(scripts) if is_one_script else scripts),
-        m.RunSQL(f"UPDATE shop_book SET title = {value}"),
-        m.RunSQL(assignment("DEFAULT")),
+        migrations.RunSQL(";".join(scripts) if is_one_script else scripts),
+        migrations.RunSQL(f"UPDATE shop_book SET title = {value}"),
+        migrations.RunSQL(assignment("DEFAULT")),
         atomic=atomic,
     )
     migrate()
@@ -278,9 +277,11 @@ def test_own_lock_timeout_outlasts_a_statement_with_syzygys(
 @only_postgresql
 def test_isolation_level_of_an_atomic_migration(books: Books) -> None:
     books.add(
-        m.RunSQL(f"{SERIALIZABLE}; {NOTE}", reverse_sql=STORE_LEVEL),
-        m.AddField("Book", "stock", IntegerField(default=1)),
-        m.RunSQL(STORE_LEVEL, reverse_sql="BEGIN ISOLATION LEVEL REPEATABLE READ"),
+        migrations.RunSQL(f"{SERIALIZABLE}; {NOTE}", reverse_sql=STORE_LEVEL),
+        migrations.AddField("Book", "stock", IntegerField(default=1)),
+        migrations.RunSQL(
+            STORE_LEVEL, reverse_sql="BEGIN ISOLATION LEVEL REPEATABLE READ"
+        ),
     )
     migrate()
     books.assert_same_as_django()
@@ -292,7 +293,7 @@ def test_isolation_level_of_an_atomic_migration(books: Books) -> None:
 @pytest.mark.parametrize("sql", ["DISCARD ALL", "REINDEX TABLE parts"])
 def test_statement_that_refuses_a_transaction(books: Books, sql: str) -> None:
     execute("CREATE TABLE parts (n integer PRIMARY KEY) PARTITION BY RANGE (n)")
-    books.add(m.RunSQL(sql), atomic=False)
+    books.add(migrations.RunSQL(sql), atomic=False)
     migrate()
     assert applied() == ["0001", "0002"]
 
@@ -304,10 +305,12 @@ def set_isolation_level(apps: Any, editor: Any) -> None:
 
 @only_postgresql
 def test_isolation_level_in_python_code(books: Books) -> None:
-    books.add(m.RunPython(set_isolation_level))
+    books.add(migrations.RunPython(set_isolation_level))
     with pytest.raises(CommandError, match="RunSQL and make it the first operation"):
         migrate()
-    books.correct(m.RunSQL(SERIALIZABLE), m.RunPython(set_isolation_level))
+    books.correct(
+        migrations.RunSQL(SERIALIZABLE), migrations.RunPython(set_isolation_level)
+    )
     migrate()
     books.assert_same_as_django()
 
@@ -347,8 +350,8 @@ def test_deadlock_in_an_own_transaction_is_not_retried(books: Books) -> None:
 
 @only_mysql
 def test_operation_of_django_between_table_locks(books: Books) -> None:
-    stock = m.AddField("Book", "stock", IntegerField(default=1))
-    books.add(m.RunSQL(LOCK), stock, m.RunSQL(UNLOCK))
+    stock = migrations.AddField("Book", "stock", IntegerField(default=1))
+    books.add(migrations.RunSQL(LOCK), stock, migrations.RunSQL(UNLOCK))
     migrate_behind_a_reader()
     books.assert_same_as_django()
 
@@ -356,11 +359,11 @@ def test_operation_of_django_between_table_locks(books: Books) -> None:
 @only_mysql
 def test_script_sees_the_result_of_its_previous_statement(books: Books) -> None:
     books.add(
-        m.RunSQL(
+        migrations.RunSQL(
             "INSERT INTO shop_book (title) VALUES ('b'), ('c');"
             "INSERT INTO shop_book (title) VALUES (row_count());"
         ),
-        m.RunSQL("INSERT INTO shop_book (title) VALUES (last_insert_id())"),
+        migrations.RunSQL("INSERT INTO shop_book (title) VALUES (last_insert_id())"),
     )
     migrate()
     books.assert_same_as_django()
@@ -380,7 +383,9 @@ def test_own_transaction_is_not_resumed_in_the_middle(
     add_each(books, [NOTE, opening, INSERT, FAIL, closing])
     with pytest.raises(CommandError, match="cannot be null"):
         migrate()
-    books.correct(*(m.RunSQL([sql]) for sql in (NOTE, opening, INSERT, closing)))
+    books.correct(
+        *(migrations.RunSQL([sql]) for sql in (NOTE, opening, INSERT, closing))
+    )
     with pytest.raises(CommandError, match=r"1 +done.*\n +2 +unknown.*\n +3 +unknown"):
         migrate()
     migrate("--resume-at", "shop.0002_step:2")
@@ -392,7 +397,7 @@ def test_own_transaction_is_not_resumed_in_the_middle(
 def test_procedure_has_no_transaction_around_it(books: Books) -> None:
     execute("DROP PROCEDURE IF EXISTS fill")
     execute(f"CREATE PROCEDURE fill() BEGIN {INSERT}; {FAIL}; END")
-    books.add(m.RunSQL("CALL fill()"))
+    books.add(migrations.RunSQL("CALL fill()"))
     with pytest.raises(CommandError, match="cannot be null"):
         migrate()
     assert column("title") == ["a", "new"]
@@ -404,7 +409,7 @@ def test_cost_grows_with_the_length(books: Books, is_one_operation: bool) -> Non
     sizes = []
     for count in (10, 40):
         if is_one_operation:
-            books.add(m.RunSQL([INSERT] * count))
+            books.add(migrations.RunSQL([INSERT] * count))
         else:
             add_each(books, [INSERT] * count)
         with recording(books) as sent:

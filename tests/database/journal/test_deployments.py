@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import IntegrityError, connection
-from django.db import migrations as m
+from django.db import IntegrityError, connection, migrations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
@@ -33,16 +32,16 @@ from tests.support.schema import JOURNAL
 
 PRE = "--pre-deploy"
 CONVERSION = (
-    m.AddField("Book", "n", IntegerField(null=True)),
+    migrations.AddField("Book", "n", IntegerField(null=True)),
     ConvertFields(
         "Book", {"n": Cast("code", IntegerField())}, {"code": Cast("n", char())}
     ),
-    m.RemoveField("Book", "code"),
+    migrations.RemoveField("Book", "code"),
 )
 
 
 def add_nullable(books: Books, name: str) -> None:
-    books.add(m.AddField("Book", name, IntegerField(null=True)))
+    books.add(migrations.AddField("Book", name, IntegerField(null=True)))
 
 
 def roll_back(name: str = "") -> None:
@@ -67,7 +66,7 @@ def two_rollouts(books: Books) -> Books:
     books.deploy("'a', '12'", code=char())
     add_nullable(books, "size")
     roll_out()
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     roll_out()
     return books
 
@@ -92,14 +91,14 @@ def test_database_that_a_test_runner_has_kept_gets_no_journal(books: Books) -> N
 @pytest.mark.parametrize("option", ["--plan", "--check"])
 def test_asking_records_nothing(books: Books, option: str) -> None:
     books.deploy(code=char(null=True))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE, option)
     assert not has_journal()
 
 
 def test_fake_initial_works_after_a_faked_revert(books: Books) -> None:
     books.deploy()
-    shelf = m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))])
+    shelf = migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))])
     books.project.add("press", "0001_shelf", [shelf])
     migrate()
     migrate("press", "zero", "--fake")
@@ -151,7 +150,7 @@ def test_migrations_that_go_out_again_are_a_new_rollout(two_rollouts: Books) -> 
 def test_failed_and_corrected_attempt_is_one_rollout(books: Books) -> None:
     books.deploy()
     add_nullable(books, "size")
-    books.project.add("shop", "0003_fails", [m.RunSQL("SELECT nothing", "")])
+    books.project.add("shop", "0003_fails", [migrations.RunSQL("SELECT nothing", "")])
     with pytest.raises(CommandError, match="nothing"):
         migrate(PRE)
     books.project.path("shop", "0003_fails").unlink()
@@ -165,7 +164,7 @@ def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
     books: Books,
 ) -> None:
     books.deploy(code=char())
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)  # Its "migrate" is forgotten.
     old = read_status()["release"]["name"]
     add_nullable(books, "size")
@@ -178,10 +177,10 @@ def test_rollback_keeps_the_temporary_changes_of_an_earlier_rollout(
     books: Books,
 ) -> None:
     books.deploy(code=char(), pages=IntegerField(null=True))
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     addition, *rest = rename_by_conversion("pages", "length", IntegerField(null=True))
     books.add(addition)
-    books.add(*rest, m.RemoveField("Book", "code"))
+    books.add(*rest, migrations.RemoveField("Book", "code"))
     migrate(PRE)
     add_nullable(books, "weight")
     migrate(PRE)
@@ -196,7 +195,7 @@ def test_rollback_restores_a_column_of_a_rollout_that_has_applied_nothing(
     books: Books,
 ) -> None:
     books.deploy(code=char())
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     migrate("--rollback-to", old_release())
     with pytest.raises(IntegrityError):
@@ -208,7 +207,7 @@ def test_rollback_drops_nothing_that_was_faked(books: Books, option: str) -> Non
     books.deploy()
     execute("CREATE TABLE press_post (id integer PRIMARY KEY)")
     execute("INSERT INTO press_post VALUES (1)")
-    create = m.CreateModel("Post", [("id", BigAutoField(primary_key=True))])
+    create = migrations.CreateModel("Post", [("id", BigAutoField(primary_key=True))])
     books.project.add("press", "0009_initial", [create], initial=True)
     migrate(option)
     roll_back()
@@ -241,7 +240,7 @@ def test_rollback_drops_nothing_that_was_faked_and_then_squashed(books: Books) -
     books.project.add(
         "shop",
         "0002_squashed",
-        [m.AddField("Book", "size", IntegerField(null=True))],
+        [migrations.AddField("Book", "size", IntegerField(null=True))],
         dependencies=[("shop", "0001_step")],
         replaces=[("shop", "0002_step")],
     )
@@ -253,7 +252,7 @@ def test_rollback_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) 
     books.deploy("'a'")
     add_nullable(books, "size")
     roll_out()
-    books.add(m.RunSQL("UPDATE shop_book SET size = 7", ""))
+    books.add(migrations.RunSQL("UPDATE shop_book SET size = 7", ""))
     MigrationExecutor(connection).migrate([("shop", "0003_step")])
     for stage in ([PRE], []):
         with refused_with("rollback-of-unrecorded"):
@@ -296,9 +295,9 @@ def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
 
 def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     books.deploy(code=char())
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
-    books.add(m.AddField("Book", "code", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(
         CommandError, match=r'deployment hasn\'t finished.*\n.* run "migrate" from'
     ):
@@ -307,7 +306,7 @@ def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
 
 def fail_before_the_rollout(books: Books) -> None:
     """Pre-deploy a migration that fails, and delete it."""
-    books.add_pre_deploy(m.RunSQL("SELECT nonsense", ""))
+    books.add_pre_deploy(migrations.RunSQL("SELECT nonsense", ""))
     with pytest.raises(CommandError, match="nonsense"):
         migrate(PRE)
     books.project.path("shop", f"{books.count:04}_step").unlink()
@@ -338,7 +337,7 @@ def test_failed_migration_is_replaced(books: Books) -> None:
 
 def test_rollback_is_called_off(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     roll_out()
     migrate(PRE, "--rollback-to", old_release())
     migrate(PRE)
@@ -350,8 +349,8 @@ def test_rollback_is_called_off(books: Books) -> None:
 
 def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
-    create = m.CreateModel("Press", [("id", BigAutoField(primary_key=True))])
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    create = migrations.CreateModel("Press", [("id", BigAutoField(primary_key=True))])
     books.project.add("press", "0001_step", [create])
     migrate(PRE)
     migrate("press")

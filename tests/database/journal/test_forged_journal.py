@@ -10,8 +10,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, models
-from django.db import migrations as m
+from django.db import connection, migrations, models
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
@@ -45,8 +44,8 @@ from tests.support.schema import schema
 
 PRE = "--pre-deploy"
 FIRST, SECOND = ("shop", "0001_step"), ("shop", "0002_step")
-ADD_SIZE = m.AddField("Book", "size", models.IntegerField(null=True))
-ADD_PREQUEL = m.AddField(
+ADD_SIZE = migrations.AddField("Book", "size", models.IntegerField(null=True))
+ADD_PREQUEL = migrations.AddField(
     "Book", "prequel", models.ForeignKey("shop.Book", models.CASCADE, null=True)
 )
 TRIGGER = {
@@ -110,11 +109,11 @@ def shop(books: Books) -> Books:
         db_persist=True,
     )
     books.add(
-        m.AlterField(
+        migrations.AlterField(
             "Book", "sequel", models.ForeignKey("shop.Book", models.CASCADE, null=True)
         ),
-        m.AddField("Book", "next_isbn", next_isbn),
-        m.AddField("Book", "related", models.ManyToManyField("shop.Book")),
+        migrations.AddField("Book", "next_isbn", next_isbn),
+        migrations.AddField("Book", "related", models.ManyToManyField("shop.Book")),
     )
     migrate()
     execute("ALTER TABLE shop_book ADD COLUMN by_hand integer")
@@ -221,7 +220,9 @@ def test_entry_that_the_catalog_contradicts_is_refused(
 
 
 def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
-    shop.add(m.AlterField("Book", "title", char(null=True)), stage="post_deploy")
+    shop.add(
+        migrations.AlterField("Book", "title", char(null=True)), stage="post_deploy"
+    )
     forge(EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
     migrate(PRE)
     execute("INSERT INTO shop_book (isbn) VALUES (2)")
@@ -411,7 +412,7 @@ def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> 
     books.deploy("'a', 'long text'", code=char())
     books.add(ADD_SIZE)
     migrate()
-    books.add(m.AlterField("Book", "code", char(null=True)))
+    books.add(migrations.AlterField("Book", "code", char(null=True)))
     forge(EntryKind.WIDENED_COLUMN, "code", definition=definition)
     migrate(PRE)
     migrate()
@@ -435,7 +436,7 @@ def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> 
     """The server would check all rows to add the key again."""
     books.deploy("'a'")
     sequel = models.ForeignKey("shop.Book", models.CASCADE, default=1)
-    books.add(m.AddField("Book", "sequel", sequel))
+    books.add(migrations.AddField("Book", "sequel", sequel))
     migrate(PRE)
     with recording_ddl() as statements:
         migrate()
@@ -480,7 +481,7 @@ def live(books: Books, settings: Any) -> Books:
     settings.MIGRATION_RELEASE = "v1"
     roll_out()
     execute("UPDATE shop_book SET size = 7")
-    books.add(m.AddField("Book", "pages", models.IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
     settings.MIGRATION_RELEASE = "v2"
     return books
 
@@ -617,8 +618,8 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
         migrate()
         books.assert_same_as_django()
     # The column outlives its field.
-    removal = m.RemoveField("Book", "prequel")
-    books.add(m.SeparateDatabaseAndState(state_operations=[removal]))
+    removal = migrations.RemoveField("Book", "prequel")
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
     migrate()
     forge(EntryKind.PREBUILT_COLUMN, "prequel_id")
     migrate()
@@ -641,8 +642,8 @@ def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
         migrate("shop", "0001")
     else:
         MigrationRecorder(connection).record_applied("shop", "0002_step")
-        removal = m.RemoveField("Book", "prequel")
-        books.add(m.SeparateDatabaseAndState(state_operations=[removal]))
+        removal = migrations.RemoveField("Book", "prequel")
+        books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
         migrate()
     assert column("prequel_id") == [1]
 

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection, transaction
-from django.db import migrations as m
+from django.db import connection, migrations, transaction
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import F, Index, IntegerField
 from django.db.models.signals import post_migrate
@@ -35,7 +34,7 @@ from tests.support.diagnostics import refused_with
 from tests.support.moments import before, client
 from tests.support.schema import schema
 
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 LOST = "has lost the (migration )?lock"
 SHOW_LIMIT = "SHOW idle_in_transaction_session_timeout"
 
@@ -86,7 +85,7 @@ def after_step(words: str, act: Callable[[], None]) -> Iterator[None]:
 def test_migration_that_another_process_has_applied_does_not_run_again(
     books: Books,
 ) -> None:
-    books.add(m.RunSQL("UPDATE shop_book SET n = 1"))
+    books.add(migrations.RunSQL("UPDATE shop_book SET n = 1"))
 
     def record(description: str, **arguments: Any) -> None:
         if description.startswith("Raw SQL"):
@@ -169,7 +168,7 @@ def must_not_run(*arguments: object) -> None:
 
 def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
     books.add(ADD_STOCK)
-    books.add(m.RunPython(must_not_run))
+    books.add(migrations.RunPython(must_not_run))
     with after_step("Add field", lose_locks), refused_with("lost-lock"):
         migrate()
 
@@ -177,7 +176,7 @@ def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
 def test_migration_that_another_process_has_reverted_does_not_run_again(
     books: Books,
 ) -> None:
-    books.add(m.RunSQL(m.RunSQL.noop, "UPDATE shop_book SET n = 1"))
+    books.add(migrations.RunSQL(migrations.RunSQL.noop, "UPDATE shop_book SET n = 1"))
     books.add(ADD_STOCK)
     migrate()
 
@@ -193,7 +192,7 @@ def test_migration_that_another_process_has_reverted_does_not_run_again(
 
 
 def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
-    squashed = m.Migration("0001_squashed", "shop")
+    squashed = migrations.Migration("0001_squashed", "shop")
     squashed.replaces = [("shop", "0001_step"), ("shop", "0002_step")]
     with refused_with("concurrent-migration"):
         claim(History(connection).recorder, squashed, is_applied=False)
@@ -205,7 +204,7 @@ def test_first_part_is_not_applied_twice() -> None:
     recorder.journal.set_first_part(key, {0: "AddField"})
     app_label, name = get_first_part_key(key)
     with refused_with("concurrent-migration"):
-        claim(recorder, m.Migration(name, app_label), is_applied=False)
+        claim(recorder, migrations.Migration(name, app_label), is_applied=False)
 
 
 @only_postgresql
@@ -213,9 +212,9 @@ def test_first_part_is_not_applied_twice() -> None:
     ("operation", "statement"),
     [
         (Backfill("Book", "n", 1), "UPDATE .shop_book"),
-        (m.RunSQL("UPDATE shop_book SET n = 1"), "UPDATE shop_book"),
+        (migrations.RunSQL("UPDATE shop_book SET n = 1"), "UPDATE shop_book"),
         (ADD_STOCK, "ALTER TABLE .shop_book"),
-        (m.RunSQL(m.RunSQL.noop), "INSERT INTO .django_migrations"),
+        (migrations.RunSQL(migrations.RunSQL.noop), "INSERT INTO .django_migrations"),
     ],
 )
 def test_statement_that_was_under_way_is_rolled_back(
@@ -232,7 +231,7 @@ def test_statement_that_was_under_way_is_rolled_back(
 @only_postgresql
 def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
     script = "SET lock_timeout = '1s'; UPDATE shop_book SET n = 1"
-    books.add(m.RunSQL("SELECT 7"), m.RunSQL(script), atomic=False)
+    books.add(migrations.RunSQL("SELECT 7"), migrations.RunSQL(script), atomic=False)
     with before("SELECT 7", lose_locks), refused_with("lost-lock"):
         migrate()
     assert column("n") == [None, None]
@@ -243,7 +242,7 @@ def test_script_that_looks_like_a_read_of_the_catalog_does_not_run(
     books: Books,
 ) -> None:
     script = "\n    SELECT lo_create(0) FROM pg_class LIMIT 1"
-    books.add(m.RunSQL("SELECT 7"), m.RunSQL([script]), atomic=False)
+    books.add(migrations.RunSQL("SELECT 7"), migrations.RunSQL([script]), atomic=False)
     with before("SELECT 7", lose_locks), refused_with("lost-lock"):
         migrate()
     assert query("SELECT oid FROM pg_largeobject_metadata") == []
@@ -252,7 +251,7 @@ def test_script_that_looks_like_a_read_of_the_catalog_does_not_run(
 @only_postgresql
 def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
     books.count_as_large()
-    books.add(m.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
     with (
         before("ALTER INDEX", lose_locks),
         pytest.raises(CommandError, match=f"(?s){LOST}.*couldn't be dropped"),
@@ -265,7 +264,7 @@ def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
 
 @only_postgresql
 def test_transaction_that_a_migration_begins_is_not_committed(books: Books) -> None:
-    operation = m.RunSQL(["BEGIN", "UPDATE shop_book SET n = 1", "ROLLBACK"])
+    operation = migrations.RunSQL(["BEGIN", "UPDATE shop_book SET n = 1", "ROLLBACK"])
     books.add(operation, atomic=False)
     migrate()
     assert column("n") == [None, None]
@@ -328,7 +327,7 @@ def test_shorter_idle_limit_stays(books: Books, own: str, expected: str) -> None
 def test_own_steps_have_the_idle_limit(books: Books) -> None:
     conversion = ConvertFields("Book", {"stock": F("n")}, {"n": F("stock")})
     books.add(ADD_STOCK)
-    books.add(conversion, m.RemoveField("Book", "n"))
+    books.add(conversion, migrations.RemoveField("Book", "n"))
     assert read_limit_at("CREATE .*TRIGGER", "--pre-deploy") == "25s"
 
 
@@ -336,9 +335,9 @@ def test_own_steps_have_the_idle_limit(books: Books) -> None:
 @pytest.mark.parametrize(
     "operation",
     [
-        m.RunPython(do_nothing),
-        m.SeparateDatabaseAndState([m.RunPython(do_nothing)]),
-        m.AddField("Book", "copies", IntegerField(default=make_stock)),
+        migrations.RunPython(do_nothing),
+        migrations.SeparateDatabaseAndState([migrations.RunPython(do_nothing)]),
+        migrations.AddField("Book", "copies", IntegerField(default=make_stock)),
     ],
 )
 def test_python_code_has_no_idle_limit(books: Books, operation: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from typing import Any
 
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import BooleanField
 from django.db.models.signals import post_delete, post_save, pre_delete, pre_save
 
@@ -15,7 +15,7 @@ from tests.support.books import Books, migrate, read_status, roll_out
 def test_only_djangos_own_records_send_signals(books: Books) -> None:
     books.deploy("'Emma'")
     old = read_status()["release"]["name"]
-    books.add(m.AddField("Book", "is_new", BooleanField(default=True)))
+    books.add(migrations.AddField("Book", "is_new", BooleanField(default=True)))
     senders = set()
 
     def receive(sender: Any, **arguments: Any) -> None:

@@ -9,8 +9,7 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, connection, router
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations, router
 from django.db.models import (
     CASCADE,
     BigIntegerField,
@@ -89,20 +88,27 @@ def is_backfilled(key: int) -> bool:
 BACKFILLS: dict[str, tuple[str, list[Any]]] = {
     "constant": ("NULL", [Backfill("Book", "n", 7)]),
     "function": ("NULL", [Backfill("Book", "n", from_row=seven)]),
-    "not-null": ("NULL", [m.AlterField("Book", "n", IntegerField(default=7))]),
+    "not-null": ("NULL", [migrations.AlterField("Book", "n", IntegerField(default=7))]),
     "unique": (
         "1",
-        [m.AddField("Book", "key", UUIDField(default=uuid4, unique=True, null=True))],
+        [
+            migrations.AddField(
+                "Book", "key", UUIDField(default=uuid4, unique=True, null=True)
+            )
+        ],
     ),
     "conversion": (
         "1",
         [
-            m.AddField("Book", "m", IntegerField(null=True)),
+            migrations.AddField("Book", "m", IntegerField(null=True)),
             ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100}),
-            m.RemoveField("Book", "n"),
+            migrations.RemoveField("Book", "n"),
         ],
     ),
-    "shadow-column": ("1", [m.AlterField("Book", "n", BigIntegerField(null=True))]),
+    "shadow-column": (
+        "1",
+        [migrations.AlterField("Book", "n", BigIntegerField(null=True))],
+    ),
 }
 
 
@@ -191,7 +197,9 @@ def test_batch_gives_way_in_the_table_of_a_parent_model(
 ) -> None:
     books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
-    books.add(m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)))
+    books.add(
+        migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
+    )
     migrate()
     execute("INSERT INTO shop_novel VALUES (1), (2), (3), (4)")
     books.add(Backfill("Novel", "n", **options), atomic=False)
@@ -236,7 +244,9 @@ def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None
 def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> None:
     books.deploy("'a', NULL", n=IntegerField(null=True))
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
-    books.add(m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)))
+    books.add(
+        migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
+    )
     migrate()
     execute("INSERT INTO shop_novel VALUES (1)")
     books.add(Backfill("Novel", "n", from_row=count_unlocked), atomic=False)
@@ -280,10 +290,14 @@ def test_function_numbers_the_rows_as_a_loop_does(
     books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
     key = IntegerField(primary_key=True)
     books.add(
-        m.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
-        m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)),
-        m.AddField("Book", "prequel", ForeignKey("shop.Book", CASCADE, null=True)),
-        m.AlterModelOptions("Book", {"ordering": ["-id"]}),
+        migrations.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
+        migrations.AddField(
+            "Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)
+        ),
+        migrations.AddField(
+            "Book", "prequel", ForeignKey("shop.Book", CASCADE, null=True)
+        ),
+        migrations.AlterModelOptions("Book", {"ordering": ["-id"]}),
     )
     migrate()
     execute("INSERT INTO shop_shelf VALUES (1, 0)")
@@ -300,8 +314,10 @@ def test_rows_do_not_share_a_related_object(books: Books) -> None:
     books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
     key = IntegerField(primary_key=True)
     books.add(
-        m.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
-        m.AddField("Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)),
+        migrations.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
+        migrations.AddField(
+            "Book", "shelf", ForeignKey("shop.Shelf", CASCADE, null=True)
+        ),
     )
     migrate()
     execute("INSERT INTO shop_shelf VALUES (1, 0)")
@@ -334,7 +350,7 @@ def test_slow_default_leaves_the_transaction_of_its_migration_usable(
 ) -> None:
     books.deploy("'a'", "'b'", "'c'")
     field = UUIDField(default=uuid4, unique=True, null=True)
-    books.add(m.AddField("Book", "token", field))
+    books.add(migrations.AddField("Book", "token", field))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
     migrate()
     assert len(set(column("token")) - {None}) == 3
@@ -347,7 +363,11 @@ def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
     if VENDOR == "mysql" and not connection.mysql_is_mariadb:  # type: ignore[attr-defined]
         pytest.skip("MySQL can't refuse to wait for a referenced row.")
     books.deploy(*["'a'"] * 4)
-    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    books.add(
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        )
+    )
     migrate()
     execute("INSERT INTO shop_book (id, title, sequel_id) VALUES (5, 'a', 1)")
     books.add(Backfill("Book", "sequel", F("id") + 1), atomic=False)
@@ -392,7 +412,9 @@ def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
     books: Books,
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid4, unique=True)))
+    books.add(
+        migrations.AddField("Book", "token", UUIDField(default=uuid4, unique=True))
+    )
     migrate("--pre-deploy")
     tokens = column("token")
     migrate()
@@ -419,7 +441,7 @@ def test_second_pass_fills_the_nulls_that_a_client_has_restored(
 ) -> None:
     books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
     books.add(Backfill("Book", "n", where=where, **options), atomic=False)
-    books.add(m.AlterField("Book", "n", IntegerField()))
+    books.add(migrations.AlterField("Book", "n", IntegerField()))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
     books.monkeypatch.setattr("syzygy.database.rows.batches.SMALLEST_BATCH", 2)
     with before_statement(r"SELECT .*shop_book...id. > ", restore_null):
@@ -449,10 +471,10 @@ def test_null_after_the_backfill_is_filled_as_advised(
 ) -> None:
     books.deploy("'a'", "'b'")
     fill = Backfill("Book", "n", from_row=seven)
-    books.add(m.AddField("Book", "n", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
     books.add(fill, atomic=False)
-    books.add(m.AlterField("Book", "n", IntegerField()))
-    books.add(m.AddField("Book", "later", IntegerField(default=0)))
+    books.add(migrations.AlterField("Book", "n", IntegerField()))
+    books.add(migrations.AddField("Book", "later", IntegerField(default=0)))
     if is_large:
         books.count_as_large()
     migrate("--pre-deploy")
@@ -478,7 +500,7 @@ def test_backfill_of_a_field_without_a_column_is_refused(
     books: Books, where: Q | None
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "links", ManyToManyField("shop.Book")))
+    books.add(migrations.AddField("Book", "links", ManyToManyField("shop.Book")))
     books.add(Backfill("Book", "links", 1, where=where), atomic=False)
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
         with pytest.raises(CommandError, match="have a writable column"):
@@ -493,9 +515,11 @@ def test_backfill_that_can_select_no_row_is_refused(
     books.deploy("'a'")
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
     books.add(
-        m.AddField("Book", "n", IntegerField(default=0, null=model == "Proxy")),
-        m.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)),
-        m.CreateModel("Proxy", [], {"proxy": True}, bases=("shop.book",)),
+        migrations.AddField(
+            "Book", "n", IntegerField(default=0, null=model == "Proxy")
+        ),
+        migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)),
+        migrations.CreateModel("Proxy", [], {"proxy": True}, bases=("shop.book",)),
     )
     books.add(Backfill(model, "n", 7), atomic=False)
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
@@ -520,7 +544,7 @@ def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
     books: Books,
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
     with pytest.raises(CommandError, match="get the new field's default"):
         migrate("--pre-deploy")
@@ -531,9 +555,9 @@ def test_files_between_a_default_and_its_backfill(
     books: Books, is_deployed: bool
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "size", IntegerField(default=0, null=True)))
-    books.add(m.RenameField("Book", "size", "n"))
-    books.add(m.AddField("Book", "other", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=0, null=True)))
+    books.add(migrations.RenameField("Book", "size", "n"))
+    books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
     books.add(Backfill("Book", "other", 1), atomic=False)
     if is_deployed:
         migrate()
@@ -551,7 +575,7 @@ def test_files_between_a_default_and_its_backfill(
 def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -> None:
     books.project.add("press", "0001_initial", [])
     books.deploy()
-    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add()
     books.add(Backfill("Book", "n", 7), atomic=False)
     call_command("check", tags=["syzygy"])
@@ -564,8 +588,8 @@ def test_plain_migrate_catches_up_on_a_later_backfill_of_a_default(
     books: Books, squashed: str | None
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
-    books.add(m.AddField("Book", "other", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
     migrate()
     if squashed == "0003":
         call_command("squashmigrations", "shop", "0002", "0003", "--noinput", "-v0")
@@ -590,7 +614,7 @@ def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
     books: Books, settings: Any
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
     with pytest.raises(CommandError, match="get the new field's default"):
         migrate()
@@ -601,8 +625,8 @@ def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
 
 def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "code", char(blank=True)))
-    books.add(m.AlterField("Book", "code", char(null=True)))
+    books.add(migrations.AddField("Book", "code", char(blank=True)))
+    books.add(migrations.AlterField("Book", "code", char(null=True)))
     books.add(Backfill("Book", "code", "a"), atomic=False)
     with pytest.raises(CommandError, match="get the new field's default"):
         migrate("--pre-deploy")

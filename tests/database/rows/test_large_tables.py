@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import (
     BigIntegerField,
     DateTimeField,
@@ -43,8 +42,10 @@ from tests.support.processes import wait_until
 
 PRE = "--pre-deploy"
 INDEXED = IntegerField(null=True, db_index=True)
-ADD = m.AddField("Book", "place", INDEXED)
-ADD_TOKEN = m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
+ADD = migrations.AddField("Book", "place", INDEXED)
+ADD_TOKEN = migrations.AddField(
+    "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
+)
 COUNT_READS = """
     SELECT seq_tup_read + (
         SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relid = tables.relid
@@ -63,9 +64,11 @@ WORK: dict[str, list[list[Any]]] = {
     "function": [[ADD], [Backfill("Book", "place", from_row=get_key)]],
     "where": [[Backfill("Book", "n", 1, where=Q(n=None) | Q(n=0))]],
     "uuid": [[ADD_TOKEN]],
-    "bigint": [[m.AlterField("Book", "pages", BigIntegerField())]],
+    "bigint": [[migrations.AlterField("Book", "pages", BigIntegerField())]],
     "conversion": [rename_by_conversion("pages", "place", INDEXED)],
-    "not-null": [[m.AlterField("Book", "n", IntegerField(default=1, db_index=True))]],
+    "not-null": [
+        [migrations.AlterField("Book", "n", IntegerField(default=1, db_index=True))]
+    ],
 }
 
 
@@ -139,7 +142,7 @@ def test_shadow_column_of_a_wider_decimal_outlasts_an_interruption(
 ) -> None:
     books.deploy("'a', 1.5", price=money(10, 2))
     books.count_as_large()
-    books.add(m.AlterField("Book", "price", money(digits, places)))
+    books.add(migrations.AlterField("Book", "price", money(digits, places)))
     with before_statement("ANALYZE", press_ctrl_c), pytest.raises(KeyboardInterrupt):
         migrate()
     assert len(query("SELECT * FROM shop_book")[0]) == (4 if is_kept else 3)
@@ -158,7 +161,9 @@ FIND_INDEX = """
 def test_index_of_a_new_timestamp_is_built_once(books: Books, options: Any) -> None:
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddField("Book", "added", DateTimeField(db_index=True, **options)))
+    books.add(
+        migrations.AddField("Book", "added", DateTimeField(db_index=True, **options))
+    )
     leave_prebuilt_objects()
     [index] = query(FIND_INDEX)
     migrate()
@@ -172,7 +177,7 @@ def test_index_that_the_server_finishes_after_a_kill_is_kept(
     books.project.path("shop", "0001_initial").unlink()
     books.deploy()
     execute("INSERT INTO shop_book (title) SELECT n FROM generate_series(1, 30000) n")
-    books.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
     with other_session() as report:  # The build can't end before this transaction.
         report("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         killed = clusters.start(PRE)
@@ -205,12 +210,14 @@ def test_advice_for_an_optional_unique_field_avoids_the_lock(
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     field = UUIDField(default=uuid.uuid4, unique=True, null=True)
-    books.add(m.AddField("Book", "token", field))
+    books.add(migrations.AddField("Book", "token", field))
     with pytest.raises(CommandError, match="Add token without its default"):
         migrate(PRE)
-    books.correct(m.AddField("Book", "token", UUIDField(unique=True, null=True)))
+    books.correct(
+        migrations.AddField("Book", "token", UUIDField(unique=True, null=True))
+    )
     books.add(Backfill("Book", "token", uuid.uuid4), atomic=False)
-    books.add(m.AlterField("Book", "token", field))
+    books.add(migrations.AlterField("Book", "token", field))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     migrate()

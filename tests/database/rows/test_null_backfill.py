@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from django.contrib.postgres.constraints import ExclusionConstraint
 from django.core.management import CommandError
-from django.db import OperationalError, connection
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations
 from django.db.models import (
     CASCADE,
     BigIntegerField,
@@ -41,17 +40,22 @@ from tests.support.fields import char
 
 pytestmark = only_servers
 
-REQUIRE = m.AlterField("Book", "n", IntegerField(default=7))
+REQUIRE = migrations.AlterField("Book", "n", IntegerField(default=7))
 ROWS = "'a', NULL", "'a', NULL", "'b', 1"
 
 
 def add_constraint(constraint: Any) -> list[Any]:
-    return [REQUIRE, m.AddConstraint("Book", constraint)]
+    return [REQUIRE, migrations.AddConstraint("Book", constraint)]
 
 
 VIOLATIONS = {
-    "unique-field": [m.AlterField("Book", "n", IntegerField(default=7, unique=True))],
-    "unique-together": [REQUIRE, m.AlterUniqueTogether("Book", {("title", "n")})],
+    "unique-field": [
+        migrations.AlterField("Book", "n", IntegerField(default=7, unique=True))
+    ],
+    "unique-together": [
+        REQUIRE,
+        migrations.AlterUniqueTogether("Book", {("title", "n")}),
+    ],
     "unique-condition": add_constraint(
         UniqueConstraint(fields=["title"], condition=Q(n=7), name="one")
     ),
@@ -93,7 +97,7 @@ def test_nulls_stay_if_the_field_rejects_its_default(
 ) -> None:
     books.deploy(*ROWS, n=old)
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", new))
+    books.add(migrations.AlterField("Book", "n", new))
     with pytest.raises(CommandError, match="would violate"):
         migrate()
     assert column("n") == [None, None, 1]
@@ -112,13 +116,19 @@ def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> Non
 @only_postgresql
 def test_nulls_stay_if_a_check_names_the_column_of_a_foreign_key(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)))
+    books.add(
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        )
+    )
     migrate()
     books.count_as_large()
     check = CheckConstraint(condition=Q(sequel_id__gt=1), name="later")
     books.add(
-        m.AlterField("Book", "sequel", ForeignKey("shop.Book", CASCADE, default=1)),
-        m.AddConstraint("Book", check),
+        migrations.AlterField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, default=1)
+        ),
+        migrations.AddConstraint("Book", check),
     )
     with pytest.raises(CommandError, match="would violate later"):
         migrate()
@@ -146,7 +156,7 @@ def test_nulls_stay_if_a_constraint_on_a_new_column_fails(books: Books) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
     books.add(
-        m.AddField("Book", "k", IntegerField(default=1)),
+        migrations.AddField("Book", "k", IntegerField(default=1)),
         *add_constraint(UniqueConstraint(fields=["n", "k"], name="one")),
     )
     with pytest.raises(CommandError, match='"one"'):
@@ -159,7 +169,7 @@ def test_nulls_stay_if_another_operation_is_known_to_fail(books: Books) -> None:
     books.deploy(*ROWS, n=IntegerField(null=True))
     books.count_as_large()
     execute("CREATE VIEW titles AS SELECT title FROM shop_book")
-    books.add(REQUIRE, m.RemoveField("Book", "title"))
+    books.add(REQUIRE, migrations.RemoveField("Book", "title"))
     with refused_with("used-by-view"):
         migrate()
     assert column("n") == [None, None, 1]
@@ -170,8 +180,8 @@ def test_first_of_two_defaults_replaces_the_nulls(books: Books) -> None:
     books.count_as_large()
     books.add(
         REQUIRE,
-        m.AlterField("Book", "n", IntegerField(null=True)),
-        m.AlterField("Book", "n", IntegerField(default=8)),
+        migrations.AlterField("Book", "n", IntegerField(null=True)),
+        migrations.AlterField("Book", "n", IntegerField(default=8)),
     )
     migrate()
     assert column("n") == [7, 7, 1]
@@ -205,7 +215,7 @@ def test_default_that_needs_the_altered_column_is_written_afterwards(
 ) -> None:
     books.deploy(*ROWS, n=old)
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", new))
+    books.add(migrations.AlterField("Book", "n", new))
     assert "Replacing the NULLs" not in migrate()
     books.assert_same_as_django()
 
@@ -236,7 +246,7 @@ def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(
     following = GeneratedField(
         expression=F("n") + 1, output_field=IntegerField(), db_persist=True
     )
-    books.add(m.AddField("Book", "following", following))
+    books.add(migrations.AddField("Book", "following", following))
     books.count_as_large()
     books.add(*add_constraint(UniqueConstraint(fields=["following"], name="one")))
     with pytest.raises(CommandError, match='"one"'):
@@ -249,8 +259,8 @@ def test_json_default_may_satisfy_a_check(books: Books) -> None:
     books.count_as_large()
     empty = CheckConstraint(condition=Q(n={}), name="empty")
     books.add(
-        m.AlterField("Book", "n", JSONField(default=dict)),
-        m.AddConstraint("Book", empty),
+        migrations.AlterField("Book", "n", JSONField(default=dict)),
+        migrations.AddConstraint("Book", empty),
     )
     migrate()
     books.assert_same_as_django()

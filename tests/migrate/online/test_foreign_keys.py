@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import BigAutoField, BigIntegerField
 
 from tests.support.books import Books, only_postgresql
@@ -15,22 +15,22 @@ from tests.support.planned import migrate_as_planned
 pytestmark = only_postgresql
 
 
-def alter_shelf(to: str, **options: Any) -> m.AlterField:
-    return m.AlterField("Book", "shelf", refer(to, null=True, **options))
+def alter_shelf(to: str, **options: Any) -> migrations.AlterField:
+    return migrations.AlterField("Book", "shelf", refer(to, null=True, **options))
 
 
 LATER_OPERATIONS: dict[str, list[Any]] = {
-    "target field renamed": [m.RenameField("Shelf", "id", "number")],
-    "target model renamed": [m.RenameModel("Shelf", "Rack")],
-    "field renamed": [m.RenameField("Book", "shelf", "place")],
+    "target field renamed": [migrations.RenameField("Shelf", "id", "number")],
+    "target model renamed": [migrations.RenameModel("Shelf", "Rack")],
+    "field renamed": [migrations.RenameField("Book", "shelf", "place")],
     "table renamed": [
-        m.AlterModelTable("Book", "shop_tome"),
-        m.RenameField("Shelf", "id", "number"),
-        m.AlterModelTable("Book", None),
+        migrations.AlterModelTable("Book", "shop_tome"),
+        migrations.RenameField("Shelf", "id", "number"),
+        migrations.AlterModelTable("Book", None),
     ],
     "other target": [alter_shelf("shop.Shelf", default=1), alter_shelf("shop.Book")],
     "no constraint": [alter_shelf("shop.Shelf", db_constraint=False)],
-    "no relation": [m.AlterField("Book", "shelf", BigIntegerField(null=True))],
+    "no relation": [migrations.AlterField("Book", "shelf", BigIntegerField(null=True))],
 }
 
 
@@ -38,10 +38,10 @@ LATER_OPERATIONS: dict[str, list[Any]] = {
 def test_migration_changes_the_foreign_key_that_it_has_added(
     books: Books, case: str
 ) -> None:
-    books.add(m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
+    books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     books.deploy("'a'")
     books.count_as_large()
-    addition = m.AddField("Book", "shelf", refer("shop.Shelf", null=True))
+    addition = migrations.AddField("Book", "shelf", refer("shop.Shelf", null=True))
     books.add(addition, *LATER_OPERATIONS[case])
     migrate_as_planned(verbosity=0)
     books.assert_same_as_django()

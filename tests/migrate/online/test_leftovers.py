@@ -8,8 +8,7 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from django.db import connection, transaction
-from django.db import migrations as m
+from django.db import connection, migrations, transaction
 from django.db.models import (
     CASCADE,
     BigAutoField,
@@ -41,13 +40,13 @@ from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import migrate_as_planned, recording_ddl
 
-INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
-UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))
-POSITIVE = m.AddConstraint(
+INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
+UNIQUE = migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))
+POSITIVE = migrations.AddConstraint(
     "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
 )
-WIDER = m.AlterField("Book", "n", BigIntegerField(null=True))
-ADD_ISBN = m.AddField("Book", "isbn", IntegerField(null=True, db_index=True))
+WIDER = migrations.AlterField("Book", "n", BigIntegerField(null=True))
+ADD_ISBN = migrations.AddField("Book", "isbn", IntegerField(null=True, db_index=True))
 
 INSERT = "INSERT INTO shop_book (title, n) VALUES ('new', {})"
 
@@ -104,8 +103,12 @@ def large(books: Books) -> Books:
     [
         INDEX,
         WIDER,
-        m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)),
-        m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)),
+        migrations.AddField(
+            "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+        ),
+        migrations.AddField(
+            "Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)
+        ),
     ],
     ids=["index", "wider type", "foreign key", "one-to-one"],
 )
@@ -129,7 +132,7 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
     books.deploy(**fields)
     books.execute_in_both("INSERT INTO shop_book VALUES (1, 'a', NULL), (2, 'b', 1)")
     books.count_as_large()
-    books.add(m.AlterField("Book", "id", BigIntegerField(primary_key=True)))
+    books.add(migrations.AlterField("Book", "id", BigIntegerField(primary_key=True)))
     leave_prebuilt_objects()
     books.execute_in_both("INSERT INTO shop_book VALUES (3, 'c', 2)")
     assert deploy_as_planned() == []
@@ -140,20 +143,26 @@ def test_primary_key_is_widened_ahead_with_the_keys_that_refer_to_it(
 def test_prebuilt_column_stays_if_its_edited_migration_takes_it_over(
     large: Books,
 ) -> None:
-    addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    addition = migrations.AddField(
+        "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+    )
     large.add(addition)
     leave_prebuilt_objects()
     execute("UPDATE shop_book SET sequel_id = 1")
-    large.correct(m.SeparateDatabaseAndState(state_operations=[addition]))
+    large.correct(migrations.SeparateDatabaseAndState(state_operations=[addition]))
     migrate()
     assert column("sequel_id") == [1, 1]
 
 
 @only_postgresql
 def test_prebuilt_objects_survive_an_unrelated_deployment(large: Books) -> None:
-    large.add(WIDER, m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    large.add(
+        WIDER, migrations.AddIndex("Book", Index(fields=["title"], name="by_title"))
+    )
     leave_prebuilt_objects()
-    with in_other_release(large, m.AddField("Book", "note", char(default="x"))):
+    with in_other_release(
+        large, migrations.AddField("Book", "note", char(default="x"))
+    ):
         migrate("--pre-deploy")
         migrate()
     assert prebuilt() == ["shadow column of a type change", "prebuilt index"]
@@ -167,9 +176,9 @@ def test_prebuilt_column_and_index_survive_other_changes(large: Books) -> None:
     leave_prebuilt_objects()
     with in_other_release(
         large,
-        m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
-        m.AddField("Shelf", "isbn", IntegerField(null=True)),
-        m.AlterField("Book", "title", char(30)),
+        migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
+        migrations.AddField("Shelf", "isbn", IntegerField(null=True)),
+        migrations.AlterField("Book", "title", char(30)),
     ):
         migrate("--pre-deploy")
         assert prebuilt() == ["prebuilt column", "prebuilt index"]
@@ -180,7 +189,7 @@ def test_prebuilt_column_is_dropped_before_its_table_is_renamed(large: Books) ->
     """Its entry wouldn't find it any more, and its migration would fail."""
     large.add(ADD_ISBN)
     leave_prebuilt_objects()
-    with in_other_release(large, m.AlterModelTable("Book", "shop_tome")):
+    with in_other_release(large, migrations.AlterModelTable("Book", "shop_tome")):
         migrate()
     migrate()
     assert query("SELECT isbn FROM shop_tome") == [(None,), (None,)]
@@ -237,7 +246,9 @@ def test_index_is_not_adopted_on_a_renamed_column(large: Books) -> None:
     large.add(INDEX)
     leave_prebuilt_objects()
     with in_other_release(
-        large, m.RenameField("Book", "n", "j"), m.RenameField("Book", "k", "n")
+        large,
+        migrations.RenameField("Book", "n", "j"),
+        migrations.RenameField("Book", "k", "n"),
     ):
         migrate()
     migrate()
@@ -251,7 +262,9 @@ def test_copy_of_a_constraint_is_dropped_with_the_original(books: Books) -> None
     books.count_as_large()
     books.add(WIDER)
     leave_prebuilt_objects()
-    removals = [m.RemoveConstraint("Book", name) for name in ("one_n", "positive")]
+    removals = [
+        migrations.RemoveConstraint("Book", name) for name in ("one_n", "positive")
+    ]
     with in_other_release(books, *removals):
         migrate("--pre-deploy")
         execute(INSERT.format(1))
@@ -265,7 +278,7 @@ def test_copy_of_an_index_is_dropped_if_sql_drops_the_original(books: Books) -> 
     books.count_as_large()
     books.add(WIDER)
     leave_prebuilt_objects()
-    with in_other_release(books, m.RunSQL("DROP INDEX one_n")):
+    with in_other_release(books, migrations.RunSQL("DROP INDEX one_n")):
         migrate()
         execute(INSERT.format(1))
 
@@ -273,7 +286,10 @@ def test_copy_of_an_index_is_dropped_if_sql_drops_the_original(books: Books) -> 
 @only_postgresql
 @pytest.mark.parametrize(
     "removal",
-    [m.RemoveField("Book", "n"), m.RunSQL("ALTER TABLE shop_book DROP n")],
+    [
+        migrations.RemoveField("Book", "n"),
+        migrations.RunSQL("ALTER TABLE shop_book DROP n"),
+    ],
     ids=["field", "sql"],
 )
 def test_shadow_column_is_dropped_before_its_column(large: Books, removal: Any) -> None:
@@ -290,13 +306,13 @@ def test_edited_migration_gives_djangos_result(large: Books) -> None:
     large.add(
         INDEX,
         WIDER,
-        m.AddField("Book", "sequel", sequel),
-        m.AddField("Book", "x", sequel),
+        migrations.AddField("Book", "sequel", sequel),
+        migrations.AddField("Book", "x", sequel),
     )
     leave_prebuilt_objects()
     large.project.path("shop", "0002_step").unlink()
-    index = m.AddIndex("Book", Index(fields=["k"], name="by_n"))
-    column_of_same_name = m.AddField("Book", "x_id", char(null=True))
+    index = migrations.AddIndex("Book", Index(fields=["k"], name="by_n"))
+    column_of_same_name = migrations.AddField("Book", "x_id", char(null=True))
     large.project.add("shop", "0002_edited", [index, column_of_same_name])
     large.project.path("shop", "0002_edited").rename(
         large.project.path("shop", "0002_step")
@@ -329,10 +345,14 @@ def test_regenerated_migration_gets_none_of_the_earlier_constraints(
     large: Books,
 ) -> None:
     large.add(
-        m.AddField("Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True))
+        migrations.AddField(
+            "Book", "sequel", OneToOneField("shop.Book", CASCADE, null=True)
+        )
     )
     leave_prebuilt_objects()
-    addition = m.AddField("Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True))
+    addition = migrations.AddField(
+        "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
+    )
     replace_pending_migration(large, addition)
     migrate("--pre-deploy")
     migrate()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 
 from tests.support.books import Books, execute, only_postgresql
 from tests.support.fields import char
@@ -19,7 +19,7 @@ def shop(books: Books) -> Iterator[Books]:
     """The search path has a second schema, as that of a tenant has."""
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddField("Book", "code", char(null=True, unique=True)))
+    books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
     execute("CREATE SCHEMA shared; SET search_path = public, shared")
     yield books
     execute("DROP SCHEMA shared CASCADE")
@@ -40,7 +40,10 @@ def test_name_in_the_same_schema_is_taken(shop: Books) -> None:
 def test_long_names_are_shortened_and_numbered(shop: Books) -> None:
     names = [f"{'identifier_' * 5}{letter}" for letter in "ab"]
     shop.add(
-        *[m.AddField("Book", name, char(null=True, unique=True)) for name in names]
+        *[
+            migrations.AddField("Book", name, char(null=True, unique=True))
+            for name in names
+        ]
     )
     migrate_as_planned()
     shop.assert_same_as_django()

@@ -13,8 +13,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, connection, connections
-from django.db import migrations as m
+from django.db import OperationalError, connection, connections, migrations
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import (
@@ -58,16 +57,18 @@ ID = ("id", BigAutoField(primary_key=True))
 ROWS = 2_000 if VENDOR == "postgresql" else 20_000
 
 
-def add_only_one(*fields: str, **options: Any) -> m.AddConstraint:
-    return m.AddConstraint(
+def add_only_one(*fields: str, **options: Any) -> migrations.AddConstraint:
+    return migrations.AddConstraint(
         "Order", UniqueConstraint(fields=fields, name="only_one", **options)
     )
 
 
 CHANGES: dict[str, list[Any]] = {
-    "index": [m.AddIndex("Order", Index(fields=["-number"], name="by_number"))],
+    "index": [
+        migrations.AddIndex("Order", Index(fields=["-number"], name="by_number"))
+    ],
     "partial-index": [
-        m.AddIndex(
+        migrations.AddIndex(
             "Order", Index(fields=["note"], name="some", condition=Q(note="it's 5 %"))
         )
     ],
@@ -75,26 +76,32 @@ CHANGES: dict[str, list[Any]] = {
     "unique-deferrable": [add_only_one("number", deferrable=Deferrable.DEFERRED)],
     "unique-partial": [add_only_one("number", condition=Q(number__gt=5))],
     "unique-nulls": [add_only_one("number", "note", nulls_distinct=False)],
-    "unique-together": [m.AlterUniqueTogether("Order", {("number", "note")})],
+    "unique-together": [migrations.AlterUniqueTogether("Order", {("number", "note")})],
     "check": [
-        m.AddConstraint(
+        migrations.AddConstraint(
             "Order", CheckConstraint(condition=Q(number__gte=0), name="check")
         )
     ],
     "field-indexed": [
-        m.AddField("Order", "code", char(100, default="a, NOT NULL", db_index=True))
+        migrations.AddField(
+            "Order", "code", char(100, default="a, NOT NULL", db_index=True)
+        )
     ],
-    "field-positive": [m.AddField("Order", "size", PositiveIntegerField(default=1))],
+    "field-positive": [
+        migrations.AddField("Order", "size", PositiveIntegerField(default=1))
+    ],
     "field-spaced-name": [
-        m.AddField("Order", "size", IntegerField(default=1, db_column="a b"))
+        migrations.AddField("Order", "size", IntegerField(default=1, db_column="a b"))
     ],
     "field-now": [
-        m.AddField("Order", "made", DateTimeField(default=timezone.now)),
-        m.AddIndex("Order", Index(fields=["made"], name="by_made")),
+        migrations.AddField("Order", "made", DateTimeField(default=timezone.now)),
+        migrations.AddIndex("Order", Index(fields=["made"], name="by_made")),
     ],
-    "field-unique": [m.AddField("Order", "code", char(100, null=True, unique=True))],
+    "field-unique": [
+        migrations.AddField("Order", "code", char(100, null=True, unique=True))
+    ],
     "field-odd-name": [
-        m.AddField(
+        migrations.AddField(
             "Order", name, IntegerField(null=True, unique=True, db_column=column)
         )
         for name, column in [
@@ -103,54 +110,70 @@ CHANGES: dict[str, list[Any]] = {
             ("longer", "x" * 62),
         ]
     ],
-    "relation": [m.AddField("Order", "brand", brand(null=True))],
-    "relation-required": [m.AddField("Order", "brand", brand(default=1))],
-    "relation-to-one": [m.AddField("Order", "brand", brand(OneToOneField, null=True))],
-    "not-null": [
-        m.AlterField("Order", "note", char(100, default="it's 5 %")),
-        m.AlterField("Brand", "note", char(100, default="of a small table")),
+    "relation": [migrations.AddField("Order", "brand", brand(null=True))],
+    "relation-required": [migrations.AddField("Order", "brand", brand(default=1))],
+    "relation-to-one": [
+        migrations.AddField("Order", "brand", brand(OneToOneField, null=True))
     ],
-    "not-null-relation": [m.AlterField("Order", "old_brand", brand(default=1))],
-    "make-unique": [m.AlterField("Order", "number", IntegerField(unique=True))],
+    "not-null": [
+        migrations.AlterField("Order", "note", char(100, default="it's 5 %")),
+        migrations.AlterField("Brand", "note", char(100, default="of a small table")),
+    ],
+    "not-null-relation": [
+        migrations.AlterField("Order", "old_brand", brand(default=1))
+    ],
+    "make-unique": [
+        migrations.AlterField("Order", "number", IntegerField(unique=True))
+    ],
     "type-of-key": [
-        m.AlterField(model, "id", AutoField(primary_key=True))
+        migrations.AlterField(model, "id", AutoField(primary_key=True))
         for model in ("Brand", "Order")
     ],
     "type-of-columns": [
-        m.AlterField("Order", "number", BigIntegerField(db_default=3)),
-        m.AlterField("Order", "note", char(100, db_default="x", db_index=True)),
-        m.AlterField("Order", "price", DecimalField(max_digits=9, decimal_places=4)),
+        migrations.AlterField("Order", "number", BigIntegerField(db_default=3)),
+        migrations.AlterField(
+            "Order", "note", char(100, db_default="x", db_index=True)
+        ),
+        migrations.AlterField(
+            "Order", "price", DecimalField(max_digits=9, decimal_places=4)
+        ),
     ],
-    "type-and-not-null": [m.AlterField("Order", "weight", BigIntegerField(default=1))],
-    "type-of-text": [m.AlterField("Order", "price", char(100, db_index=True))],
+    "type-and-not-null": [
+        migrations.AlterField("Order", "weight", BigIntegerField(default=1))
+    ],
+    "type-of-text": [migrations.AlterField("Order", "price", char(100, db_index=True))],
     "type-before-constraint-goes": [
-        m.AlterField("Order", "number", BigIntegerField()),
-        m.RemoveConstraint("Order", "two"),
-        m.AlterField("Order", "price", DecimalField(max_digits=9, decimal_places=4)),
+        migrations.AlterField("Order", "number", BigIntegerField()),
+        migrations.RemoveConstraint("Order", "two"),
+        migrations.AlterField(
+            "Order", "price", DecimalField(max_digits=9, decimal_places=4)
+        ),
     ],
     "other-index-of-that-name": [
-        m.RemoveIndex("Order", "by_note"),
-        m.AddIndex("Order", Index(fields=["number"], name="by_note")),
+        migrations.RemoveIndex("Order", "by_note"),
+        migrations.AddIndex("Order", Index(fields=["number"], name="by_note")),
     ],
     "other-column-of-that-name": [
-        m.RenameField("Order", "note", "text"),
-        m.RenameField("Order", "number", "note"),
-        m.AddIndex("Order", Index(fields=["note"], name="by_number")),
+        migrations.RenameField("Order", "note", "text"),
+        migrations.RenameField("Order", "number", "note"),
+        migrations.AddIndex("Order", Index(fields=["note"], name="by_number")),
     ],
     "table-altered-at-once": [
-        m.CreateModel("Line", [ID, ("a", IntegerField()), ("b", IntegerField())]),
-        m.AlterUniqueTogether("Line", {("a", "b")}),
-        m.AlterUniqueTogether("Line", set()),
-        m.AddIndex("Order", Index(fields=["number"], name="by_number")),
+        migrations.CreateModel(
+            "Line", [ID, ("a", IntegerField()), ("b", IntegerField())]
+        ),
+        migrations.AlterUniqueTogether("Line", {("a", "b")}),
+        migrations.AlterUniqueTogether("Line", set()),
+        migrations.AddIndex("Order", Index(fields=["number"], name="by_number")),
     ],
     "field-anew": [
-        m.RemoveField("Order", "number"),
-        m.AddField("Order", "number", char(100, default="x", db_index=True)),
+        migrations.RemoveField("Order", "number"),
+        migrations.AddField("Order", "number", char(100, default="x", db_index=True)),
     ],
     "field-made-strict": [
-        m.AddField("Order", "size", IntegerField(null=True)),
-        m.AlterField("Order", "size", IntegerField(default=1)),
-        m.AddIndex("Order", Index(fields=["size"], name="by_size")),
+        migrations.AddField("Order", "size", IntegerField(null=True)),
+        migrations.AlterField("Order", "size", IntegerField(default=1)),
+        migrations.AddIndex("Order", Index(fields=["size"], name="by_size")),
     ],
 }
 
@@ -189,8 +212,10 @@ def shop(project: Project, database: None, settings: Any) -> Project:
     if VENDOR == "mysql":
         index["constraints"].pop()
         index["indexes"].pop()
-    brands = m.CreateModel("Brand", [ID, ("note", char(100, null=True))])
-    project.add("shop", "0001_initial", [brands, m.CreateModel("Order", fields, index)])
+    brands = migrations.CreateModel("Brand", [ID, ("note", char(100, null=True))])
+    project.add(
+        "shop", "0001_initial", [brands, migrations.CreateModel("Order", fields, index)]
+    )
     migrate_quietly()
     numbers = f"generate_series(1, {ROWS}) AS n"
     if VENDOR == "mysql":
@@ -344,7 +369,11 @@ def test_migration_retries_after_a_lock_timeout_and_names_the_blocker(
     shop.add(
         "shop",
         "0002_line",
-        [m.CreateModel("Line", [ID, ("order", ForeignKey("shop.Order", CASCADE))])],
+        [
+            migrations.CreateModel(
+                "Line", [ID, ("order", ForeignKey("shop.Order", CASCADE))]
+            )
+        ],
     )
     other = connection.copy()
     if role:  # The server doesn't tell it what others do.
@@ -376,7 +405,9 @@ def test_table_that_grows_during_a_lock_wait_gets_its_index_online(
 ) -> None:
     fetch_one("TRUNCATE shop_order, shop_brand CASCADE")
     shop.add(
-        "shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))]
+        "shop",
+        "0002_size",
+        [migrations.AddField("Order", "size", IntegerField(null=True))],
     )
     shop.add("shop", "0003_index", CHANGES["index"])
     statements: list[str] = []
@@ -403,11 +434,11 @@ def test_lock_timeout_is_reset(shop: Project) -> None:
     limit = "@@lock_wait_timeout"
     if VENDOR == "postgresql":
         limit = "(SELECT setting::int + 2 FROM pg_settings WHERE name = 'lock_timeout')"
-    note = m.RunSQL(f"INSERT INTO shop_brand (id) SELECT {limit}")
+    note = migrations.RunSQL(f"INSERT INTO shop_brand (id) SELECT {limit}")
     shop.add(
         "shop",
         "0002_size",
-        [m.AddField("Order", "size", IntegerField(null=True)), note],
+        [migrations.AddField("Order", "size", IntegerField(null=True)), note],
     )
     expected = fetch_one(f"SELECT {limit}")
     migrate_quietly()
@@ -423,7 +454,9 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     shop.add(
-        "shop", "0002_size", [m.AddField("Order", "size", IntegerField(null=True))]
+        "shop",
+        "0002_size",
+        [migrations.AddField("Order", "size", IntegerField(null=True))],
     )
     other = connection.copy()
     with closing(other), other.cursor() as cursor:
@@ -438,7 +471,11 @@ def test_migration_gives_up_waiting_for_a_lock_and_can_run_again(
 def test_does_not_wait_for_a_connection_that_is_gone(shop: Project) -> None:
     own = "pg_terminate_backend(pg_backend_pid())"
     sql = f"SELECT {own}" if VENDOR == "postgresql" else "KILL CONNECTION_ID()"
-    shop.add("shop", "0002_gone", [m.RunSQL(sql), m.CreateModel("Later", [])])
+    shop.add(
+        "shop",
+        "0002_gone",
+        [migrations.RunSQL(sql), migrations.CreateModel("Later", [])],
+    )
     with pytest.raises(CommandError, match=r"shop\.0002_gone: Raw SQL operation"):
         migrate_quietly()
     connection.close()
@@ -483,8 +520,8 @@ def test_long_locks_are_avoided(table: str, shop: Project) -> None:
     if table != "shop_order":
         move = "CREATE SCHEMA other; ALTER TABLE shop_order SET SCHEMA other"
         fetch_one(f"{move}; ALTER TABLE other.shop_order RENAME TO orders")
-        there = m.SeparateDatabaseAndState(
-            state_operations=[m.AlterModelTable("Order", table)]
+        there = migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.AlterModelTable("Order", table)]
         )
         shop.add("shop", "0001_table", [there])
     gently = ["index", "unique", "check", "relation", "not-null", "field-unique"]
@@ -508,7 +545,7 @@ def test_long_locks_are_named(
     shop: Project, capsys: pytest.CaptureFixture[str]
 ) -> None:
     sql = "ALTER TABLE shop_order ADD size int; SELECT pg_sleep(1)"
-    shop.add("shop", "0002_sql", [m.RunSQL(sql)])
+    shop.add("shop", "0002_sql", [migrations.RunSQL(sql)])
     call_command("migrate")
     assert (
         "may block other queries: ALTER TABLE shop_order ADD size"
@@ -569,7 +606,7 @@ def test_dropped_prebuilt_object_stops_the_migration_and_is_rebuilt_online(
 
 @only_postgresql
 def test_migration_may_drop_its_own_prebuilt_object(shop: Project) -> None:
-    removal = m.RemoveIndex("Order", "by_number")
+    removal = migrations.RemoveIndex("Order", "by_number")
     shop.add("shop", "0002_change", [*CHANGES["index"], removal, *CHANGES["index"]])
     # Only the first of the two statements can take over the index.
     plan = StringIO()
@@ -598,7 +635,9 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
     """Work that a full disk interrupted stays until the next run or a rollback."""
     before = schema()
     shop.add(
-        "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
+        "shop",
+        "0002_change",
+        [migrations.AlterField("Order", "number", BigIntegerField())],
     )
     with full_disk():
         migrate_quietly()
@@ -613,7 +652,9 @@ def test_shadow_column_of_a_deleted_migration_stays_until_a_target_is_named(
 @only_postgresql
 def test_shadow_column_stays_unless_a_target_in_its_app_is_named(shop: Project) -> None:
     shop.add(
-        "shop", "0002_change", [m.AlterField("Order", "number", BigIntegerField())]
+        "shop",
+        "0002_change",
+        [migrations.AlterField("Order", "number", BigIntegerField())],
     )
     with full_disk():
         migrate_quietly()
@@ -633,8 +674,8 @@ def test_abandoned_shadow_column_does_not_break_a_later_rename(shop: Project) ->
         migrate_quietly()
     shop.path("shop", "0002_change").unlink()
     names = [
-        m.RenameField("Order", "number", "amount"),
-        m.RemoveField("Order", "price"),
+        migrations.RenameField("Order", "number", "amount"),
+        migrations.RemoveField("Order", "price"),
     ]
     shop.add("shop", "0002_names", names)
     migrate_quietly()
@@ -648,10 +689,12 @@ def test_type_of_a_column_in_another_schema_is_changed(shop: Project) -> None:
     fetch_one("CREATE SCHEMA far")
     options = {"db_table": 'far"."away'}
     shop.add(
-        "shop", "0002_far", [m.CreateModel("Far", [ID, ("n", IntegerField())], options)]
+        "shop",
+        "0002_far",
+        [migrations.CreateModel("Far", [ID, ("n", IntegerField())], options)],
     )
     migrate_quietly()
-    shop.add("shop", "0003_n", [m.AlterField("Far", "n", BigIntegerField())])
+    shop.add("shop", "0003_n", [migrations.AlterField("Far", "n", BigIntegerField())])
     migrate_quietly("--pre-deploy")
     try:
         assert fetch_one(f"INSERT INTO far.away (n) VALUES ({10**10}) RETURNING n") == (
@@ -673,7 +716,7 @@ def test_column_of_an_abandoned_migration_does_not_block_a_field_of_its_name(
     shop.add(
         "shop",
         "0002_code",
-        [m.AddField("Order", "code", char(100, default="it's 5 %"))],
+        [migrations.AddField("Order", "code", char(100, default="it's 5 %"))],
     )
     migrate_quietly()
     assert schema() == schema_of_django()
@@ -684,8 +727,12 @@ def test_new_field_can_take_the_old_name_of_a_renamed_one(
     shop: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    again = m.AddField("Order", "number", IntegerField(null=True))
-    shop.add("shop", "0002_again", [m.RenameField("Order", "number", "amount"), again])
+    again = migrations.AddField("Order", "number", IntegerField(null=True))
+    shop.add(
+        "shop",
+        "0002_again",
+        [migrations.RenameField("Order", "number", "amount"), again],
+    )
     migrate_quietly("--pre-deploy")
     migrate_quietly()
     assert schema() == schema_of_django()
@@ -712,7 +759,7 @@ def test_killed_restoration_of_a_foreign_key_is_resumed(shop: Project) -> None:
             raise Killed(sql)
 
     before = schema()
-    shop.add("shop", "0002_brand", [m.RemoveField("Order", "old_brand")])
+    shop.add("shop", "0002_brand", [migrations.RemoveField("Order", "old_brand")])
     migrate_quietly("--pre-deploy")
     with observed(kill), pytest.raises(Killed):
         migrate_quietly("shop", "0001")
@@ -762,7 +809,7 @@ def test_sql_that_cannot_run_in_a_transaction_is_not_wrapped_in_one(
     sql: str, shop: Project
 ) -> None:
     """It can't run in one, so nothing may be wrapped around it."""
-    shop.add("shop", "0002_sql", [m.RunSQL(sql)], atomic=False)
+    shop.add("shop", "0002_sql", [migrations.RunSQL(sql)], atomic=False)
     migrate_quietly()
     schema_of_django()
     assert schema() == schema("other")

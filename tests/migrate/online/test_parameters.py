@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import (
     CheckConstraint,
     DateTimeField,
@@ -48,7 +48,7 @@ def test_altered_column_is_the_same_as_with_django(
     has_default = new.has_default() or new.has_db_default()
     books.deploy("'a', 1", "'b', NULL" if has_default else "'b', 3", n=old)
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", new))
+    books.add(migrations.AlterField("Book", "n", new))
     migrate_as_planned("--verbosity=0")
     books.assert_same_as_django()
 
@@ -58,7 +58,7 @@ def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) 
     """The parameter is the current time, which differs each time."""
     books.deploy("'a', '2020-01-01 12:00Z'", at=DateTimeField(null=True))
     books.count_as_large()
-    books.add(m.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
+    books.add(migrations.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
     assert "Validating constraint at IS NOT NULL" in migrate()
     books.assert_same_as_django()
 
@@ -69,10 +69,14 @@ def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
     books.count_as_large()
     unique = UniqueConstraint(fields=["title"], condition=HAS_PERCENT, name="one")
     books.add(
-        m.AddField("Book", "code", char(50, default=TEXT, db_index=True)),
-        m.AddIndex("Book", Index(fields=["code"], condition=HAS_PERCENT, name="some")),
-        m.AddConstraint("Book", CheckConstraint(condition=HAS_PERCENT, name="fine")),
-        m.AddConstraint("Book", unique),
+        migrations.AddField("Book", "code", char(50, default=TEXT, db_index=True)),
+        migrations.AddIndex(
+            "Book", Index(fields=["code"], condition=HAS_PERCENT, name="some")
+        ),
+        migrations.AddConstraint(
+            "Book", CheckConstraint(condition=HAS_PERCENT, name="fine")
+        ),
+        migrations.AddConstraint("Book", unique),
     )
     migrate_as_planned("--verbosity=0")
     books.assert_same_as_django()
@@ -82,7 +86,9 @@ def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
 def test_prebuilt_column_is_not_reused_with_another_default(books: Books) -> None:
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddField("Book", "n", IntegerField(db_default=1, db_index=True)))
+    books.add(
+        migrations.AddField("Book", "n", IntegerField(db_default=1, db_index=True))
+    )
     with (
         before_statement("CREATE INDEX CONCURRENTLY", press_ctrl_c),
         pytest.raises(KeyboardInterrupt),

@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.db import IntegrityError
-from django.db import migrations as m
+from django.db import IntegrityError, migrations
 from django.db.models import Deferrable, IntegerField, UniqueConstraint
 
 from tests.support.books import Books, execute, migrate, only_postgresql
@@ -27,7 +26,9 @@ def test_new_unique_field_gets_its_tablespace(
     books.deploy("'a'", options=tablespace if source == "model" else {})
     books.count_as_large()
     options: dict[str, Any] = tablespace if source == "field" else {}
-    books.add(m.AddField("Book", "isbn", char(null=True, unique=True, **options)))
+    books.add(
+        migrations.AddField("Book", "isbn", char(null=True, unique=True, **options))
+    )
     plan = migrate("--pre-deploy", "--plan", "-v", "2")
     assert 'UNIQUE USING INDEX TABLESPACE "pg_default"' in plan
     assert "shop_book is locked while" in plan
@@ -41,7 +42,7 @@ def test_build_says_that_it_defers_nothing(books: Books, deferrable: Any) -> Non
     books.deploy("'a', 1", "'b', 2", n=IntegerField())
     books.count_as_large()
     constraint = UniqueConstraint(fields=["n"], name="u", deferrable=deferrable)
-    books.add(m.AddConstraint("Book", constraint))
+    books.add(migrations.AddConstraint("Book", constraint))
 
     def fail_to_exchange() -> None:
         with other_session() as client, pytest.raises(IntegrityError):

@@ -3,8 +3,7 @@
 from typing import Any
 
 import pytest
-from django.db import connection, connections, models
-from django.db import migrations as m
+from django.db import connection, connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 
 from tests.support.books import (
@@ -34,12 +33,12 @@ def count_up(apps: Any, schema_editor: Any) -> None:
         book.save()
 
 
-def add_n(field: models.Field) -> m.AddField:
-    return m.AddField("book", "n", field)
+def add_n(field: models.Field) -> migrations.AddField:
+    return migrations.AddField("book", "n", field)
 
 
-def alter_n(field: models.Field) -> m.AlterField:
-    return m.AlterField("book", "n", field)
+def alter_n(field: models.Field) -> migrations.AlterField:
+    return migrations.AlterField("book", "n", field)
 
 
 REQUIRED = models.IntegerField(default=5)
@@ -49,19 +48,19 @@ ALLOW_NULL = alter_n(models.IntegerField(null=True))
 HISTORIES: dict[str, list[list[Any]]] = {
     "constraint-beside-the-new-field": [
         [],
-        [add_n(REQUIRED), m.AddConstraint("book", CHECK)],
+        [add_n(REQUIRED), migrations.AddConstraint("book", CHECK)],
         [ALLOW_NULL],
     ],
     "function-that-reads-the-field": [
         [],
         [add_n(REQUIRED)],
-        [m.RunPython(m.RunPython.noop, count_up)],
+        [migrations.RunPython(migrations.RunPython.noop, count_up)],
         [ALLOW_NULL],
     ],
     "sql-that-reads-the-field": [
         [],
         [add_n(REQUIRED)],
-        [m.RunSQL("", "UPDATE shop_book SET title = n")],
+        [migrations.RunSQL("", "UPDATE shop_book SET title = n")],
         [ALLOW_NULL],
     ],
     "default-that-the-target-lacks": [
@@ -77,15 +76,18 @@ HISTORIES: dict[str, list[list[Any]]] = {
         [],
         [add_n(models.IntegerField(default=1))],
         [alter_n(models.CharField(max_length=9, default="1"))],
-        [m.RemoveField("book", "n")],
+        [migrations.RemoveField("book", "n")],
     ],
     "text-that-was-a-slug": [
         [add_n(models.SlugField(null=True))],
         [alter_n(models.TextField(null=True))],
     ],
     "text-that-had-an-index": [
-        [add_n(models.CharField(max_length=9, null=True)), m.AddIndex("book", INDEX)],
-        [m.RemoveIndex("book", "by_n"), alter_n(models.TextField(null=True))],
+        [
+            add_n(models.CharField(max_length=9, null=True)),
+            migrations.AddIndex("book", INDEX),
+        ],
+        [migrations.RemoveIndex("book", "by_n"), alter_n(models.TextField(null=True))],
     ],
     "text-that-had-an-index-earlier": [
         [add_n(models.CharField(max_length=9, null=True, db_index=True))],
@@ -93,19 +95,25 @@ HISTORIES: dict[str, list[list[Any]]] = {
         [alter_n(models.TextField(null=True))],
     ],
     "source-of-a-generated-field": [
-        [add_n(models.IntegerField(null=True)), m.AddField("book", "double", DOUBLE)],
-        [m.RemoveField("book", "double"), alter_n(models.BigIntegerField(null=True))],
+        [
+            add_n(models.IntegerField(null=True)),
+            migrations.AddField("book", "double", DOUBLE),
+        ],
+        [
+            migrations.RemoveField("book", "double"),
+            alter_n(models.BigIntegerField(null=True)),
+        ],
     ],
     "target-of-a-foreign-key": [
         [
             add_n(models.IntegerField(null=True, unique=True)),
-            m.AddField(
+            migrations.AddField(
                 "book",
                 "author",
                 models.ForeignKey("shop.book", models.CASCADE, to_field="n", null=True),
             ),
         ],
-        [m.RemoveField("book", "author"), ALLOW_NULL],
+        [migrations.RemoveField("book", "author"), ALLOW_NULL],
     ],
 }
 
@@ -134,8 +142,8 @@ def test_result_is_that_of_django(books: Books, history: str) -> None:
 def test_table_with_null_is_dropped(books: Books) -> None:
     books.add()
     fields = [("id", models.AutoField(primary_key=True)), ("title", char())]
-    creation = m.CreateModel("Book", [*fields, ("n", REQUIRED)])
-    books.add(creation, m.AddConstraint("book", CHECK))
+    creation = migrations.CreateModel("Book", [*fields, ("n", REQUIRED)])
+    books.add(creation, migrations.AddConstraint("book", CHECK))
     books.add(ALLOW_NULL)
     go_back(books, "0001_step")
 
@@ -143,7 +151,7 @@ def test_table_with_null_is_dropped(books: Books) -> None:
 @only_servers
 def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("book", "n", models.IntegerField(null=True)))
+    books.add(migrations.AddField("book", "n", models.IntegerField(null=True)))
     MigrationExecutor(connection).migrate([("shop", "0002_step")])
     execute("INSERT INTO shop_book (title) VALUES ('a')")
     assert "Removing Syzygy's empty journal... OK" in migrate("shop", "0001")
@@ -167,9 +175,9 @@ def insert_as_old_release(apps: Any, schema_editor: Any) -> None:
     "later",
     [
         [ALLOW_NULL],
-        [m.RemoveField("book", "n")],
-        [alter_n(models.IntegerField(default=6)), m.RemoveField("book", "n")],
-        [alter_n(models.IntegerField()), m.RemoveField("book", "n")],
+        [migrations.RemoveField("book", "n")],
+        [alter_n(models.IntegerField(default=6)), migrations.RemoveField("book", "n")],
+        [alter_n(models.IntegerField()), migrations.RemoveField("book", "n")],
     ],
     ids=["nullable", "removed", "altered", "without-default"],
 )
@@ -178,7 +186,7 @@ def test_old_release_inserts_during_the_second_command(
 ) -> None:
     books.deploy()
     books.add(add_n(REQUIRED))
-    books.add(m.RunPython(m.RunPython.noop, insert_as_old_release))
+    books.add(migrations.RunPython(migrations.RunPython.noop, insert_as_old_release))
     for operation in later:
         books.add(operation)
     migrate()
@@ -196,7 +204,10 @@ def clear_words(apps: Any, schema_editor: Any) -> None:
 @only_servers
 def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
     books.deploy("'a', 1", n=models.IntegerField(null=True))
-    books.add(alter_n(char(null=True)), m.RunPython(m.RunPython.noop, clear_words))
+    books.add(
+        alter_n(char(null=True)),
+        migrations.RunPython(migrations.RunPython.noop, clear_words),
+    )
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 'many')")
     books.count_as_large()
@@ -211,10 +222,10 @@ def test_new_release_inserts_between_two_reverted_migrations(
 ) -> None:
     books.deploy(n=REQUIRED)
     books.add(
-        m.RunSQL("SELECT 1", "INSERT INTO shop_book (title) VALUES ('new')"),
+        migrations.RunSQL("SELECT 1", "INSERT INTO shop_book (title) VALUES ('new')"),
         stage="post_deploy",
     )
-    books.add(m.RemoveField("book", "n"))
+    books.add(migrations.RemoveField("book", "n"))
     migrate()
     if by_release:
         migrate("--rollback-to", old_release())

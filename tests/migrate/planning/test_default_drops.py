@@ -6,8 +6,7 @@ import uuid
 from typing import Any
 
 import pytest
-from django.db import migrations as m
-from django.db import models
+from django.db import migrations, models
 
 from tests.support.books import (
     Books,
@@ -41,7 +40,7 @@ FIELDS: dict[str, models.Field] = {
 def pre_deploy_fields(books: Books, names: list[str]) -> None:
     books.deploy("'a'")
     for name in names:
-        books.add(m.AddField("Book", name, FIELDS[name]))
+        books.add(migrations.AddField("Book", name, FIELDS[name]))
     migrate("--pre-deploy")
 
 

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError, connection, models
-from django.db import migrations as m
+from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.writer import MigrationWriter
 from django.db.models import (
@@ -40,26 +39,26 @@ from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
 PRE = "--pre-deploy"
-NOOP = m.RunPython.noop
+NOOP = migrations.RunPython.noop
 
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 # Each kind of constraint: the operation that adds it, and the one that removes it.
 CONSTRAINTS = {
     "check": (
-        m.AddConstraint("Book", POSITIVE),
-        m.RemoveConstraint("Book", "positive"),
+        migrations.AddConstraint("Book", POSITIVE),
+        migrations.RemoveConstraint("Book", "positive"),
     ),
     "unique-constraint": (
-        m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one")),
-        m.RemoveConstraint("Book", "one"),
+        migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one")),
+        migrations.RemoveConstraint("Book", "one"),
     ),
     "unique-together": (
-        m.AlterUniqueTogether("Book", {("title", "n")}),
-        m.AlterUniqueTogether("Book", None),
+        migrations.AlterUniqueTogether("Book", {("title", "n")}),
+        migrations.AlterUniqueTogether("Book", None),
     ),
     "unique-field": (
-        m.AlterField("Book", "n", IntegerField(unique=True)),
-        m.AlterField("Book", "n", IntegerField()),
+        migrations.AlterField("Book", "n", IntegerField(unique=True)),
+        migrations.AlterField("Book", "n", IntegerField()),
     ),
 }
 each_constraint = pytest.mark.parametrize(
@@ -98,9 +97,9 @@ def test_later_database_default_leaves_existing_rows_alone(
     books: Books, first_step: list[str]
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "plan", char(null=True)))
-    books.add(m.RunPython(mark_as_legacy, NOOP))
-    books.add(m.AlterField("Book", "plan", char(db_default="trial")))
+    books.add(migrations.AddField("Book", "plan", char(null=True)))
+    books.add(migrations.RunPython(mark_as_legacy, NOOP))
+    books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
     migrate(*first_step)
     migrate()
     assert column("plan") == ["legacy"]
@@ -109,10 +108,10 @@ def test_later_database_default_leaves_existing_rows_alone(
 
 def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> None:
     books.deploy("'a', 'x'", a=char(5))
-    books.add(m.AlterField("Book", "a", char(200, unique=True)))
-    books.add(m.RenameField("Book", "a", "b"))
-    books.add(m.AddField("Book", "a", char(null=True)))
-    books.add(m.RemoveField("Book", "a"))
+    books.add(migrations.AlterField("Book", "a", char(200, unique=True)))
+    books.add(migrations.RenameField("Book", "a", "b"))
+    books.add(migrations.AddField("Book", "a", char(null=True)))
+    books.add(migrations.RemoveField("Book", "a"))
     migrate()
     books.assert_same_as_django()
 
@@ -121,8 +120,8 @@ def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
     books: Books,
 ) -> None:
     books.deploy("'a', NULL", note=char(null=True))
-    books.add(m.AlterField("Book", "note", char(default="x")))
-    books.add(m.AlterField("Book", "note", char(null=True)))
+    books.add(migrations.AlterField("Book", "note", char(default="x")))
+    books.add(migrations.AlterField("Book", "note", char(null=True)))
     migrate()
     assert column("note") == ["x"]
     books.assert_same_as_django()
@@ -130,17 +129,16 @@ def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
 
 def test_loaded_migrations_are_not_modified(books: Books) -> None:
     def write_all() -> list[str]:
-        migrations = MigrationLoader(None).disk_migrations.values()
+        on_disk = MigrationLoader(None).disk_migrations.values()
         return [
-            MigrationWriter(each, include_header=False).as_string()
-            for each in migrations
+            MigrationWriter(each, include_header=False).as_string() for each in on_disk
         ]
 
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
-    books.add(m.AlterField("Book", "size", IntegerField()))
-    books.add(m.AlterField("Book", "code", char(unique=True)))
-    books.add(m.AlterField("Book", "code", char(30, unique=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AlterField("Book", "size", IntegerField()))
+    books.add(migrations.AlterField("Book", "code", char(unique=True)))
+    books.add(migrations.AlterField("Book", "code", char(30, unique=True)))
     for operation in CONSTRAINTS["check"]:
         books.add(operation)
     before = write_all()
@@ -152,9 +150,9 @@ def test_loaded_migrations_are_not_modified(books: Books) -> None:
 
 def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
     books.deploy("'ada'")
-    books.add(m.AddField("Book", "slug", char(null=True)))
+    books.add(migrations.AddField("Book", "slug", char(null=True)))
     books.add(Backfill("Book", "slug", F("title")), atomic=False)
-    books.add(m.AlterField("Book", "slug", char(default="")))
+    books.add(migrations.AlterField("Book", "slug", char(default="")))
     migrate(PRE)
     assert applied() == ["0001", "0002"]
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('bob')")
@@ -170,8 +168,8 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
         return DecimalField(max_digits=digits, decimal_places=places, **options)
 
     books.deploy(price=price(6, 2))
-    books.add(m.AlterField("Book", "price", price(6, 2, unique=True)))
-    books.add(m.AlterField("Book", "price", price(8, 4, unique=True)))
+    books.add(migrations.AlterField("Book", "price", price(6, 2, unique=True)))
+    books.add(migrations.AlterField("Book", "price", price(8, 4, unique=True)))
     migrate(PRE)
     execute(
         "INSERT INTO shop_book (title, price) "
@@ -186,8 +184,8 @@ def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) 
     """On a large table, NOT NULL is enforced before the migration's transaction."""
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddField("Book", "size", IntegerField(null=True)))
-    books.add(m.AlterField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
+    books.add(migrations.AlterField("Book", "size", IntegerField(default=3)))
 
     def insert_before_validation(run: Any, sql: str, *args: Any) -> Any:
         if "VALIDATE CONSTRAINT" in sql:
@@ -204,7 +202,10 @@ def add_shelf(books: Books, on_delete: Any) -> None:
     books.deploy("'a'")
     shelf = ForeignKey("shop.Shelf", on_delete, null=True)
     key = ("id", BigAutoField(primary_key=True))
-    books.add(m.CreateModel("Shelf", [key]), m.AddField("Book", "shelf", shelf))
+    books.add(
+        migrations.CreateModel("Shelf", [key]),
+        migrations.AddField("Book", "shelf", shelf),
+    )
     migrate()
     execute("INSERT INTO shop_shelf (id) VALUES (1)")
     execute("UPDATE shop_book SET shelf_id = 1")
@@ -214,8 +215,8 @@ def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtake
     books: Books,
 ) -> None:
     add_shelf(books, CASCADE)
-    books.add(m.RemoveField("Book", "shelf"))
-    books.add(m.RunPython(delete_shelves, NOOP))
+    books.add(migrations.RemoveField("Book", "shelf"))
+    books.add(migrations.RunPython(delete_shelves, NOOP))
     migrate(PRE)
     assert applied() == ["0001", "0002", "0004"]
     assert query("SELECT id FROM shop_shelf") == []
@@ -227,7 +228,7 @@ def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(
     books: Books,
 ) -> None:
     add_shelf(books, vars(models)["DB_CASCADE"])
-    books.add(m.RemoveField("Book", "shelf"))
+    books.add(migrations.RemoveField("Book", "shelf"))
     migrate(PRE)
     execute("DELETE FROM shop_shelf")
     assert column("title") == ["a"]
@@ -237,8 +238,12 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
     books: Books,
 ) -> None:
     books.deploy(code=char(null=True, default="old"))
-    books.add(m.AlterField("Book", "code", char(null=True, default="new", unique=True)))
-    books.add(m.RunPython(create_book, NOOP))
+    books.add(
+        migrations.AlterField(
+            "Book", "code", char(null=True, default="new", unique=True)
+        )
+    )
+    books.add(migrations.RunPython(create_book, NOOP))
     migrate(PRE)
     migrate()
     assert column("code") == ["new"]
@@ -249,8 +254,8 @@ def test_data_migration_does_not_overtake_a_database_default_for_nulls(
     books: Books,
 ) -> None:
     books.deploy("'a', NULL", plan=char(null=True))
-    books.add(m.AlterField("Book", "plan", char(db_default="trial")))
-    books.add(m.RunPython(mark_as_legacy, NOOP))
+    books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
+    books.add(migrations.RunPython(mark_as_legacy, NOOP))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
         migrate(PRE)
     assert column("plan") == [None]
@@ -262,8 +267,10 @@ def test_data_migration_finds_the_values_of_a_new_unique_field(
     books: Books, first_step: list[str], is_one_migration: bool
 ) -> None:
     books.deploy("'a'", "'b'")
-    add = m.AddField("Book", "reference", char(unique=True, default=make_reference))
-    operations = [add, m.RunPython(copy_reference, NOOP)]
+    add = migrations.AddField(
+        "Book", "reference", char(unique=True, default=make_reference)
+    )
+    operations = [add, migrations.RunPython(copy_reference, NOOP)]
     for migration in (
         [operations] if is_one_migration else [operations[:1], operations[1:]]
     ):
@@ -280,7 +287,7 @@ def test_constraint_that_the_same_rollout_removes_is_skipped(
     books.deploy("'a', -1", "'a', -1", n=IntegerField())
     before = schema()
     books.add(add)
-    books.add(remove, m.AddField("Book", "note", char(null=True)))
+    books.add(remove, migrations.AddField("Book", "note", char(null=True)))
     skipped = "(skipped, because shop.0003_step removes the constraint)"
     assert skipped in migrate(PRE)
     assert skipped in migrate()
@@ -305,7 +312,7 @@ def test_constraint_is_not_skipped_across_a_data_migration(
 ) -> None:
     books.deploy(n=IntegerField())
     books.add(add)
-    books.add(m.RunPython(create_book, NOOP))
+    books.add(migrations.RunPython(create_book, NOOP))
     books.add(remove)
     with pytest.raises(
         CommandError,
@@ -333,9 +340,11 @@ def test_field_is_renamed_in_python_and_then_removed(
     books: Books,
 ) -> None:
     books.deploy("'a', 1", pages=IntegerField())
-    keep_column = m.AlterField("Book", "pages", IntegerField(db_column="pages"))
-    books.add(keep_column, m.RenameField("Book", "pages", "length"))
-    books.add(m.RemoveField("Book", "length"))
+    keep_column = migrations.AlterField(
+        "Book", "pages", IntegerField(db_column="pages")
+    )
+    books.add(keep_column, migrations.RenameField("Book", "pages", "length"))
+    books.add(migrations.RemoveField("Book", "length"))
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -347,9 +356,13 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
 ) -> None:
     books.deploy("'a', NULL", n=IntegerField(null=True))
     books.add(Backfill("Book", "n", 7), atomic=False)
-    keep_column = m.AlterField("Book", "n", IntegerField(null=True, db_column="n"))
-    books.add(keep_column, m.RenameField("Book", "n", "size"))
-    books.add(m.AlterField("Book", "size", IntegerField(default=3, db_column="n")))
+    keep_column = migrations.AlterField(
+        "Book", "n", IntegerField(null=True, db_column="n")
+    )
+    books.add(keep_column, migrations.RenameField("Book", "n", "size"))
+    books.add(
+        migrations.AlterField("Book", "size", IntegerField(default=3, db_column="n"))
+    )
     migrate(PRE)
     migrate()
     assert column("n") == [7]
@@ -359,8 +372,8 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
 def test_data_migration_does_not_overtake_a_rounding(books: Books) -> None:
     """Django doubles 1.3. In the other order, 2.52 would be rounded to 2.5."""
     books.deploy("'a', 1.26", price=money(6, 2))
-    books.add(m.AlterField("Book", "price", money(6, 1)))
-    books.add(m.RunSQL("UPDATE shop_book SET price = price * 2", ""))
+    books.add(migrations.AlterField("Book", "price", money(6, 1)))
+    books.add(migrations.RunSQL("UPDATE shop_book SET price = price * 2", ""))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
         migrate(PRE)
     assert [float(price) for price in column("price")] == [1.26]
@@ -372,8 +385,8 @@ def test_data_migration_does_not_overtake_a_changed_database_default(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField(null=True, db_default=1))
-    books.add(m.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
-    books.add(m.RunPython(create_book, NOOP))
+    books.add(migrations.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
+    books.add(migrations.RunPython(create_book, NOOP))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
         migrate(PRE)
 
@@ -381,7 +394,7 @@ def test_data_migration_does_not_overtake_a_changed_database_default(
 @pytest.mark.parametrize("kind", [models.TextField, models.JSONField])
 def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "note", kind(null=True, default="x")))
+    books.add(migrations.AddField("Book", "note", kind(null=True, default="x")))
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -399,7 +412,7 @@ def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> N
 def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> None:
     books.deploy("'a', 'x'", code=char())
     books.execute_in_both(sql)
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -413,7 +426,7 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
     books.execute_in_both("UPDATE shop_book SET extra = 7")
     # Django gives such names to its own indexes.
     books.execute_in_both("CREATE UNIQUE INDEX extra_0123abcd ON shop_book (extra)")
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     migrate()
     assert column("extra") == [7]
@@ -439,7 +452,7 @@ def test_sizes_may_be_text(
 ) -> None:
     books.deploy("'a', 1", n=field_class(null=True, **old))
     # NOT NULL is postponed, so a larger size is a temporary change.
-    books.add(m.AlterField("Book", "n", field_class(**new)))
+    books.add(migrations.AlterField("Book", "n", field_class(**new)))
     books.count_as_large()
     check_migrations("--all")
     migrate(*first_step, "--plan")
@@ -455,11 +468,13 @@ def test_null_of_a_many_to_many_field_has_no_effect(
 ) -> None:
     books.deploy()
     nullable: Any = models.ManyToManyField("shop.Book", null=True)
-    books.add(m.AddField("Book", "links", nullable))
+    books.add(migrations.AddField("Book", "links", nullable))
     if is_deployed:
         migrate()
-    books.add(m.AlterField("Book", "links", models.ManyToManyField("shop.Book")))
-    books.add(m.AlterField("Book", "links", nullable))
+    books.add(
+        migrations.AlterField("Book", "links", models.ManyToManyField("shop.Book"))
+    )
+    books.add(migrations.AlterField("Book", "links", nullable))
     assert "NULL" not in check_migrations("--all")
     migrate(PRE)
     assert applied() == ["0001", "0002", "0003", "0004"]

@@ -4,8 +4,7 @@ from functools import partial
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.migrations.exceptions import InvalidMigrationPlan
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import BigAutoField, IntegerField
@@ -20,8 +19,8 @@ from tests.support.moments import before
 from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
-ADD_SIZE = m.AddField("Book", "size", IntegerField(default=3))
-CREATE_INK = m.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])
+ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
+CREATE_INK = migrations.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +36,7 @@ def test_targets_in_both_directions_are_refused(books: Books) -> None:
 
 
 def test_migration_that_two_apps_have_overtaken_is_applied(books: Books) -> None:
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     books.add(ADD_SIZE)
     dependencies = [("shop", "0003_step")]
     books.project.add("press", "0009_step", [CREATE_INK], dependencies=dependencies)
@@ -48,8 +47,8 @@ def test_migration_that_two_apps_have_overtaken_is_applied(books: Books) -> None
 
 def test_rollback_without_a_safe_stage_is_refused(books: Books) -> None:
     """The checks of ``check_migrations`` don't run for a rollback."""
-    books.add(m.RenameField("Book", "code", "isbn"))
-    books.add(m.RemoveField("Book", "title"))
+    books.add(migrations.RenameField("Book", "code", "isbn"))
+    books.add(migrations.RemoveField("Book", "title"))
     migrate()
     with pytest.raises(CommandError, match=r"shop\.0002_step"):
         migrate(PRE, "--rollback-to", old_release())
@@ -59,9 +58,9 @@ def test_rollback_without_a_safe_stage_is_refused(books: Books) -> None:
 def test_target_leaves_the_temporary_changes_of_another_app(books: Books) -> None:
     books.project.add("press", "0007_step", [CREATE_INK])
     for name in ("green", "red"):
-        addition = m.AddField("Ink", name, IntegerField(null=True))
+        addition = migrations.AddField("Ink", name, IntegerField(null=True))
         books.project.add("press", f"0008_{name}", [addition])
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     migrate("press", "0007")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
@@ -69,7 +68,7 @@ def test_target_leaves_the_temporary_changes_of_another_app(books: Books) -> Non
 
 
 def test_older_release_that_names_its_app_ends_no_rollout(books: Books) -> None:
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     books.project.path("shop", "0002_step").unlink()
     migrate("shop")
@@ -80,11 +79,13 @@ def test_older_release_that_names_its_app_ends_no_rollout(books: Books) -> None:
 def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     books: Books,
 ) -> None:
-    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     migrate()
-    books.add(m.AlterField("Book", "size", IntegerField(null=True, unique=True)))
+    books.add(
+        migrations.AlterField("Book", "size", IntegerField(null=True, unique=True))
+    )
     migrate()
-    books.add(m.AlterField("Book", "size", IntegerField()))
+    books.add(migrations.AlterField("Book", "size", IntegerField()))
     migrate(PRE)
     for name in ("0003_step", "0004_step"):
         books.project.path("shop", name).unlink()
@@ -95,7 +96,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
 def test_rollback_relaxes_the_column_of_a_pending_removal(books: Books) -> None:
     books.add(ADD_SIZE)
     migrate()
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE, "shop", "0001")
     execute("INSERT INTO shop_book (title, size) VALUES ('new', 1)")
     assert column("code") == ["abc", ""]
@@ -103,7 +104,7 @@ def test_rollback_relaxes_the_column_of_a_pending_removal(books: Books) -> None:
 
 def test_migration_that_another_process_has_applied_is_not_faked(books: Books) -> None:
     books.add(ADD_SIZE)
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     apply_elsewhere = partial(
         MigrationRecorder(connection).record_applied, "shop", "0003_step"
     )

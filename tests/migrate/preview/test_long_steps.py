@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import BigAutoField, CheckConstraint, Index, IntegerField, Q
 from django.db.models.functions import Abs
 
@@ -32,10 +31,10 @@ from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 
 PRE = "--pre-deploy"
-ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
+ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 # With atomic = False, only MariaDB 11.2 and later validate it online.
-ADD_CHECK = m.AddConstraint(
+ADD_CHECK = migrations.AddConstraint(
     "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
 )
 
@@ -44,7 +43,7 @@ def get_locking_operation() -> Any:
     """Return a post-deploy operation that takes a long lock if it isn't atomic."""
     if copies_online():
         checked = refer("shop.Book", null=True, db_column="sequel")
-        return m.AlterField("Book", "sequel", checked)
+        return migrations.AlterField("Book", "sequel", checked)
     return ADD_CHECK
 
 
@@ -106,11 +105,11 @@ def test_sqlite_is_exempt(huge: Books) -> None:
 
 @only_postgresql
 def test_lock_of_another_table_is_long_while_its_transaction_scans(huge: Books) -> None:
-    huge.add(m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
+    huge.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
     migrate()
     huge.add(
-        m.AddField("Shelf", "n", IntegerField(null=True)),
-        m.RunSQL("DELETE FROM shop_book"),
+        migrations.AddField("Shelf", "n", IntegerField(null=True)),
+        migrations.RunSQL("DELETE FROM shop_book"),
     )
     with pytest.raises(
         CommandError, match="shop_shelf is locked while shop_book is scanned"
@@ -123,7 +122,7 @@ def test_longer_column_is_a_long_lock_if_its_check_is_validated_again(
     huge: Books,
 ) -> None:
     execute("ALTER TABLE shop_book ADD CHECK (title <> '')")
-    huge.add(m.AlterField("Book", "title", char(30)))
+    huge.add(migrations.AlterField("Book", "title", char(30)))
     with pytest.raises(CommandError, match="shop_book is locked while it is scanned"):
         migrate()
 
@@ -183,7 +182,7 @@ def test_terminal_gets_one_line_of_progress(
 
 @only_postgresql
 def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
-    huge.add(m.AddIndex("Book", Index(Abs("n"), name="by_abs")))
+    huge.add(migrations.AddIndex("Book", Index(Abs("n"), name="by_abs")))
     migrate_as_planned(verbosity=0)
     assert query("SELECT attname FROM pg_stats WHERE tablename = 'by_abs'") == [
         ("abs",)
@@ -193,29 +192,33 @@ def test_index_on_an_expression_gets_statistics(huge: Books) -> None:
 @only_postgresql
 def test_long_lock_is_found_in_any_spelling(huge: Books) -> None:
     add_column = "ALTER TABLE shop_book ADD stock integer"
-    migrations: list[list[Any]] = [
+    operation_lists: list[list[Any]] = [
         [
-            m.RenameModel("Book", "Tome"),
-            m.AddIndex("Tome", Index(fields=["n"], name="by_n")),
+            migrations.RenameModel("Book", "Tome"),
+            migrations.AddIndex("Tome", Index(fields=["n"], name="by_n")),
         ],
-        [m.RunSQL("CREATE INDEX ON public.SHOP_BOOK (n)")],
-        [m.RunSQL("REINDEX INDEX shop_book_pkey")],
-        [m.RunSQL("CLUSTER shop_book USING shop_book_pkey")],
-        [m.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
+        [migrations.RunSQL("CREATE INDEX ON public.SHOP_BOOK (n)")],
+        [migrations.RunSQL("REINDEX INDEX shop_book_pkey")],
+        [migrations.RunSQL("CLUSTER shop_book USING shop_book_pkey")],
+        [migrations.RunSQL("LOCK shop_book; UPDATE shop_book SET n = 1")],
         [
-            m.RunSQL(
+            migrations.RunSQL(
                 "ALTER TABLE shop_book ALTER n SET NOT NULL, "
                 "ADD CHECK (n > 0) NOT VALID"
             )
         ],
         [
-            m.RunSQL(
+            migrations.RunSQL(
                 f"{add_column}; WITH a AS (SELECT 1) UPDATE shop_book SET stock = 1"
             )
         ],
-        [m.RunSQL(f"{add_column}; CREATE TABLE copy AS SELECT * FROM shop_book")],
+        [
+            migrations.RunSQL(
+                f"{add_column}; CREATE TABLE copy AS SELECT * FROM shop_book"
+            )
+        ],
     ]
-    for operations in migrations:
+    for operations in operation_lists:
         huge.add(*operations)
         assert any(step["refused"] for step in read_plan()), operations
         huge.project.path("shop", f"{huge.count:04}_step").unlink()

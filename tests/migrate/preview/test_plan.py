@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import BigIntegerField, Index, IntegerField, UUIDField
 
 from syzygy import signals
@@ -37,9 +36,9 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(default=1))
-ADD_INDEX = m.AddIndex("Book", Index(fields=["n"], name="by_n"))
-WIDEN = m.AlterField("Book", "n", BigIntegerField())
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
+ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
+WIDEN = migrations.AlterField("Book", "n", BigIntegerField())
 
 
 def describe_steps(steps: list[dict[str, Any]]) -> list[str]:
@@ -57,7 +56,7 @@ def has_pending_changes(*arguments: str) -> bool:
 def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     assert describe_steps(migrate_as_planned(PRE, verbosity=0)) == [
         "Add a temporary default to shop_book.code",
         "Add field stock to Book",
@@ -82,9 +81,9 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
     # SQLite copies the table to drop an indexed column, and again for the default.
     books.deploy("'a', 'x', 'y'", code=char(db_index=is_indexed), note=char())
     books.add(ADD_STOCK)
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
-    books.add(m.AlterField("Book", "note", char(db_column="remark")))
+    books.add(migrations.AlterField("Book", "note", char(db_column="remark")))
     *_, default = migrate_as_planned(verbosity=0)
     assert default["description"] == "Remove the temporary default from shop_book.stock"
     assert not any('"code"' in sql or '"note"' in sql for sql in default["sql"])
@@ -145,7 +144,9 @@ def test_user_who_may_only_read_gets_the_same_answers(
 
 def test_rows_of_the_old_release_do_not_close_the_start_gate(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True)))
+    books.add(
+        migrations.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True))
+    )
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert not has_pending_changes(PRE)
@@ -163,8 +164,8 @@ def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) ->
 
 def test_plan_runs_no_code_and_says_what_it_cannot_know(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.SeparateDatabaseAndState([m.RunPython(delete_books)]))
-    books.add(m.AddField("Book", "token", UUIDField(default=uuid.uuid4)))
+    books.add(migrations.SeparateDatabaseAndState([migrations.RunPython(delete_books)]))
+    books.add(migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4)))
     *_, code, addition = read_plan()
     assert code["unknown"] == ["it runs Python code"]
     assert "a function computes the default of token" in addition["unknown"]
@@ -182,9 +183,9 @@ def insert_book() -> int:
 
 def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "stock", IntegerField(default=insert_book)))
+    books.add(migrations.AddField("Book", "stock", IntegerField(default=insert_book)))
     assert "would run INSERT" in migrate(PRE, "--plan")
-    books.add(m.RemoveField("Book", "stock"), m.DeleteModel("Book"))
+    books.add(migrations.RemoveField("Book", "stock"), migrations.DeleteModel("Book"))
     assert [step["migration"] for step in read_plan() if step["destructive"]] == [
         "shop.0003_step"
     ]
@@ -212,7 +213,7 @@ def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None
 def test_online_steps_are_planned_and_block_nothing_for_long(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.count_as_large()
-    books.add(WIDEN, m.AlterField("Book", "title", char(30)), ADD_INDEX)
+    books.add(WIDEN, migrations.AlterField("Book", "title", char(30)), ADD_INDEX)
     steps = migrate_as_planned(verbosity=0)
     assert not any(step["long_lock"] or step["unknown"] for step in steps)
     [build] = [step for step in steps if "CONCURRENTLY" in " ".join(step["sql"])]
@@ -243,14 +244,14 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
 def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
     books.deploy("'a'")
     books.count_as_large()
-    books.add(ADD_STOCK, m.RunPython(delete_books))
+    books.add(ADD_STOCK, migrations.RunPython(delete_books))
     assert "shop_book is locked" in read_warnings(migrate("--plan"))
 
 
 def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
     books.deploy("'a'", "'b'")
     books.add(
-        m.AddField(
+        migrations.AddField(
             "Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)
         )
     )
@@ -265,7 +266,9 @@ def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
 @only_postgresql
 def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.RunSQL("ALTER TABLE shop_book ADD copied text DEFAULT lower('A')"))
+    books.add(
+        migrations.RunSQL("ALTER TABLE shop_book ADD copied text DEFAULT lower('A')")
+    )
     assert not read_plan()[-1]["rewrites"]
     execute("SET default_transaction_read_only = on")
     try:
@@ -331,7 +334,7 @@ def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     update = "UPDATE shop_book SET n = 7; COMMIT; SELECT 'done'"
     books.add(
-        m.RunSQL(
+        migrations.RunSQL(
             f"ALTER TABLE shop_book ADD COLUMN x int -- the book's rank\n; {update}"
         )
     )
@@ -344,7 +347,9 @@ def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
 def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     add_column = r"ALTER TABLE shop_book ADD x text DEFAULT lower('\'')"
-    books.add(m.RunSQL([f"{add_column}; UPDATE shop_book SET n = 7; COMMIT; --')"]))
+    books.add(
+        migrations.RunSQL([f"{add_column}; UPDATE shop_book SET n = 7; COMMIT; --')"])
+    )
     execute("SET standard_conforming_strings = off")
     read_plan()
     assert column("n") == [1]
@@ -374,8 +379,10 @@ def insert_second_book(apps: Any, schema_editor: Any) -> None:
 def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.count_as_large()
-    books.add(m.RunPython(insert_second_book))
-    books.add(m.AddField("Book", "stock", IntegerField(default=get_second_number)))
+    books.add(migrations.RunPython(insert_second_book))
+    books.add(
+        migrations.AddField("Book", "stock", IntegerField(default=get_second_number))
+    )
     migrate_as_planned(PRE, verbosity=0)
     assert column("stock") == [2, 2]
 
@@ -384,7 +391,7 @@ def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) 
 def test_prebuilt_column_of_a_faked_migration_is_never_dropped(books: Books) -> None:
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddField("Book", "n", IntegerField(null=True, db_index=True)))
+    books.add(migrations.AddField("Book", "n", IntegerField(null=True, db_index=True)))
 
     def interrupt(execute: Any, sql: str, *args: Any) -> Any:
         if sql.startswith("CREATE INDEX CONCURRENTLY"):
@@ -396,8 +403,8 @@ def test_prebuilt_column_of_a_faked_migration_is_never_dropped(books: Books) -> 
     migrate("--fake")
     execute("UPDATE shop_book SET n = 5")
     books.add(
-        m.RenameField("Book", "n", "old_n"),
-        m.AddField("Book", "n", IntegerField(null=True)),
+        migrations.RenameField("Book", "n", "old_n"),
+        migrations.AddField("Book", "n", IntegerField(null=True)),
     )
     migrate()
     assert column("old_n") == [5]

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import IntegerField
 
 from syzygy.database.backends.timeouts import LockNotGranted
@@ -54,7 +53,7 @@ def test_statement_that_blocks_clients_has_a_lock_timeout(
     huge: Books, monkeypatch: pytest.MonkeyPatch, sql: str
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
-    huge.add(m.RunSQL(sql), atomic=False, allow_long_locks=True)
+    huge.add(migrations.RunSQL(sql), atomic=False, allow_long_locks=True)
     with closing(connection.copy()) as client, client.cursor() as cursor:
         # Without a lock timeout, the migration gets its lock after this time.
         cursor.execute("SET idle_in_transaction_session_timeout = '20s'")
@@ -79,7 +78,7 @@ def test_statement_that_blocks_clients_has_a_lock_timeout(
     ],
 )
 def test_strings_and_comments_make_no_long_lock(huge: Books, sql: str) -> None:
-    huge.add(m.RunSQL(sql), atomic=False)
+    huge.add(migrations.RunSQL(sql), atomic=False)
     migrate()
     assert applied() == ["0001", "0002"]
 
@@ -87,7 +86,7 @@ def test_strings_and_comments_make_no_long_lock(huge: Books, sql: str) -> None:
 @only_mysql
 def test_strings_and_comments_of_mysql_make_no_long_lock(huge: Books) -> None:
     sql = f"# It's new.\n{ALTER} ADD x char(9) DEFAULT 'it\\'s; #1'"
-    huge.add(m.RunSQL([sql]))
+    huge.add(migrations.RunSQL([sql]))
     migrate()
     assert query("SELECT DISTINCT x FROM shop_book") == [("it's; #1",)]
 
@@ -103,7 +102,7 @@ def test_strings_and_comments_of_mysql_make_no_long_lock(huge: Books) -> None:
     ],
 )
 def test_long_lock_is_found_anywhere_in_a_script(huge: Books, sql: str) -> None:
-    huge.add(m.RunSQL(sql))
+    huge.add(migrations.RunSQL(sql))
     with pytest.raises(CommandError, match="shop_book is locked while it is"):
         migrate()
 
@@ -121,7 +120,7 @@ def test_long_lock_is_found_anywhere_in_a_script(huge: Books, sql: str) -> None:
 def test_check_migrations_warns_of_the_long_lock_that_migrate_refuses(
     huge: Books, sql: str
 ) -> None:
-    huge.add(m.RunSQL(sql, ""))
+    huge.add(migrations.RunSQL(sql, ""))
     if copies_online():
         assert "is locked" not in migrate()
     else:
@@ -141,7 +140,7 @@ MERGE = "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k WHEN MATCHED THE
 
 def assert_plan_tells_whether_rows_are_deleted(books: Books, sql: str) -> None:
     books.deploy("'a'", "'b'")
-    books.add(m.RunSQL([sql], ""), stage="post_deploy")
+    books.add(migrations.RunSQL([sql], ""), stage="post_deploy")
     [postponed] = read_document("--pre-deploy")["postponed"]
     has_destructive_step = any(step["destructive"] for step in read_plan())
     migrate()

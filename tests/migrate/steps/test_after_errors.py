@@ -11,8 +11,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import OperationalError, connection
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations
 from django.db.models import (
     BigIntegerField,
     F,
@@ -46,7 +45,7 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 PRE = "--pre-deploy"
-REMOVE_N = m.RemoveField("Book", "n")
+REMOVE_N = migrations.RemoveField("Book", "n")
 DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."
 FAIL = "INSERT INTO missing VALUES (1)"
 FIND_INVALID = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
@@ -69,9 +68,9 @@ def killed_before(statement: str) -> Iterator[None]:
 @only_mysql
 def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "sequel", refer("shop.Book", default=1)))
+    books.add(migrations.AddField("Book", "sequel", refer("shop.Book", default=1)))
     migrate()
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(migrations.RemoveField("Book", "sequel"))
     # To allow NULL, Django drops the foreign key, alters the column, and adds the key.
     for _ in range(2):
         with (
@@ -114,7 +113,7 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
     # MySQL 9.6 rejects a new row that refers to its own generated key.
     books.deploy("'a', NULL", sequel=refer("shop.Book", null=True, db_column="sequel"))
     books.execute_in_both("UPDATE shop_book SET sequel = 1")
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(migrations.RemoveField("Book", "sequel"))
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
     with pytest.raises(CommandError, match="The drop itself hasn't run") as caught:
@@ -131,8 +130,8 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
 @pytest.mark.parametrize(
     "operations",
     [
-        [REMOVE_N, m.RunSQL(FAIL, "")],
-        [m.RunSQL(["ALTER TABLE shop_book DROP n", FAIL], "")],
+        [REMOVE_N, migrations.RunSQL(FAIL, "")],
+        [migrations.RunSQL(["ALTER TABLE shop_book DROP n", FAIL], "")],
     ],
     ids=["operation", "script"],
 )
@@ -152,7 +151,9 @@ def test_rollback_does_not_overlook_a_finished_drop(
 def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
     books.deploy("'a'")
     field = IntegerField(null=True)
-    books.add(m.AddField("Book", "n", field), m.AddField("Book", "m", field))
+    books.add(
+        migrations.AddField("Book", "n", field), migrations.AddField("Book", "m", field)
+    )
     migrate()
     execute("UPDATE shop_book SET n = 7")
     with killed_before(DROP_N):
@@ -167,10 +168,10 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
     books: Books,
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "sequel", refer("shop.Book", null=True)))
+    books.add(migrations.AddField("Book", "sequel", refer("shop.Book", null=True)))
     migrate()
     execute("UPDATE shop_book SET sequel_id = 1")
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(migrations.RemoveField("Book", "sequel"))
     # Django has dropped the foreign key by then.
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
@@ -181,7 +182,7 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
 @only_mysql
 def test_old_release_does_not_complete_a_drop(books: Books) -> None:
     books.deploy("'a', 7, 8", n=IntegerField(null=True), m=IntegerField(null=True))
-    books.add(m.RemoveField("Book", "m"), REMOVE_N)
+    books.add(migrations.RemoveField("Book", "m"), REMOVE_N)
     with killed_before(DROP_N):
         migrate()
     books.project.path("shop", "0002_step").unlink()
@@ -196,7 +197,7 @@ def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books: Books, statement: str
 ) -> None:
     books.deploy("'a', 7", n=IntegerField(null=True))
-    books.add(m.AddField("Book", "cents", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "cents", IntegerField(null=True)))
     conversion = ConvertFields("Book", {"cents": F("n") * 100}, {"n": F("cents") / 100})
     books.add(conversion, REMOVE_N)
     migrate(PRE)
@@ -232,12 +233,16 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
 @pytest.mark.parametrize(
     "operation",
     [
-        m.RunSQL(
+        migrations.RunSQL(
             "ALTER TABLE `shop_book` ADD COLUMN `x` integer NULL, ADD CONSTRAINT `k` "
             "FOREIGN KEY (`n`) REFERENCES `shop_shelf` (`id`)"
         ),
-        m.AddField("Book", "sequel", refer("shop.Book", null=True, default=99)),
-        m.AddField("Book", "sequel", refer("shop.Book", null=True, db_default=99)),
+        migrations.AddField(
+            "Book", "sequel", refer("shop.Book", null=True, default=99)
+        ),
+        migrations.AddField(
+            "Book", "sequel", refer("shop.Book", null=True, db_default=99)
+        ),
     ],
 )
 def test_foreign_key_is_checked_unless_its_column_is_empty(
@@ -260,8 +265,10 @@ def test_failed_build_leaves_no_invalid_index(books: Books, code: str) -> None:
         f"AS $$BEGIN RAISE {code}; END$$"
     )
     books.add(
-        m.AddIndex("Book", Index(fields=["title"], name="by_title")),
-        m.AddIndex("Book", Index(Func("note", function="fail"), name="by_note")),
+        migrations.AddIndex("Book", Index(fields=["title"], name="by_title")),
+        migrations.AddIndex(
+            "Book", Index(Func("note", function="fail"), name="by_note")
+        ),
     )
     with pytest.raises(CommandError, match=code):
         migrate()
@@ -278,7 +285,7 @@ def test_cleanup_does_not_wait_for_ever(
     monkeypatch.setattr("syzygy.migrate.online.prebuilt.CLEANUP_SECONDS", 0.1)
     books.deploy("'a'")
     books.count_as_large()
-    books.add(m.AddIndex("Book", Index(fields=["title"], name="by_title")))
+    books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
 
     def cancel_when_it_waits(cursor: Any) -> None:
         def try_to_cancel() -> bool:
@@ -313,7 +320,7 @@ def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
 ) -> None:
     books.deploy("'a', 1", n=PositiveIntegerField())
     books.count_as_large()
-    books.add(m.AlterField("Book", "n", BigIntegerField()))
+    books.add(migrations.AlterField("Book", "n", BigIntegerField()))
     file_of_table = "SELECT pg_relation_filenode('shop_book')"
     original_file = query(file_of_table)
     calls = count(1)

@@ -8,8 +8,7 @@ from typing import Any
 import pytest
 from django.core.checks import run_checks
 from django.core.management import CommandError
-from django.db import connection, connections, models
-from django.db import migrations as m
+from django.db import connection, connections, migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
@@ -35,7 +34,7 @@ from tests.support.rollbacks import old_release
 
 PRE = "--pre-deploy"
 KEY = "id", models.BigAutoField(primary_key=True)
-ADD_STOCK = m.AddField("Book", "stock", models.IntegerField(default=1))
+ADD_STOCK = migrations.AddField("Book", "stock", models.IntegerField(default=1))
 
 
 def read_nothing(apps: Any, schema_editor: Any) -> None:
@@ -47,7 +46,7 @@ def shop(books: Books) -> Books:
     """Provide a table of books without rows, and a review of no book."""
     books.deploy(n=models.IntegerField(null=True))
     book = "book", models.ForeignKey("shop.Book", models.CASCADE, null=True)
-    books.add(m.CreateModel("Review", [KEY, book]))
+    books.add(migrations.CreateModel("Review", [KEY, book]))
     migrate()
     execute("INSERT INTO shop_review (id) VALUES (1)")
     return books
@@ -57,10 +56,10 @@ def shop(books: Books) -> Books:
 def test_locked_table_that_only_refers_to_the_changed_one_delays_nothing(
     shop: Books,
 ) -> None:
-    shop.add(ADD_STOCK, m.AlterModelOptions("Review", {"ordering": ["id"]}))
-    shop.add_pre_deploy(m.RunPython(read_nothing, read_nothing))
-    shop.add_pre_deploy(m.RunSQL("UPDATE shop_book SET title = 'a'", ""))
-    shop.add(m.RemoveField("Book", "n"))
+    shop.add(ADD_STOCK, migrations.AlterModelOptions("Review", {"ordering": ["id"]}))
+    shop.add_pre_deploy(migrations.RunPython(read_nothing, read_nothing))
+    shop.add_pre_deploy(migrations.RunSQL("UPDATE shop_book SET title = 'a'", ""))
+    shop.add(migrations.RemoveField("Book", "n"))
     with client("BEGIN", "LOCK TABLE shop_review"):
         # Fail instead of waiting for ever.
         execute("SET statement_timeout = '20s'")
@@ -87,11 +86,13 @@ def test_unrelated_table_is_not_measured(shop: Books) -> None:
 
 REACHING: dict[str, list[Any]] = {
     "type of a key": [
-        m.AlterField("Book", "id", models.CharField(max_length=30, primary_key=True)),
+        migrations.AlterField(
+            "Book", "id", models.CharField(max_length=30, primary_key=True)
+        ),
     ],
-    "renamed model": [m.RenameModel("Book", "Volume")],
+    "renamed model": [migrations.RenameModel("Book", "Volume")],
     "target of a key": [
-        m.AddField(
+        migrations.AddField(
             "Book",
             "best",
             models.ForeignKey(
@@ -99,12 +100,16 @@ REACHING: dict[str, list[Any]] = {
             ),
         ),
     ],
-    "SQL": [m.RunSQL("CREATE INDEX by_book ON SHOP_REVIEW (book_id, id)", "")],
+    "SQL": [migrations.RunSQL("CREATE INDEX by_book ON SHOP_REVIEW (book_id, id)", "")],
     "target of a key in SQL": [
-        m.RunSQL("ALTER TABLE shop_book ADD best bigint REFERENCES shop_review", "")
+        migrations.RunSQL(
+            "ALTER TABLE shop_book ADD best bigint REFERENCES shop_review", ""
+        )
     ],
     "SQL in a block": [
-        m.RunSQL("DO $$BEGIN CREATE INDEX ON shop_review (book_id, id); END$$", "")
+        migrations.RunSQL(
+            "DO $$BEGIN CREATE INDEX ON shop_review (book_id, id); END$$", ""
+        )
     ],
 }
 
@@ -116,8 +121,10 @@ def test_long_lock_on_a_table_that_is_reached_is_refused(
 ) -> None:
     shop.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add(m.CreateModel("Shelf", [KEY]))
-    shop.add_pre_deploy(*REACHING[case], m.RunPython(read_nothing, read_nothing))
+    shop.add(migrations.CreateModel("Shelf", [KEY]))
+    shop.add_pre_deploy(
+        *REACHING[case], migrations.RunPython(read_nothing, read_nothing)
+    )
     with pytest.raises(CommandError, match="shop_review is locked"):
         migrate()
     assert applied() == ["0001", "0002"]
@@ -131,13 +138,18 @@ def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
         "shop.Book", models.CASCADE, to_field="n", null=True, related_name="+"
     )
     unique = models.IntegerField(null=True, unique=True)
-    shop.add(m.AlterField("Book", "n", unique), m.AddField("Review", "other", key))
+    shop.add(
+        migrations.AlterField("Book", "n", unique),
+        migrations.AddField("Review", "other", key),
+    )
     migrate()
     shop.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     shop.add_pre_deploy(
-        m.RenameField("Book", "n", "code"),
-        m.AlterField("Book", "code", models.BigIntegerField(null=True, unique=True)),
+        migrations.RenameField("Book", "n", "code"),
+        migrations.AlterField(
+            "Book", "code", models.BigIntegerField(null=True, unique=True)
+        ),
     )
     with pytest.raises(CommandError, match="shop_review"):
         migrate()
@@ -150,28 +162,30 @@ def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
 ) -> None:
     shop.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add(m.RunSQL("INSERT INTO shop_book (title) VALUES ('a')", ""))
-    shop.add(m.RunSQL("CREATE INDEX by_n ON shop_book (n)", ""))
+    shop.add(migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('a')", ""))
+    shop.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)", ""))
     with pytest.raises(CommandError, match="shop_book is locked"):
         migrate()
     assert applied() == ["0001", "0002", "0003"]
 
 
 REVIEW = "book", models.ForeignKey("shop.Review", models.CASCADE)
-UNMANAGED = m.AlterModelOptions("Review", {"managed": False})
-BEST = m.AddField("Book", "best", REVIEW[1])
-RELATED = m.AddField(
+UNMANAGED = migrations.AlterModelOptions("Review", {"managed": False})
+BEST = migrations.AddField("Book", "best", REVIEW[1])
+RELATED = migrations.AddField(
     "Book", "related", models.ManyToManyField("shop.Book", db_table="shop_review")
 )
 # The last operation of each reaches the table of the reviews.
 INDIRECT: dict[str, list[Any]] = {
-    "reverse SQL": [m.RunSQL("", "CREATE INDEX i ON shop_review (id)")],
-    "table of a new model": [m.CreateModel("Note", [KEY], {"db_table": "shop_review"})],
-    "key of a new model": [m.CreateModel("Note", [KEY, REVIEW])],
-    "new name": [m.AlterModelTable("Book", "shop_review")],
-    "managed again": [UNMANAGED, m.AlterModelOptions("Review", {})],
-    "removed key": [BEST, m.RemoveField("Book", "best")],
-    "key of a deleted model": [BEST, m.DeleteModel("Book")],
+    "reverse SQL": [migrations.RunSQL("", "CREATE INDEX i ON shop_review (id)")],
+    "table of a new model": [
+        migrations.CreateModel("Note", [KEY], {"db_table": "shop_review"})
+    ],
+    "key of a new model": [migrations.CreateModel("Note", [KEY, REVIEW])],
+    "new name": [migrations.AlterModelTable("Book", "shop_review")],
+    "managed again": [UNMANAGED, migrations.AlterModelOptions("Review", {})],
+    "removed key": [BEST, migrations.RemoveField("Book", "best")],
+    "key of a deleted model": [BEST, migrations.DeleteModel("Book")],
     "join table": [RELATED],
 }
 
@@ -192,7 +206,7 @@ def test_table_that_is_reached_indirectly_is_measured(large_reviews: Database) -
         state = MigrationLoader(None).project_state()
         for operation in earlier:
             operation.state_forwards("shop", state)
-        migration = m.Migration("0003_step", "shop")
+        migration = migrations.Migration("0003_step", "shop")
         migration.operations = [last]
         assert may_touch_large_table(large_reviews, [migration], state), case
 
@@ -263,7 +277,9 @@ def test_plan_refuses_writes_on_an_alias_that_code_loads(
     books: Books, reports: dict[str, Any]
 ) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "stock", models.IntegerField(default=insert_report)))
+    books.add(
+        migrations.AddField("Book", "stock", models.IntegerField(default=insert_report))
+    )
     assert "would run INSERT" in migrate(PRE, "--plan")
     assert query("SELECT * FROM shop_book", "other") == []
     insert_report()

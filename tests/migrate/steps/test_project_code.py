@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
-from django.db import migrations as m
+from django.db import connection, migrations, transaction
 from django.db.migrations.operations.base import Operation
 from django.db.models import BigAutoField, IntegerField
 
@@ -30,7 +29,7 @@ from tests.support.moments import before, client
 pytestmark = only_servers
 
 ID = "id", BigAutoField(primary_key=True)
-ADD_STOCK = m.AddField("Book", "stock", IntegerField(null=True))
+ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 REPORT = "BEGIN", "LOCK TABLE shop_book IN ROW EXCLUSIVE MODE"
 DEADLOCK = {
     "postgresql": "DO $$BEGIN RAISE deadlock_detected; END$$",
@@ -59,7 +58,7 @@ class SendMail(Operation):
         send_mail()
 
 
-CODE = m.RunPython(send_mail, send_mail)
+CODE = migrations.RunPython(send_mail, send_mail)
 OWN_APPLY = """
     def apply(self, *arguments, **options):
         from tests.migrate.steps.test_project_code import send_mail
@@ -101,9 +100,9 @@ def migrate_behind_a_report(
         [CODE, ADD_STOCK],
         [ADD_STOCK, CODE],
         [SendMail(), ADD_STOCK],
-        [m.SeparateDatabaseAndState([CODE]), ADD_STOCK],
+        [migrations.SeparateDatabaseAndState([CODE]), ADD_STOCK],
         # No client waits for a table that doesn't exist yet.
-        [m.CreateModel("Review", [ID, ("book", refer("shop.Book"))]), CODE],
+        [migrations.CreateModel("Review", [ID, ("book", refer("shop.Book"))]), CODE],
     ],
 )
 def test_code_runs_once_although_a_statement_waits(
@@ -117,7 +116,7 @@ def test_code_runs_once_although_a_statement_waits(
 
 @only_postgresql
 def test_reverse_code_runs_once(books: Books) -> None:
-    books.add(ADD_STOCK, m.RunPython(m.RunPython.noop, send_mail))
+    books.add(ADD_STOCK, migrations.RunPython(migrations.RunPython.noop, send_mail))
     migrate()
     migrate_behind_a_report("shop", "0001")
     assert runs == ["mail"]
@@ -135,12 +134,15 @@ def test_own_apply_method_runs_once(books: Books) -> None:
 @only_postgresql
 @pytest.mark.parametrize(
     "locking",
-    [m.AddField("Shelf", "size", IntegerField(null=True)), m.DeleteModel("Shelf")],
+    [
+        migrations.AddField("Shelf", "size", IntegerField(null=True)),
+        migrations.DeleteModel("Shelf"),
+    ],
 )
 def test_command_stops_rather_than_wait_with_a_locked_table(
     books: Books, locking: Any
 ) -> None:
-    books.add(m.CreateModel("Shelf", [ID]))
+    books.add(migrations.CreateModel("Shelf", [ID]))
     migrate()
     books.add(locking, CODE, ADD_STOCK)
     with pytest.raises(CommandError, match=r"(?s)code has run.*rolled back.*move"):
@@ -174,7 +176,7 @@ def test_statement_after_code_is_not_retried_for_long(
 
 
 def test_deadlock_in_code_is_named_and_not_retried(books: Books) -> None:
-    books.add(m.RunPython(meet_deadlock))
+    books.add(migrations.RunPython(meet_deadlock))
     with pytest.raises(CommandError, match=r"(?s)a deadlock.*code has run"):
         migrate()
     assert column("title") == ["a"]
@@ -197,7 +199,7 @@ def test_deadlock_without_code_is_named_and_retried(books: Books) -> None:
         "DO $$BEGIN IF nextval('attempts') = 1 "
         "THEN RAISE deadlock_detected; END IF; END$$"
     )
-    books.add(m.RunSQL(fail_once))
+    books.add(migrations.RunSQL(fail_once))
     assert "a deadlock" in migrate()
     assert applied() == ["0001", "0002"]
 
@@ -214,7 +216,7 @@ def alter_in_own_transaction(*arguments: object) -> None:
 def test_ddl_in_a_transaction_of_the_code_is_retried(
     books: Books, atomic: bool
 ) -> None:
-    books.add(m.RunPython(alter_in_own_transaction), atomic=atomic)
+    books.add(migrations.RunPython(alter_in_own_transaction), atomic=atomic)
     # Without a timeout of Syzygy's, the statement fails instead of waiting forever.
     execute(
         "SET lock_wait_timeout = 9" if VENDOR == "mysql" else "SET lock_timeout = 9000"
@@ -232,7 +234,7 @@ def alter_two_tables(*arguments: object) -> None:
 @only_postgresql
 def test_transaction_of_the_code_does_not_wait_while_it_blocks(books: Books) -> None:
     execute("CREATE TABLE legacy (id integer); SET statement_timeout = 9000")
-    books.add(m.RunPython(alter_two_tables, atomic=True), atomic=False)
+    books.add(migrations.RunPython(alter_two_tables, atomic=True), atomic=False)
     with client(*REPORT), pytest.raises(CommandError, match="Python code has run"):
         migrate()
     migrate()

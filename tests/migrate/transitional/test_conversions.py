@@ -9,8 +9,7 @@ from unittest.mock import patch
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection, connections
-from django.db import migrations as m
+from django.db import connection, connections, migrations
 from django.db.models import (
     CASCADE,
     BooleanField,
@@ -65,11 +64,11 @@ def expect_amounts(apps: Any, editor: Any) -> None:
 
 
 CENTS = [
-    m.AddField("product", "amount", money(8, 2)),
+    migrations.AddField("product", "amount", money(8, 2)),
     ConvertFields(
         "product", forwards={"amount": F("price")}, backwards={"price": Round("amount")}
     ),
-    m.RemoveField("product", "price"),
+    migrations.RemoveField("product", "price"),
 ]
 
 
@@ -129,10 +128,10 @@ def test_field_is_split_in_two_and_merged_again(project: Project) -> None:
     rows = [{"name": "Ada Lovelace"}, {"name": "Alan Mathison Turing"}]
     both = BothReleases(project, {"name": char(100)}, rows)
     both.develop(
-        m.AddField("product", "first", char(100)),
-        m.AddField("product", "last", char(100)),
+        migrations.AddField("product", "first", char(100)),
+        migrations.AddField("product", "last", char(100)),
         ConvertFields("product", words, {"name": Concat("first", space, "last")}),
-        m.RemoveField("product", "name"),
+        migrations.RemoveField("product", "name"),
     )
     both.begin()
     both.old.create(name="Grace Hopper")
@@ -165,13 +164,13 @@ def test_case_expression_converts_numbers_to_text_and_back(project: Project) -> 
     texts = [When(status=number, then=Value(text)) for number, text in STATES.items()]
     numbers = [When(state=text, then=Value(number)) for number, text in STATES.items()]
     both.develop(
-        m.AddField("product", "state", char(100, db_index=True)),
+        migrations.AddField("product", "state", char(100, db_index=True)),
         ConvertFields(
             "product",
             {"state": Case(*texts, default=Value("?"))},
             {"status": Case(*numbers, default=Value(0))},
         ),
-        m.RemoveField("product", "status"),
+        migrations.RemoveField("product", "status"),
     )
     both.begin()
     both.old.bulk_create([both.old.model(status=n) for n in (3, 2)])
@@ -196,13 +195,13 @@ def test_both_releases_upsert_by_their_own_unique_field(project: Project) -> Non
         project, old, [{"number": 1, "stock": 10}, {"number": 2, "stock": 20}]
     )
     both.develop(
-        m.AddField("product", "code", char(100, unique=True)),
+        migrations.AddField("product", "code", char(100, unique=True)),
         ConvertFields(
             "product",
             {"code": Concat(Value("P"), "number", output_field=CharField())},
             {"number": Cast(Substr("code", 2), IntegerField())},
         ),
-        m.RemoveField("product", "number"),
+        migrations.RemoveField("product", "number"),
     )
     both.begin()
     my = connection.vendor == "mysql"
@@ -250,13 +249,13 @@ def test_no_release_reads_null_from_a_required_field(
     both = BothReleases(project, {"price": IntegerField(null=is_old_null)}, old_rows)
     up, down = F("price"), Round("amount")
     both.develop(
-        m.AddField("product", "amount", money(8, 2, null=is_new_null)),
+        migrations.AddField("product", "amount", money(8, 2, null=is_new_null)),
         ConvertFields(
             "product",
             {"amount": up if is_new_null else Coalesce(up, 0)},
             {"price": down if is_old_null else Coalesce(down, 0)},
         ),
-        m.RemoveField("product", "price"),
+        migrations.RemoveField("product", "price"),
     )
     if is_old_null and not is_new_null:
         project.ignore("lossy-conversion")
@@ -289,24 +288,31 @@ def test_no_release_reads_null_from_a_required_field(
     both.end_rollback()
 
 
-OTHERS: dict[str, list[list[m.operations.base.Operation]]] = {
+OTHERS: dict[str, list[list[migrations.operations.base.Operation]]] = {
     "unique": [
-        [m.AddConstraint("product", UniqueConstraint(fields=["amount"], name="only"))]
+        [
+            migrations.AddConstraint(
+                "product", UniqueConstraint(fields=["amount"], name="only")
+            )
+        ]
     ],
-    "code": [[m.RunPython(expect_amounts, m.RunPython.noop)]],
+    "code": [[migrations.RunPython(expect_amounts, migrations.RunPython.noop)]],
     "other-fields": [
-        [m.RemoveField("product", "size")],
-        [m.AddField("product", "more", IntegerField(default=3))],
+        [migrations.RemoveField("product", "size")],
+        [migrations.AddField("product", "more", IntegerField(default=3))],
     ],
     "larger": [
         [
-            m.AlterField(
+            migrations.AlterField(
                 "product", "amount", DecimalField(max_digits=12, decimal_places=2)
             )
         ]
     ],
     "model": [
-        [m.AlterModelTable("product", "shop_product"), m.RenameModel("Product", "Item")]
+        [
+            migrations.AlterModelTable("product", "shop_product"),
+            migrations.RenameModel("Product", "Item"),
+        ]
     ],
 }
 
@@ -479,8 +485,8 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
     both.develop(*CENTS)
     both.begin()
     both.develop(
-        m.AddField("product", "note", char(100, default="x")),
-        m.AlterField("product", "size", IntegerField(null=True)),
+        migrations.AddField("product", "note", char(100, default="x")),
+        migrations.AlterField("product", "size", IntegerField(null=True)),
     )
     both.begin()
     both.old.create(price=7, size=1)
@@ -497,7 +503,7 @@ def test_sync_triggers_survive_other_migrations_of_the_table(project: Project) -
         (F("name"), "(?s)name must be a field.*db_default"),
         (F("price") * F("size"), "amount also depends on size"),
         (
-            OPERATIONS := [m.AddField("product", "cost", money(8, 2))],
+            OPERATIONS := [migrations.AddField("product", "cost", money(8, 2))],
             "amount must be a field|keyword 'amount'",
         ),
     ],
@@ -512,8 +518,8 @@ def test_invalid_conversion_is_refused_before_anything_changes(
     if up is OPERATIONS:
         add, up = *up, F("price")
     if up == "new":  # Another pull request adds it.
-        both.develop(m.AddField("product", "cost", IntegerField(default=1)))
-        up, remove = F("cost"), m.RemoveField("product", "cost")
+        both.develop(migrations.AddField("product", "cost", IntegerField(default=1)))
+        up, remove = F("cost"), migrations.RemoveField("product", "cost")
     down = {"price": F("brand__price") if "brand" in why else F("id")}
     if remove.references_field("product", "cost", "shop"):
         down = {"cost": F("amount")}
@@ -548,11 +554,11 @@ def test_conversion_of_an_unsuitable_field_is_refused(
         old["source"] = field
     both = BothReleases(project, old, [])
     if is_new:
-        both.develop(m.AddField("product", "source", field))
+        both.develop(migrations.AddField("product", "source", field))
     both.develop(
-        m.AddField("product", "copy", IntegerField(null=True)),
+        migrations.AddField("product", "copy", IntegerField(null=True)),
         ConvertFields("product", {"copy": F("id")}, {"source": F("copy")}),
-        m.RemoveField("product", "source"),
+        migrations.RemoveField("product", "source"),
     )
     with pytest.raises(CommandError, match=why):
         both.begin()
@@ -565,9 +571,9 @@ def test_row_that_converts_to_null_is_named_and_can_be_fixed(project: Project) -
     )
     number = Cast(NullIf("size", Value("XL")), IntegerField())
     both.develop(
-        m.AddField("product", "width", IntegerField()),
+        migrations.AddField("product", "width", IntegerField()),
         ConvertFields("product", {"width": number}, {"size": Cast("width", char(100))}),
-        m.RemoveField("product", "size"),
+        migrations.RemoveField("product", "size"),
     )
     with pytest.raises(CommandError, match=r"Row 2 of shop_product .*width"):
         both.begin()
@@ -624,15 +630,15 @@ def test_converted_field_can_keep_its_name(project: Project) -> None:
     """The field keeps its name, and gets another column."""
     both = BothReleases(project, {"price": IntegerField()}, [{"price": 3}])
     both.develop(
-        m.AlterField("product", "price", IntegerField(db_column="price")),
-        m.RenameField("product", "price", "price_old"),
-        m.AddField("product", "price", money(8, 2, db_column="price_decimal")),
+        migrations.AlterField("product", "price", IntegerField(db_column="price")),
+        migrations.RenameField("product", "price", "price_old"),
+        migrations.AddField("product", "price", money(8, 2, db_column="price_decimal")),
         ConvertFields(
             "product",
             {"price": Cast("price_old", money(8, 2))},
             {"price_old": Cast("price", IntegerField())},
         ),
-        m.RemoveField("product", "price_old"),
+        migrations.RemoveField("product", "price_old"),
     )
     both.begin()
     both.old.create(price=5)
@@ -695,8 +701,8 @@ def test_field_that_adds_a_companion_field_works_in_both_releases(
     both = BothReleases(project, {"size": IntegerField()}, [{"size": 1}])
     unit = Unit(max_length=20, default="EUR")
     both.develop(
-        m.AddField("product", "price", Amount(null=True)),
-        m.AddField("product", "price_unit", unit),
+        migrations.AddField("product", "price", Amount(null=True)),
+        migrations.AddField("product", "price_unit", unit),
     )
     both.begin()
     both.old.create(size=2)
@@ -713,11 +719,11 @@ def test_date_and_boolean_literals_work_in_sync_triggers(project: Project) -> No
     )
     up = {"start": Coalesce("day", Value(day)), "good": Coalesce("fine", Value(True))}
     both.develop(
-        m.AddField("product", "start", DateField(default=day)),
-        m.AddField("product", "good", BooleanField(default=True)),
+        migrations.AddField("product", "start", DateField(default=day)),
+        migrations.AddField("product", "good", BooleanField(default=True)),
         ConvertFields("product", up, {"day": F("start"), "fine": F("good")}),
-        m.RemoveField("product", "day"),
-        m.RemoveField("product", "fine"),
+        migrations.RemoveField("product", "day"),
+        migrations.RemoveField("product", "fine"),
     )
     project.ignore("lossy-conversion")
     both.begin()

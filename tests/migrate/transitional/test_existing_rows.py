@@ -5,8 +5,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from django.db import connections, models
-from django.db import migrations as m
+from django.db import connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 from django.db.models import DateField, DateTimeField, Field, TimeField
 from django.test import override_settings
@@ -71,9 +70,9 @@ def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
     one_off = DateField(auto_now_add=True, default=DAY)
     unknown = DateTimeField(auto_now_add=True, null=True, default=None)
     books.add(
-        *(m.AddField("Book", *item) for item in get_timestamps().items()),
-        m.AddField("Book", "founded", one_off, preserve_default=False),
-        m.AddField("Book", "sold", unknown, preserve_default=False),
+        *(migrations.AddField("Book", *item) for item in get_timestamps().items()),
+        migrations.AddField("Book", "founded", one_off, preserve_default=False),
+        migrations.AddField("Book", "sold", unknown, preserve_default=False),
     )
     migrate_as_planned("--pre-deploy", verbosity=0)
     assert_insert_gets_server_time(
@@ -92,13 +91,13 @@ def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
     if size == "large":
         books.count_as_large()
     books.add(
-        m.AddField("Book", "made", DateTimeField(null=True)),
-        m.AddField("Book", "founded", DateField(null=True)),
+        migrations.AddField("Book", "made", DateTimeField(null=True)),
+        migrations.AddField("Book", "founded", DateField(null=True)),
     )
     one_off = DateField(auto_now_add=True, default=DAY)
     books.add(
-        m.AlterField("Book", "made", DateTimeField(default=timezone.now)),
-        m.AlterField("Book", "founded", one_off, preserve_default=False),
+        migrations.AlterField("Book", "made", DateTimeField(default=timezone.now)),
+        migrations.AlterField("Book", "founded", one_off, preserve_default=False),
     )
     plan = migrate_as_planned("--pre-deploy", verbosity=0)
     descriptions = [step["description"] for step in plan]
@@ -114,7 +113,7 @@ def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
 def test_restored_timestamp_has_djangos_value(books: Books) -> None:
     fields: dict[str, Any] = get_timestamps()
     books.deploy(**fields)
-    books.add(*(m.RemoveField("Book", name) for name in fields))
+    books.add(*(migrations.RemoveField("Book", name) for name in fields))
     migrate("--pre-deploy")
     migrate()
     migrate_with_django()
@@ -131,7 +130,7 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
 @only_mysql
 def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> None:
     books.deploy("'before'")
-    books.add(m.AddField("Book", "made", DateTimeField(default=timezone.now)))
+    books.add(migrations.AddField("Book", "made", DateTimeField(default=timezone.now)))
     with (
         before_statement("ALTER TABLE `shop_book` ALTER COLUMN", press_ctrl_c),
         pytest.raises(KeyboardInterrupt),
@@ -149,7 +148,7 @@ def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
     books.deploy("'before'")
     books.execute_in_both("CREATE INDEX by_hand ON shop_book (title)")
     unknown = DateTimeField(auto_now_add=True, null=True, default=None)
-    books.add(m.AddField("Book", "sold", unknown))
+    books.add(migrations.AddField("Book", "sold", unknown))
     migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
@@ -165,8 +164,8 @@ def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
         books.count_as_large()
     nullable = models.ForeignKey("shop.Book", models.CASCADE, null=True)
     required = models.ForeignKey("shop.Book", models.CASCADE, default=1)
-    books.add(m.AddField("Book", "original", nullable))
-    books.add(m.AlterField("Book", "original", required))
+    books.add(migrations.AddField("Book", "original", nullable))
+    books.add(migrations.AlterField("Book", "original", required))
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
     migrate()
@@ -190,8 +189,8 @@ def test_new_field_gets_another_kind_of_type(
     books.deploy("'before'")
     if size == "large":
         books.count_as_large()
-    books.add(m.AddField("Book", "state", first))
-    books.add(m.AlterField("Book", "state", second))
+    books.add(migrations.AddField("Book", "state", first))
+    books.add(migrations.AlterField("Book", "state", second))
     migrate_as_planned("--pre-deploy", verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("state")[-1] == second.default
@@ -206,10 +205,10 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
     if size == "large":
         books.count_as_large()
     text = models.CharField(max_length=5, default="none")
-    books.add(m.AddField("Book", "state", text))
-    books.add_pre_deploy(m.RunSQL("UPDATE shop_book SET state = '7'"))
+    books.add(migrations.AddField("Book", "state", text))
+    books.add_pre_deploy(migrations.RunSQL("UPDATE shop_book SET state = '7'"))
     number = models.IntegerField(default=0)
-    books.add(m.AlterField("Book", "state", number))
+    books.add(migrations.AlterField("Book", "state", number))
     migrate_as_planned("--pre-deploy", verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("state") == [7, 0]
@@ -221,9 +220,9 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
 @only_mysql
 def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
     books.deploy("'before'")
-    books.add(m.AddField("Book", "length", models.BigIntegerField(default=1)))
+    books.add(migrations.AddField("Book", "length", models.BigIntegerField(default=1)))
     duration = models.DurationField(default=dt.timedelta(microseconds=2))
-    books.add(m.AlterField("Book", "length", duration))
+    books.add(migrations.AlterField("Book", "length", duration))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("length") == [1, 2]
@@ -235,7 +234,10 @@ def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
 def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) -> None:
     books.deploy("'before', 5", size=models.IntegerField(null=True))
     successor = models.BigIntegerField(default=1)
-    books.add(m.RemoveField("Book", "size"), m.AddField("Book", "size", successor))
+    books.add(
+        migrations.RemoveField("Book", "size"),
+        migrations.AddField("Book", "size", successor),
+    )
     migrate()
     assert column("size") == [1]
     books.assert_same_as_django()

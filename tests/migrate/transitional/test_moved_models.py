@@ -5,8 +5,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError
-from django.db import migrations as m
+from django.db import IntegrityError, migrations
 from django.db.models import IntegerField
 
 from tests.support.books import Books, execute, migrate, roll_out
@@ -19,10 +18,10 @@ ORPHAN = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"
 
 def remove_from_state(books: Books, *in_database: Any) -> None:
     books.deploy()
-    books.add(m.CreateModel("Note", FIELDS))
+    books.add(migrations.CreateModel("Note", FIELDS))
     migrate()
-    in_state = [m.RemoveField("Note", "book"), m.DeleteModel("Note")]
-    separate = m.SeparateDatabaseAndState(list(in_database), in_state)
+    in_state = [migrations.RemoveField("Note", "book"), migrations.DeleteModel("Note")]
+    separate = migrations.SeparateDatabaseAndState(list(in_database), in_state)
     books.add(separate, stage="post_deploy")
 
 
@@ -32,12 +31,12 @@ def remove_from_state(books: Books, *in_database: Any) -> None:
 def test_postponed_move_keeps_the_keys(
     books: Books, table: str, dependency: str
 ) -> None:
-    remove_from_state(books, m.AlterModelTable("Note", table))
-    creation = m.CreateModel("Note", FIELDS, {"db_table": table})
+    remove_from_state(books, migrations.AlterModelTable("Note", table))
+    creation = migrations.CreateModel("Note", FIELDS, {"db_table": table})
     books.project.add(
         "press",
         "0001_note",
-        [m.SeparateDatabaseAndState(state_operations=[creation])],
+        [migrations.SeparateDatabaseAndState(state_operations=[creation])],
         dependencies=[("shop", dependency)],
     )
     for is_rollback in False, True:
@@ -56,7 +55,7 @@ def test_model_without_a_successor_keeps_its_keys(books: Books) -> None:
 
 def test_table_that_later_sql_drops_loses_its_keys(books: Books) -> None:
     remove_from_state(books)
-    books.add(m.RunSQL("DROP TABLE shop_note"))
+    books.add(migrations.RunSQL("DROP TABLE shop_note"))
     migrate("--pre-deploy")
     execute(ORPHAN)
     migrate()
@@ -65,7 +64,7 @@ def test_table_that_later_sql_drops_loses_its_keys(books: Books) -> None:
 
 def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> None:
     remove_from_state(books)
-    books.add(m.RunSQL("DROP TABLE IF EXISTS shop_note"))
+    books.add(migrations.RunSQL("DROP TABLE IF EXISTS shop_note"))
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_note RENAME TO press_note")
     with pytest.raises(CommandError, match=r"migrate won't restore .*book_id") as stop:

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import (
     BigAutoField,
     F,
@@ -103,7 +102,7 @@ def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
 @pytest.mark.usefixtures("third_party")
 def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) -> None:
     books.deploy("'a', 1", n=IntegerField())
-    books.add(m.RenameField("Book", "n", "size"))
+    books.add(migrations.RenameField("Book", "n", "size"))
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     with pytest.raises(CommandError, match="no stage is safe"):
         migrate(PRE)
@@ -120,7 +119,10 @@ def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) ->
 @pytest.mark.usefixtures("third_party")
 def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
-    books.add(m.RenameField("Book", "n", "size"), m.RemoveField("Book", "code"))
+    books.add(
+        migrations.RenameField("Book", "n", "size"),
+        migrations.RemoveField("Book", "code"),
+    )
     assert OLD_FAILS in migrate(PRE)
     assert read_columns() == {"size", "code"}
     books.execute_in_both("DELETE FROM shop_book")
@@ -132,9 +134,9 @@ def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
 @pytest.mark.parametrize(
     ("operation", "tables"),
     [
-        (m.RenameField("Book", "tags", "labels"), "shop_book_tags"),
-        (m.RenameModel("Tag", "Label"), "shop_tag, shop_book_tags"),
-        (m.AlterModelTable("Tag", "tags"), "shop_tag"),
+        (migrations.RenameField("Book", "tags", "labels"), "shop_book_tags"),
+        (migrations.RenameModel("Tag", "Label"), "shop_tag, shop_book_tags"),
+        (migrations.AlterModelTable("Tag", "tags"), "shop_tag"),
     ],
     ids=["join-table", "model", "table"],
 )
@@ -143,8 +145,8 @@ def test_warning_names_the_renamed_tables(
 ) -> None:
     books.deploy()
     books.add(
-        m.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
-        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+        migrations.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
+        migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
     )
     migrate()
     books.add(operation)
@@ -170,7 +172,7 @@ def test_temporary_default_follows_a_rename(
     books: Books, rename: Any, table: str, name: str
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate(PRE)
     books.add(rename)
     migrate(PRE)
@@ -196,8 +198,8 @@ def test_temporary_default_follows_a_rename(
 @pytest.mark.parametrize(
     "later",
     [
-        m.RemoveField("Book", "size"),
-        m.AlterUniqueTogether("Book", {("size", "code")}),
+        migrations.RemoveField("Book", "size"),
+        migrations.AlterUniqueTogether("Book", {("size", "code")}),
     ],
     ids=["removal", "unique_together"],
 )
@@ -205,7 +207,7 @@ def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
     books: Books, later: Any
 ) -> None:
     options = {}
-    if isinstance(later, m.AlterUniqueTogether):
+    if isinstance(later, migrations.AlterUniqueTogether):
         options = {"unique_together": {("n", "title")}}
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char(), options=options)
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
@@ -224,7 +226,7 @@ def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
     books: Books,
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "n", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate(PRE)
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     run_killed(books.project, "shop", PRE)
@@ -239,12 +241,14 @@ def test_conversion_renames_columns_while_both_releases_write(project: Project) 
         project, fields, [{"name": "a", "data": [1, None]}, {"name": "b"}]
     )
     both.develop(
-        m.AddField("product", "title", char(default=""), preserve_default=False),
-        m.AddField("product", "info", JSONField(null=True)),
+        migrations.AddField(
+            "product", "title", char(default=""), preserve_default=False
+        ),
+        migrations.AddField("product", "info", JSONField(null=True)),
         ConvertFields("product", {"title": F("name")}, {"name": F("title")}),
         ConvertFields("product", {"info": F("data")}, {"data": F("info")}),
-        m.RemoveField("product", "name"),
-        m.RemoveField("product", "data"),
+        migrations.RemoveField("product", "name"),
+        migrations.RemoveField("product", "data"),
     )
     both.begin()
     both.old.create(name="c", data=7)
@@ -262,12 +266,12 @@ def test_conversion_renames_columns_while_both_releases_write(project: Project) 
 
 def test_new_field_that_is_renamed_gets_a_default_in_a_rollback(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("book", "a", char(default="x")))
+    books.add(migrations.AddField("book", "a", char(default="x")))
     books.add(
-        m.AlterField("book", "a", char(default="x", db_column="a")),
-        m.RenameField("book", "a", "b"),
+        migrations.AlterField("book", "a", char(default="x", db_column="a")),
+        migrations.RenameField("book", "a", "b"),
     )
-    books.add(m.RenameField("book", "b", "c"))
+    books.add(migrations.RenameField("book", "b", "c"))
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title) VALUES ('t')")

@@ -15,8 +15,7 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError, connection
-from django.db import migrations as m
+from django.db import IntegrityError, connection, migrations
 from django.db.models import (
     CASCADE,
     BigAutoField,
@@ -61,7 +60,7 @@ from tests.support.sources import refusal
 
 def add_and_retype(books: Books, field: Field) -> None:
     books.deploy("'x'", "'y'")
-    books.add(m.AddField("book", "a", IntegerField(default=3)))
+    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
     change_type(field)
 
 
@@ -95,16 +94,18 @@ def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
     books: Books,
 ) -> None:
     books.deploy("'x'")
-    books.add(m.AddField("book", "a", char(40, unique=True, default=uuid4)))
+    books.add(migrations.AddField("book", "a", char(40, unique=True, default=uuid4)))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('y')")
     conversion = ConvertFields("book", {"a": F("old")}, {"old": F("a")})
     books.add(
-        m.AlterField("book", "a", char(40, unique=True, default=uuid4, db_column="a")),
-        m.RenameField("book", "a", "old"),
-        m.AddField("book", "a", TextField(null=True, db_column="b")),
+        migrations.AlterField(
+            "book", "a", char(40, unique=True, default=uuid4, db_column="a")
+        ),
+        migrations.RenameField("book", "a", "old"),
+        migrations.AddField("book", "a", TextField(null=True, db_column="b")),
         conversion,
-        m.RemoveField("book", "old"),
+        migrations.RemoveField("book", "old"),
     )
     migrate()
     assert all(column("b"))
@@ -117,11 +118,11 @@ def test_pending_conversion_has_no_part_in_reverting_an_earlier_one(
     books.deploy("'x', 500", a=IntegerField())
     before = schema()
     books.add(
-        m.AlterField("book", "a", IntegerField(db_column="a")),
-        m.RenameField("book", "a", "a_before"),
-        m.AddField("book", "a", BigIntegerField(db_column="euros")),
+        migrations.AlterField("book", "a", IntegerField(db_column="a")),
+        migrations.RenameField("book", "a", "a_before"),
+        migrations.AddField("book", "a", BigIntegerField(db_column="euros")),
         ConvertFields("book", {"a": F("a_before") / 100}, {"a_before": F("a") * 100}),
-        m.RemoveField("book", "a_before"),
+        migrations.RemoveField("book", "a_before"),
     )
     migrate()
     change_type(char())
@@ -159,10 +160,14 @@ def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
 
 def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
     books.deploy("'x'")
-    books.add(m.AddField("book", "a", IntegerField(default=3), preserve_default=False))
-    books.add(m.AlterField("book", "a", money(8, 2)))
+    books.add(
+        migrations.AddField(
+            "book", "a", IntegerField(default=3), preserve_default=False
+        )
+    )
+    books.add(migrations.AlterField("book", "a", money(8, 2)))
     assert "Give a a default, both in this AlterField and in" in refusal()
-    books.correct(m.AlterField("book", "a", money(8, 2, default=3)))
+    books.correct(migrations.AlterField("book", "a", money(8, 2, default=3)))
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
     migrate()
@@ -173,12 +178,14 @@ def test_new_field_gets_its_final_column_before_it_loses_its_default(
     books: Books,
 ) -> None:
     books.deploy("'x'")
-    books.add(m.AddField("book", "a", IntegerField(db_default=3)))
-    final = m.AlterField("book", "a", IntegerField(db_column="b"))
+    books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
+    final = migrations.AlterField("book", "a", IntegerField(db_column="b"))
     books.add(final)
     assert "Add a copy of this AlterField" in refusal()
 
-    books.correct(m.AlterField("book", "a", IntegerField(db_column="b", db_default=3)))
+    books.correct(
+        migrations.AlterField("book", "a", IntegerField(db_column="b", db_default=3))
+    )
     books.add(final)
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
@@ -190,15 +197,15 @@ def test_new_field_gets_its_final_column_before_it_loses_its_default(
 def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> None:
     def backfill_and_require() -> None:
         books.add(Backfill("book", "a", value=3), atomic=False)
-        books.add(m.AlterField("book", "a", FloatField()))
+        books.add(migrations.AlterField("book", "a", FloatField()))
 
     books.deploy("'x'")
-    books.add(m.AddField("book", "a", IntegerField(null=True)))
+    books.add(migrations.AddField("book", "a", IntegerField(null=True)))
     backfill_and_require()
     assert "Add a copy of this AlterField" in refusal()
 
     delete_files(books, "0004", "0003")
-    books.add(m.AlterField("book", "a", FloatField(null=True)))
+    books.add(migrations.AlterField("book", "a", FloatField(null=True)))
     backfill_and_require()
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
@@ -209,8 +216,8 @@ def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> 
 
 def test_new_field_with_a_default_gets_its_final_type_at_once(books: Books) -> None:
     books.deploy("'x'")
-    books.add(m.AddField("book", "a", IntegerField(db_default=3)))
-    books.add(m.AlterField("book", "a", FloatField(default=3)))
+    books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
+    books.add(migrations.AlterField("book", "a", FloatField(default=3)))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     execute("INSERT INTO shop_book (title, a) VALUES ('new', 0.5)")
@@ -223,8 +230,8 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
     books.deploy("'x'")
     first = schema()
     added = IntegerField(default=3, db_column="b")
-    books.add(m.AddField("book", "a", added, preserve_default=False))
-    books.add(m.AlterField("book", "a", IntegerField(db_index=True)))
+    books.add(migrations.AddField("book", "a", added, preserve_default=False))
+    books.add(migrations.AlterField("book", "a", IntegerField(db_index=True)))
     roll_out()
     with pytest.raises(CommandError, match="error in index") as error:
         migrate("--rollback-to", old_release())
@@ -260,7 +267,7 @@ def test_converted_field_that_was_removed_returns_with_its_default(
     books.deploy("'x', 7", a=IntegerField())
     before = schema()
     change_type(char(default="5"))
-    removal = m.RemoveField("book", "a")
+    removal = migrations.RemoveField("book", "a")
     books.project.add("shop", "0003_step", [removal])
     roll_out()
     if first_step:
@@ -276,7 +283,7 @@ def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     books.deploy("'x', 7", a=IntegerField())
     before = schema()
     change_type(FloatField(null=True))
-    books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
+    books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
     roll_out()
     with pytest.raises(CommandError, match="set b to a value that the old field"):
         migrate("--pre-deploy", "--rollback-to", old_release())
@@ -291,7 +298,7 @@ def test_plain_command_converts_no_empty_text_of_a_removed_field(books: Books) -
     books.deploy("'x', 7", a=IntegerField(default=2))
     before = schema()
     change_type(TextField(blank=True))
-    books.project.add("shop", "0003_step", [m.RemoveField("book", "a")])
+    books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
     migrate()
     migrate("shop", "0001")
     assert column("a") == [2]
@@ -331,9 +338,9 @@ def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -
     number = Case(When(code="live", then=1), default=0)
     text = Case(When(state=1, then=Value("live")), default=Value("draft"))
     books.add(
-        m.AddField("book", "state", IntegerField(default=0)),
+        migrations.AddField("book", "state", IntegerField(default=0)),
         ConvertFields("book", {"state": number}, {"code": text}),
-        m.RemoveField("book", "code"),
+        migrations.RemoveField("book", "code"),
     )
     migrate()
     with interrupted_backfill():
@@ -360,8 +367,8 @@ def test_pre_deploy_passes_a_conversion_that_was_killed_before_its_drop(
 
 
 NEW_KEY = [
-    m.RemoveField("book", "id"),
-    m.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
+    migrations.RemoveField("book", "id"),
+    migrations.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
 ]
 
 
@@ -384,18 +391,19 @@ def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
     books: Books, renamed: str
 ) -> None:
     books.deploy("'x'", "'y'")
-    books.add(m.AddField("book", "a", UUIDField(default=uuid4, unique=True)))
+    books.add(migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)))
     if renamed == "field":
         model_name, name = "book", "b"
-        books.add(m.RenameField("book", "a", name))
+        books.add(migrations.RenameField("book", "a", name))
     else:
         model_name, name = "novel", "a"
         books.add(
-            m.AlterModelTable("book", "shop_book"), m.RenameModel("Book", "Novel")
+            migrations.AlterModelTable("book", "shop_book"),
+            migrations.RenameModel("Book", "Novel"),
         )
     books.add(
-        m.RemoveField(model_name, "id"),
-        m.AlterField(model_name, name, BigAutoField(primary_key=True)),
+        migrations.RemoveField(model_name, "id"),
+        migrations.AlterField(model_name, name, BigAutoField(primary_key=True)),
     )
     with pytest.raises(IntegrityError):
         migrate_with_django()
@@ -407,15 +415,15 @@ def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
 @only_mysql
 def test_text_becomes_a_flag_as_advised(books: Books) -> None:
     books.deploy("'x', 'yes'", "'y', 'no'", a=char())
-    books.add(m.AlterField("book", "a", BooleanField()))
+    books.add(migrations.AlterField("book", "a", BooleanField()))
     assert "Give the new field a different name and use ConvertFields" in refusal()
 
     as_flag = Case(When(a="yes", then=True), default=False)
     as_text = Case(When(b=True, then=Value("yes")), default=Value("no"))
     books.correct(
-        m.AddField("book", "b", BooleanField(default=False)),
+        migrations.AddField("book", "b", BooleanField(default=False)),
         ConvertFields("book", {"b": as_flag}, {"a": as_text}),
-        m.RemoveField("book", "a"),
+        migrations.RemoveField("book", "a"),
     )
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, a) VALUES ('old', 'yes')")
@@ -439,9 +447,9 @@ def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
     books: Books, files: int
 ) -> None:
     books.deploy("'x'", "'y'")
-    addition = m.AddField("book", "a", UUIDField(default=uuid4, unique=True))
-    removal = m.RemoveField("book", "id")
-    key = m.AlterField("book", "a", UUIDField(default=uuid4, primary_key=True))
+    addition = migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True))
+    removal = migrations.RemoveField("book", "id")
+    key = migrations.AlterField("book", "a", UUIDField(default=uuid4, primary_key=True))
     if files == 1:
         books.add(addition, removal, key)
     else:
@@ -457,13 +465,17 @@ def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
     books: Books, renamed: str, first_step: list[str]
 ) -> None:
     books.deploy("'x'", "'y'", options={"db_table": "shop_book"})
-    rename: m.RenameField | m.RenameModel
+    rename: migrations.RenameField | migrations.RenameModel
     if renamed == "field":
-        model_name, name, rename = "book", "b", m.RenameField("book", "a", "b")
+        model_name, name, rename = "book", "b", migrations.RenameField("book", "a", "b")
     else:
-        model_name, name, rename = "novel", "a", m.RenameModel("Book", "Novel")
-    books.add(m.AddField("book", "a", UUIDField(default=uuid4, unique=True)), rename)
-    books.add(m.AlterField(model_name, name, UUIDField(unique=True, null=True)))
+        model_name, name, rename = "novel", "a", migrations.RenameModel("Book", "Novel")
+    books.add(
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)), rename
+    )
+    books.add(
+        migrations.AlterField(model_name, name, UUIDField(unique=True, null=True))
+    )
     migrate(*first_step)
     migrate()
     assert_distinct_values_in_djangos_schema(name)
@@ -472,7 +484,7 @@ def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
 @only_postgresql
 def test_unchanged_database_default_is_converted_with_its_column(books: Books) -> None:
     books.deploy("'x', 'b'", a=BinaryField(db_default=b"a"))
-    books.add(m.AlterField("book", "a", TextField(db_default=b"a")))
+    books.add(migrations.AlterField("book", "a", TextField(db_default=b"a")))
     migrate()
     migrate_with_django()
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
@@ -486,9 +498,9 @@ def test_new_unique_field_gets_its_values_while_another_field_becomes_the_key(
     books.deploy("'x', 'x'", "'y', 'y'", code=char(unique=True))
     # This is the order in which makemigrations writes them.
     books.add(
-        m.RemoveField("book", "id"),
-        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
-        m.AlterField("book", "code", char(primary_key=True)),
+        migrations.RemoveField("book", "id"),
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        migrations.AlterField("book", "code", char(primary_key=True)),
     )
     migrate()
     assert_distinct_values_in_djangos_schema("a")
@@ -499,9 +511,9 @@ def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
 ) -> None:
     books.deploy("'x'", "'y'")
     books.add(
-        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
-        m.RenameField("book", "id", "number"),
-        m.AlterField("book", "number", BigAutoField(primary_key=True)),
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        migrations.RenameField("book", "id", "number"),
+        migrations.AlterField("book", "number", BigAutoField(primary_key=True)),
     )
     migrate()
     values = {value for (value,) in query("SELECT a FROM shop_book")}
@@ -514,10 +526,10 @@ def test_successor_of_a_new_unique_field_keeps_its_nulls(
 ) -> None:
     books.deploy("'x'", "'y'")
     books.add(
-        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
-        m.RenameField("book", "a", "b"),
-        m.RemoveField("book", "b"),
-        m.AddField("book", "b", UUIDField(null=True)),
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        migrations.RenameField("book", "a", "b"),
+        migrations.RemoveField("book", "b"),
+        migrations.AddField("book", "b", UUIDField(null=True)),
     )
     migrate(*first_step)
     migrate()
@@ -527,13 +539,15 @@ def test_successor_of_a_new_unique_field_keeps_its_nulls(
 def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -> None:
     """Two backfills inside the migration would leave pending triggers on PostgreSQL."""
     books.deploy("'x'", "'y'")
-    books.add(m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)))
+    books.add(
+        migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1))
+    )
     migrate()
     books.add(
-        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
-        m.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
-        m.AlterField("book", "a", char(40, unique=True)),
-        m.AlterField("book", "b", char(40, unique=True)),
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        migrations.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
+        migrations.AlterField("book", "a", char(40, unique=True)),
+        migrations.AlterField("book", "b", char(40, unique=True)),
     )
     migrate()
     assert len({*column("a"), *column("b")} - {None}) == 4
@@ -544,10 +558,14 @@ def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
     books: Books, first_step: list[str]
 ) -> None:
     books.deploy("'a'", "'b'")
-    books.add(m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)))
+    books.add(
+        migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1))
+    )
     migrate()
     token = char(40, null=True, unique=True, default=uuid4)
-    books.add(m.AddField("book", "a", token), m.AddField("book", "b", token))
+    books.add(
+        migrations.AddField("book", "a", token), migrations.AddField("book", "b", token)
+    )
     migrate(*first_step)
     migrate()
     assert len({*column("a"), *column("b")} - {None}) == 4
@@ -563,15 +581,15 @@ def test_two_unique_fields_precede_another_field_and_code_beside_a_foreign_key(
     """PostgreSQL checks the keys of a row that one transaction updates twice."""
     books.deploy("'a'", "'b'")
     books.add(
-        m.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
-        m.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)),
+        migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
+        migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)),
     )
     migrate()
     books.add(
-        m.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
-        m.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
-        m.AddField("book", "ref", char(null=True)),
-        m.RunPython(add_shelf, m.RunPython.noop),
+        migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
+        migrations.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
+        migrations.AddField("book", "ref", char(null=True)),
+        migrations.RunPython(add_shelf, migrations.RunPython.noop),
     )
     migrate("--pre-deploy")
     migrate()

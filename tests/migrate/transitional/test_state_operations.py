@@ -5,8 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.db import IntegrityError
-from django.db import migrations as m
+from django.db import IntegrityError, migrations
 from django.db.models import IntegerField, UniqueConstraint
 
 from tests.settings import VENDOR
@@ -16,12 +15,14 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
 ONCE = UniqueConstraint(fields=["size"], name="once")
-REMOVE_SIZE = m.RemoveField("book", "size")
+REMOVE_SIZE = migrations.RemoveField("book", "size")
 DROP_SIZE = "ALTER TABLE shop_book DROP COLUMN size"
-ADD_LENGTH = m.AddField("book", "length", IntegerField(db_column="size"))
-REMOVE_KEY = m.RemoveField("book", "prequel")
-ADD_KEY = m.AddField("book", "follows", refer("shop.Book", db_column="prequel_id"))
-NULLABLE_SIZE = m.AlterField("book", "size", IntegerField(null=True))
+ADD_LENGTH = migrations.AddField("book", "length", IntegerField(db_column="size"))
+REMOVE_KEY = migrations.RemoveField("book", "prequel")
+ADD_KEY = migrations.AddField(
+    "book", "follows", refer("shop.Book", db_column="prequel_id")
+)
+NULLABLE_SIZE = migrations.AlterField("book", "size", IntegerField(null=True))
 
 
 def deploy(books: Books) -> None:
@@ -34,7 +35,7 @@ def deploy(books: Books) -> None:
 
 
 def in_state(*operations: Any) -> Any:
-    return m.SeparateDatabaseAndState(state_operations=list(operations))
+    return migrations.SeparateDatabaseAndState(state_operations=list(operations))
 
 
 @pytest.mark.parametrize(
@@ -43,13 +44,23 @@ def in_state(*operations: Any) -> Any:
         pytest.param([in_state(REMOVE_KEY, ADD_KEY)], id="key"),
         pytest.param([in_state(REMOVE_KEY), in_state(ADD_KEY)], id="two-files"),
         pytest.param([in_state(NULLABLE_SIZE)], id="nullable"),
-        pytest.param([in_state(m.RemoveConstraint("book", "once"))], id="constraint"),
         pytest.param(
-            [m.RunSQL("", "", [m.RemoveConstraint("book", "once"), NULLABLE_SIZE])],
+            [in_state(migrations.RemoveConstraint("book", "once"))], id="constraint"
+        ),
+        pytest.param(
+            [
+                migrations.RunSQL(
+                    "", "", [migrations.RemoveConstraint("book", "once"), NULLABLE_SIZE]
+                )
+            ],
             id="no-sql",
         ),
         pytest.param(
-            [in_state(m.RemoveConstraint("book", "once"), REMOVE_SIZE, ADD_LENGTH)],
+            [
+                in_state(
+                    migrations.RemoveConstraint("book", "once"), REMOVE_SIZE, ADD_LENGTH
+                )
+            ],
             id="integer",
         ),
     ],
@@ -67,14 +78,14 @@ def test_state_operations_never_change_the_table(books: Books, files: Any) -> No
 
 def test_database_operation_is_not_taken_back(books: Books) -> None:
     books.deploy("'a', 3", size=IntegerField(unique=True))
-    books.add(m.SeparateDatabaseAndState([NULLABLE_SIZE]), stage="post_deploy")
+    books.add(migrations.SeparateDatabaseAndState([NULLABLE_SIZE]), stage="post_deploy")
     roll_out()
     books.assert_same_as_django()
 
 
 def test_forgotten_column_is_altered_as_its_author_says(books: Books) -> None:
     books.deploy("'a', 3", size=IntegerField())
-    halves = m.SeparateDatabaseAndState([NULLABLE_SIZE], [REMOVE_SIZE])
+    halves = migrations.SeparateDatabaseAndState([NULLABLE_SIZE], [REMOVE_SIZE])
     books.add(halves, stage="post_deploy")
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
@@ -97,9 +108,9 @@ def test_forgotten_column_may_be_omitted_despite_its_constraint(
     books: Books, is_dropped: bool
 ) -> None:
     books.deploy("'a', 3", options={"constraints": [ONCE]}, size=IntegerField())
-    books.add(in_state(m.RemoveConstraint("book", "once"), REMOVE_SIZE))
+    books.add(in_state(migrations.RemoveConstraint("book", "once"), REMOVE_SIZE))
     if is_dropped:
-        books.add(m.RunSQL(DROP_SIZE))
+        books.add(migrations.RunSQL(DROP_SIZE))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
     assert column("size") == [3, None, None]
@@ -109,22 +120,22 @@ def test_forgotten_column_may_be_omitted_despite_its_constraint(
 @pytest.mark.parametrize("sql", ["", DROP_SIZE], ids=["kept", "dropped"])
 def test_column_of_a_renamed_model_may_be_omitted(books: Books, sql: str) -> None:
     books.deploy(options={"db_table": "shop_book"}, size=IntegerField())
-    books.add(m.RenameModel("Book", "Tome"), stage="post_deploy")
-    removal = m.RemoveField("tome", "size")
-    books.add(m.RunSQL(sql, state_operations=[removal]), stage="post_deploy")
+    books.add(migrations.RenameModel("Book", "Tome"), stage="post_deploy")
+    removal = migrations.RemoveField("tome", "size")
+    books.add(migrations.RunSQL(sql, state_operations=[removal]), stage="post_deploy")
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
 
 
 @pytest.mark.parametrize(
     "operation",
-    [m.AddField("book", "pages", IntegerField(default=1)), REMOVE_SIZE],
+    [migrations.AddField("book", "pages", IntegerField(default=1)), REMOVE_SIZE],
     ids=["addition", "removal"],
 )
 def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
     books.deploy("'a', 3", size=IntegerField())
     before = schema()
-    books.add(m.SeparateDatabaseAndState([operation]), in_state(operation))
+    books.add(migrations.SeparateDatabaseAndState([operation]), in_state(operation))
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, size) VALUES ('b', 4)")
@@ -135,14 +146,18 @@ def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
 @pytest.mark.parametrize(
     "operation",
     [
-        in_state(m.AlterField("book", "code", char(default="x", help_text="?"))),
         in_state(
-            m.RemoveField("book", "code"),
-            m.AddField("book", "mark", char(db_column="code")),
+            migrations.AlterField("book", "code", char(default="x", help_text="?"))
         ),
-        m.RunSQL(
+        in_state(
+            migrations.RemoveField("book", "code"),
+            migrations.AddField("book", "mark", char(db_column="code")),
+        ),
+        migrations.RunSQL(
             "CREATE INDEX by_code ON shop_book (code)",
-            state_operations=[m.AlterField("book", "code", char(db_index=True))],
+            state_operations=[
+                migrations.AlterField("book", "code", char(db_index=True))
+            ],
         ),
     ],
     ids=["altered", "replaced", "sql"],
@@ -151,7 +166,7 @@ def test_redefined_new_field_loses_its_temporary_default(
     books: Books, operation: Any
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("book", "code", char(default="x")))
+    books.add(migrations.AddField("book", "code", char(default="x")))
     books.add_pre_deploy(operation)
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
@@ -165,8 +180,8 @@ def test_redefined_new_field_loses_its_temporary_default(
 @pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite can't alter a default.")
 def test_default_that_nested_sql_sets_stays(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("book", "code", char(default="x")))
-    sql = m.RunSQL("ALTER TABLE shop_book ALTER COLUMN code SET DEFAULT 'y'")
-    books.add_pre_deploy(m.SeparateDatabaseAndState([sql]))
+    books.add(migrations.AddField("book", "code", char(default="x")))
+    sql = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN code SET DEFAULT 'y'")
+    books.add_pre_deploy(migrations.SeparateDatabaseAndState([sql]))
     roll_out()
     books.assert_same_as_django()

@@ -7,8 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from django.core.management import CommandError
-from django.db import DatabaseError, IntegrityError, connection
-from django.db import migrations as m
+from django.db import DatabaseError, IntegrityError, connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import (
     CASCADE,
@@ -49,11 +48,11 @@ from tests.support.schema import schema
 PRE = "--pre-deploy"
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 CONVERSION = [
-    m.AddField("Book", "label", char(default="")),
+    migrations.AddField("Book", "label", char(default="")),
     ConvertFields(
         "Book", {"label": Cast("n", char())}, {"n": Cast("label", IntegerField())}
     ),
-    m.RemoveField("Book", "n"),
+    migrations.RemoveField("Book", "n"),
 ]
 
 
@@ -70,7 +69,7 @@ class PostponedChange(NamedTuple):
     kinds: set[str]
 
 
-REMOVE = m.RemoveField("Book", "n")
+REMOVE = migrations.RemoveField("Book", "n")
 CHANGES = {
     "default": PostponedChange(IntegerField(), {}, REMOVE, {"temporary default"}),
     "foreign-key": PostponedChange(
@@ -85,22 +84,25 @@ CHANGES = {
     "unique": PostponedChange(
         IntegerField(unique=True, null=True),
         {},
-        m.AlterField("Book", "n", IntegerField()),
+        migrations.AlterField("Book", "n", IntegerField()),
         {"dropped UNIQUE"},
     ),
     "decimal": PostponedChange(
-        price(6, 2), {}, m.AlterField("Book", "n", price(6, 3)), {"widened column"}
+        price(6, 2),
+        {},
+        migrations.AlterField("Book", "n", price(6, 3)),
+        {"widened column"},
     ),
     "sign": PostponedChange(
         PositiveIntegerField(null=True),
         {},
-        m.AlterField("Book", "n", IntegerField()),
+        migrations.AlterField("Book", "n", IntegerField()),
         {"widened column"},
     ),
     "unique-together": PostponedChange(
         IntegerField(),
         {"unique_together": {("title", "id")}},
-        m.AlterUniqueTogether("Book", {("n",)}),
+        migrations.AlterUniqueTogether("Book", {("n",)}),
         {"dropped unique_together"},
     ),
 }
@@ -175,7 +177,7 @@ def test_withdrawn_conversion_loses_its_triggers(
     books: Books, by_release: bool
 ) -> None:
     books.deploy("'a', 1", n=IntegerField())
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     books.add(*CONVERSION)
     migrate(PRE)
     withdraw(books, 2, 3)
@@ -195,7 +197,7 @@ def test_withdrawn_code_keeps_the_column_of_a_later_release(
     books: Books, by_release: bool
 ) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "size", IntegerField(null=True, unique=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True, unique=True)))
     migrate(PRE)
     execute("ALTER TABLE shop_book ADD COLUMN pages integer")
     execute("UPDATE shop_book SET pages = 7")
@@ -208,9 +210,9 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField())
-    books.add(m.AddConstraint("Book", POSITIVE))
+    books.add(migrations.AddConstraint("Book", POSITIVE))
     migrate()
-    books.add(m.RemoveConstraint("Book", "positive"), stage="post_deploy")
+    books.add(migrations.RemoveConstraint("Book", "positive"), stage="post_deploy")
     migrate(PRE)
     withdraw(books, 2, 3)
     migrate()
@@ -219,7 +221,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
 
 def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     migrate(PRE)
     execute("UPDATE syzygy_temporary_change SET status = 'intended'")
     migrate(PRE)
@@ -229,9 +231,9 @@ def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
 
 def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     migrate(PRE)
-    smaller = m.AlterField("Book", "size", SmallIntegerField(default=3))
+    smaller = migrations.AlterField("Book", "size", SmallIntegerField(default=3))
     books.add(smaller, stage="post_deploy")
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('old')")
@@ -242,7 +244,7 @@ def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField(null=True))
-    books.add_pre_deploy(m.AlterField("Book", "n", IntegerField(default=3)))
+    books.add_pre_deploy(migrations.AlterField("Book", "n", IntegerField(default=3)))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     assert column("n") == [3]
@@ -252,12 +254,14 @@ def test_column_that_becomes_required_before_its_removal_may_be_omitted(
     books: Books,
 ) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "n", IntegerField(null=True, default=3)))
-    books.add(m.AlterField("Book", "n", IntegerField(default=3)), stage="post_deploy")
+    books.add(migrations.AddField("Book", "n", IntegerField(null=True, default=3)))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=3)), stage="post_deploy"
+    )
     # Neither release has the field, and one of them writes between two migrations.
-    insert = m.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
+    insert = migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
     books.add(insert, stage="post_deploy")
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     migrate(PRE)
     migrate()
     assert column("title") == ["new"]
@@ -265,7 +269,9 @@ def test_column_that_becomes_required_before_its_removal_may_be_omitted(
 
 def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "size", IntegerField(default=3)), atomic=False)
+    books.add(
+        migrations.AddField("Book", "size", IntegerField(default=3)), atomic=False
+    )
     migrate(PRE)
     migrate()
     books.assert_same_as_django()
@@ -275,7 +281,7 @@ def test_change_that_has_ended_before_an_interruption_is_forgotten(
     books: Books,
 ) -> None:
     books.deploy()
-    books.add(m.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     migrate(PRE)
     with (
         before_statement("DELETE FROM .syzygy_temporary_change", press_ctrl_c),
@@ -290,7 +296,7 @@ def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
     """SQLite has to copy the table."""
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
     execute(FREEZING_TRIGGER)
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate(PRE)
     execute("UPDATE shop_book SET n = 2")
     assert column("n") == [1]
@@ -299,7 +305,7 @@ def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
 def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> None:
     kept = ("title", "n")
     books.deploy("'a', 1", n=IntegerField(), options={"unique_together": {kept}})
-    books.add(m.AlterUniqueTogether("Book", {kept, ("n",)}))
+    books.add(migrations.AlterUniqueTogether("Book", {kept, ("n",)}))
     migrate(PRE)
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
@@ -309,7 +315,7 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField(), options={"constraints": [POSITIVE]})
-    books.add(m.RemoveConstraint("Book", "positive"))
+    books.add(migrations.RemoveConstraint("Book", "positive"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     assert "1 row in shop_book violates positive" in migrate(
@@ -325,8 +331,8 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
 def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> None:
     books.deploy(n=IntegerField())
     books.add(REMOVE)
-    books.add(m.AddField("Book", "size", IntegerField(null=True)))
-    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
     migrate(PRE)
     migrate("shop", "0003")
     assert applied() == ["0001", "0003"]
@@ -368,7 +374,7 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
         "ALTER TABLE shop_book MODIFY code varchar(20) "
         "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
     )
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.RemoveField("Book", "code"))
     for arguments in ([PRE], ["--rollback-to", old_release()]):
         migrate(*arguments)
         assert query(find) == [("utf8mb4_bin", "5%")]
@@ -392,9 +398,9 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
     books: Books,
 ) -> None:
     books.deploy("'a', 1", n=price(6, 2))
-    books.add(m.AlterField("Book", "n", price(6, 3)))
+    books.add(migrations.AlterField("Book", "n", price(6, 3)))
     migrate(PRE)
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     migrate(PRE)
     withdraw(books, 3)
     migrate()
@@ -403,11 +409,11 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
 
 def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "size", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     migrate(PRE)
     withdraw(books, 2)
     migrate("--rollback-to", old_release())
-    books.add(m.AddField("Book", "pages", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
     migrate(PRE)
     assert "--rollback-to" not in read_status()["next"]
 
@@ -415,15 +421,17 @@ def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> Non
 def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
     books.deploy("'a'")
     size = IntegerField(default=3)
-    books.add(m.AddField("Book", "size", size))
-    books.add_pre_deploy(m.SeparateDatabaseAndState([], [m.DeleteModel("Book")]))
+    books.add(migrations.AddField("Book", "size", size))
+    books.add_pre_deploy(
+        migrations.SeparateDatabaseAndState([], [migrations.DeleteModel("Book")])
+    )
     fields: Any = [
         ("id", BigAutoField(primary_key=True)),
         ("title", char()),
         ("size", size),
     ]
-    create = m.SeparateDatabaseAndState(
-        [], [m.CreateModel("Book", fields, {"db_table": "shop_book"})]
+    create = migrations.SeparateDatabaseAndState(
+        [], [migrations.CreateModel("Book", fields, {"db_table": "shop_book"})]
     )
     books.project.add(
         "press", "0001_step", [create], dependencies=[("shop", "0003_step")]
@@ -440,8 +448,8 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
 def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
     books.deploy("'a'")
     books.add_pre_deploy(
-        m.AddField("Book", "size", IntegerField(default=3)),
-        m.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
+        migrations.AddField("Book", "size", IntegerField(default=3)),
+        migrations.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
     )
     migrate(PRE)
     migrate()
@@ -469,7 +477,7 @@ def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) 
 def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:
     settings.USE_TZ = False
     books.deploy("'a', '2020-01-01 00:00:00'", n=DateTimeField())
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     migrate()
@@ -485,13 +493,13 @@ def test_default_outlasts_a_later_alteration(
 ) -> None:
     """SQLite and MySQL have to repeat the default that an earlier command has set."""
     books.deploy("'a'")
-    books.add(m.AddField("Book", "note", kind(default=default, **options)))
+    books.add(migrations.AddField("Book", "note", kind(default=default, **options)))
     migrate(PRE)
     books.add(
-        m.AlterField(
+        migrations.AlterField(
             "Book", "note", kind(default=default, db_comment="Free text", **options)
         ),
-        m.AlterField("Book", "title", char(30)),
+        migrations.AlterField("Book", "title", char(30)),
     )
     migrate(PRE)
     execute("INSERT INTO shop_book (title) VALUES ('old release')")
@@ -500,8 +508,8 @@ def test_default_outlasts_a_later_alteration(
 
 def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
     books.deploy("'a', 'x'", code=char(default="5 %"))
-    books.add(m.AlterField("Book", "code", TextField(default="5 %")))
-    books.add(m.RemoveField("Book", "code"))
+    books.add(migrations.AlterField("Book", "code", TextField(default="5 %")))
+    books.add(migrations.RemoveField("Book", "code"))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert column("code") == ["x", "5 %"]
@@ -509,10 +517,10 @@ def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
 
 def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
     books.deploy("'a'")
-    books.add(m.AddField("Book", "isbn", char(null=True, db_column="code")))
+    books.add(migrations.AddField("Book", "isbn", char(null=True, db_column="code")))
     migrate()
-    books.add(m.RemoveField("Book", "isbn"))
-    books.add(m.AddField("Book", "code", IntegerField(null=True)))
+    books.add(migrations.RemoveField("Book", "isbn"))
+    books.add(migrations.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(CommandError, match="uses the column code for its field isbn"):
         migrate("--pre-deploy")
     assert applied() == ["0001", "0002"]

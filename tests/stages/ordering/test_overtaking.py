@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from django.contrib.postgres.operations import CreateExtension, ValidateConstraint
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.backends.utils import truncate_name
 from django.db.migrations.operations.base import Operation
 from django.db.models import (
@@ -23,8 +22,8 @@ from syzygy.analysis.operation_info import analyze
 from syzygy.stages.ordering.overtaking import can_swap
 from tests.support.fields import char, money, refer
 
-UPDATE = m.RunSQL("UPDATE shop_book SET n = n")
-DROP_LINKS = m.RunSQL("DROP TABLE links")
+UPDATE = migrations.RunSQL("UPDATE shop_book SET n = n")
+DROP_LINKS = migrations.RunSQL("DROP TABLE links")
 BY_N = Index(fields=["n"], name="by_n")
 
 
@@ -45,41 +44,47 @@ def may_overtake(later: Operation, earlier: Operation) -> bool:
 def test_data_migration_overtakes_only_an_alteration_that_keeps_the_values(
     field: Field, expected: bool
 ) -> None:
-    assert may_overtake(UPDATE, m.AlterField("Book", "n", field)) is expected
+    assert may_overtake(UPDATE, migrations.AlterField("Book", "n", field)) is expected
 
 
 def test_data_migration_does_not_overtake_an_addition() -> None:
-    assert not may_overtake(UPDATE, m.AddField("Book", "n", IntegerField(null=True)))
+    assert not may_overtake(
+        UPDATE, migrations.AddField("Book", "n", IntegerField(null=True))
+    )
 
 
 def test_unrelated_model_overtakes_sql_that_drops() -> None:
-    assert may_overtake(m.CreateModel("Shelf", []), DROP_LINKS)
+    assert may_overtake(migrations.CreateModel("Shelf", []), DROP_LINKS)
 
 
 @pytest.mark.parametrize(
     ("drop", "addition"),
     [
         pytest.param(
-            m.RemoveField("Book", "shelf_id"),
-            m.AddField("Book", "shelf", refer("shop.Shelf")),
+            migrations.RemoveField("Book", "shelf_id"),
+            migrations.AddField("Book", "shelf", refer("shop.Shelf")),
             id="column-of-a-foreign-key",
         ),
         pytest.param(
-            DROP_LINKS, m.CreateModel("Shelf", [], {"db_table": "links"}), id="table"
+            DROP_LINKS,
+            migrations.CreateModel("Shelf", [], {"db_table": "links"}),
+            id="table",
         ),
         pytest.param(
-            m.RunSQL("DROP INDEX by_n; DROP TABLE links"),
-            m.CreateModel("Shelf", [], {"indexes": [BY_N]}),
+            migrations.RunSQL("DROP INDEX by_n; DROP TABLE links"),
+            migrations.CreateModel("Shelf", [], {"indexes": [BY_N]}),
             id="index-of-a-new-model",
         ),
         pytest.param(
-            m.RunSQL("DROP TABLE shop_shelf_books"),
-            m.CreateModel("Shelf", [("books", ManyToManyField("shop.Book"))]),
+            migrations.RunSQL("DROP TABLE shop_shelf_books"),
+            migrations.CreateModel("Shelf", [("books", ManyToManyField("shop.Book"))]),
             id="join-table-of-a-new-model",
         ),
         pytest.param(
             DROP_LINKS,
-            m.AddField("Book", "tags", ManyToManyField("shop.Tag", db_table="links")),
+            migrations.AddField(
+                "Book", "tags", ManyToManyField("shop.Tag", db_table="links")
+            ),
             id="named-join-table",
         ),
     ],
@@ -95,22 +100,26 @@ def test_join_table_does_not_overtake_a_drop_of_its_truncated_name(
 ) -> None:
     monkeypatch.setattr(connection.ops, "max_name_length", lambda: 20)
     table = truncate_name("shop_book_similar_books", 20)
-    addition = m.AddField("Book", "similar_books", ManyToManyField("shop.Book"))
-    assert not may_overtake(addition, m.RunSQL(f"DROP TABLE {table}"))
+    addition = migrations.AddField(
+        "Book", "similar_books", ManyToManyField("shop.Book")
+    )
+    assert not may_overtake(addition, migrations.RunSQL(f"DROP TABLE {table}"))
 
 
 def test_foreign_key_is_not_altered_before_a_validation() -> None:
     """Django adds the constraint again, under a name that the validation lacks."""
     validation = ValidateConstraint("Book", "book_has_shelf")
-    assert may_overtake(m.AlterField("Book", "title", char()), validation)
-    assert not may_overtake(m.AlterField("Book", "shelf", refer("Shelf")), validation)
+    assert may_overtake(migrations.AlterField("Book", "title", char()), validation)
+    assert not may_overtake(
+        migrations.AlterField("Book", "shelf", refer("Shelf")), validation
+    )
 
 
-class OwnSQL(m.RunSQL):
+class OwnSQL(migrations.RunSQL):
     """It may run more than its SQL."""
 
 
-class OwnConstraint(m.AddConstraint):
+class OwnConstraint(migrations.AddConstraint):
     """It may do more than add its constraint."""
 
 
@@ -126,8 +135,8 @@ def run_sql(apps: Any, editor: Any) -> None:
     editor.execute("SELECT 1")
 
 
-DROP_SIZE = m.RunSQL("ALTER TABLE shop_shelf DROP COLUMN size")
-REMOVE_SIZE = m.RemoveField("Book", "size")
+DROP_SIZE = migrations.RunSQL("ALTER TABLE shop_shelf DROP COLUMN size")
+REMOVE_SIZE = migrations.RemoveField("Book", "size")
 ONE_N = UniqueConstraint(fields=["n"], name="one_n")
 
 
@@ -136,22 +145,25 @@ ONE_N = UniqueConstraint(fields=["n"], name="one_n")
     [
         (UPDATE, True),
         (OwnSQL(UPDATE.sql), False),
-        (m.RunSQL("INSERT INTO shop_shelf VALUES (1)"), False),
-        (m.RunSQL("DELETE FROM shop_book"), False),
-        (m.RunSQL("CALL clean_up()"), False),
-        (m.RunSQL("CREATE INDEX IF NOT EXISTS by_n ON shop_book (n)"), False),
-        (m.RunPython(read_books), True),
-        (m.RunPython(delete_books), False),
-        (m.RunPython(run_sql), False),
-        (m.AlterField("Book", "n", IntegerField()), True),
-        (m.AlterField("Book", "n", IntegerField(unique=True)), False),
-        (m.AlterField("Shelf", "n", IntegerField(db_column="size")), False),
-        (m.AlterModelTable("Shelf", "shelves"), False),
-        (m.RenameField("Shelf", "n", "size"), False),
-        (m.RemoveIndex("Book", "by_n"), True),
-        (m.AddField("Shelf", "n", IntegerField()), True),
-        (m.AddField("Shelf", "size", IntegerField()), False),
-        (m.CreateModel("Tag", [("books", ManyToManyField("shop.Book"))]), True),
+        (migrations.RunSQL("INSERT INTO shop_shelf VALUES (1)"), False),
+        (migrations.RunSQL("DELETE FROM shop_book"), False),
+        (migrations.RunSQL("CALL clean_up()"), False),
+        (migrations.RunSQL("CREATE INDEX IF NOT EXISTS by_n ON shop_book (n)"), False),
+        (migrations.RunPython(read_books), True),
+        (migrations.RunPython(delete_books), False),
+        (migrations.RunPython(run_sql), False),
+        (migrations.AlterField("Book", "n", IntegerField()), True),
+        (migrations.AlterField("Book", "n", IntegerField(unique=True)), False),
+        (migrations.AlterField("Shelf", "n", IntegerField(db_column="size")), False),
+        (migrations.AlterModelTable("Shelf", "shelves"), False),
+        (migrations.RenameField("Shelf", "n", "size"), False),
+        (migrations.RemoveIndex("Book", "by_n"), True),
+        (migrations.AddField("Shelf", "n", IntegerField()), True),
+        (migrations.AddField("Shelf", "size", IntegerField()), False),
+        (
+            migrations.CreateModel("Tag", [("books", ManyToManyField("shop.Book"))]),
+            True,
+        ),
     ],
 )
 def test_only_what_cannot_need_a_drop_by_sql_overtakes_it(
@@ -164,12 +176,12 @@ def test_only_what_cannot_need_a_drop_by_sql_overtakes_it(
 @pytest.mark.parametrize(
     ("later", "expected"),
     [
-        (m.AlterModelOptions("Book", {"managed": False}), False),
-        (m.AlterModelOptions("Shelf", {"managed": False}), True),
-        (m.AlterModelOptions("Book", {"ordering": ["n"]}), True),
-        (m.DeleteModel("Shelf"), False),
-        (m.AddField("Shelf", "size", IntegerField()), True),
-        (m.AddField("Book", "size", IntegerField()), False),
+        (migrations.AlterModelOptions("Book", {"managed": False}), False),
+        (migrations.AlterModelOptions("Shelf", {"managed": False}), True),
+        (migrations.AlterModelOptions("Book", {"ordering": ["n"]}), True),
+        (migrations.DeleteModel("Shelf"), False),
+        (migrations.AddField("Shelf", "size", IntegerField()), True),
+        (migrations.AddField("Book", "size", IntegerField()), False),
     ],
 )
 def test_removal_is_overtaken_only_if_it_still_works_afterwards(
@@ -180,23 +192,27 @@ def test_removal_is_overtaken_only_if_it_still_works_afterwards(
 
 def test_validation_is_overtaken_unless_its_constraint_is_concerned() -> None:
     validation = ValidateConstraint("Book", "positive")
-    assert may_overtake(m.RemoveConstraint("Book", "other"), validation)
-    assert not may_overtake(m.RemoveConstraint("Book", "positive"), validation)
+    assert may_overtake(migrations.RemoveConstraint("Book", "other"), validation)
+    assert not may_overtake(migrations.RemoveConstraint("Book", "positive"), validation)
     assert not may_overtake(UPDATE, CreateExtension("hstore"))
 
 
 @pytest.mark.parametrize(
     ("constraint", "earlier", "expected"),
     [
-        (m.AddConstraint("Tag", ONE_N), UPDATE, True),
-        (m.AlterUniqueTogether("Tag", {("n", "id")}), UPDATE, True),
-        (m.AddConstraint("Book", ONE_N), UPDATE, False),
+        (migrations.AddConstraint("Tag", ONE_N), UPDATE, True),
+        (migrations.AlterUniqueTogether("Tag", {("n", "id")}), UPDATE, True),
+        (migrations.AddConstraint("Book", ONE_N), UPDATE, False),
         (OwnConstraint("Tag", ONE_N), UPDATE, False),
-        (m.AddConstraint("Tag", ONE_N), m.RunSQL("DROP INDEX one_n"), False),
+        (
+            migrations.AddConstraint("Tag", ONE_N),
+            migrations.RunSQL("DROP INDEX one_n"),
+            False,
+        ),
     ],
 )
 def test_constraint_overtakes_sql_together_with_its_new_table(
     constraint: Operation, earlier: Operation, expected: bool
 ) -> None:
-    later = analyze([m.CreateModel("Tag", []), constraint], "shop")
+    later = analyze([migrations.CreateModel("Tag", []), constraint], "shop")
     assert can_swap(later, analyze([earlier], "shop")) is expected

@@ -1,7 +1,7 @@
 """SQL that only renames an index needs no declared stage, like ``RenameIndex``."""
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import Index
 
 from tests.support.books import Books, column, migrate, only_postgresql, roll_out
@@ -13,7 +13,7 @@ pytestmark = only_postgresql
 
 RENAME = "ALTER INDEX by_title RENAME TO titles"
 REVERSE = "ALTER INDEX titles RENAME TO by_title"
-IN_STATE = m.RenameIndex("book", "titles", "by_title")
+IN_STATE = migrations.RenameIndex("book", "titles", "by_title")
 
 
 @pytest.fixture
@@ -25,9 +25,13 @@ def shop(books: Books) -> Books:
 @pytest.mark.parametrize(
     "operation",
     [
-        m.RunSQL(RENAME, REVERSE, [IN_STATE]),
-        m.SeparateDatabaseAndState([m.RunSQL(RENAME, REVERSE)], [IN_STATE]),
-        m.RunSQL('alter index if exists public."by_title"\nrename to titles', REVERSE),
+        migrations.RunSQL(RENAME, REVERSE, [IN_STATE]),
+        migrations.SeparateDatabaseAndState(
+            [migrations.RunSQL(RENAME, REVERSE)], [IN_STATE]
+        ),
+        migrations.RunSQL(
+            'alter index if exists public."by_title"\nrename to titles', REVERSE
+        ),
     ],
 )
 def test_rename_is_deployed_and_rolled_back(shop: Books, operation: object) -> None:
@@ -49,17 +53,17 @@ def test_rename_is_deployed_and_rolled_back(shop: Books, operation: object) -> N
     ],
 )
 def test_other_statement_still_needs_a_stage(shop: Books, other: str) -> None:
-    shop.add(m.RunSQL(f"{RENAME}; {other}", "", [IN_STATE]))
+    shop.add(migrations.RunSQL(f"{RENAME}; {other}", "", [IN_STATE]))
     assert "Its SQL contains" in refusal()
     assert column("title") == ["a"]
 
 
 def test_rename_waits_for_the_removal_that_frees_its_name(shop: Books) -> None:
-    shop.add(m.AddIndex("book", Index(fields=["title", "id"], name="titles")))
+    shop.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="titles")))
     migrate()
     before = schema()
-    shop.add(m.RemoveIndex("book", "titles"))
-    shop.add(m.RunSQL(RENAME, REVERSE, [IN_STATE]))
+    shop.add(migrations.RemoveIndex("book", "titles"))
+    shop.add(migrations.RunSQL(RENAME, REVERSE, [IN_STATE]))
     migrate("--pre-deploy")
     assert schema() == before
     migrate()
@@ -69,14 +73,14 @@ def test_rename_waits_for_the_removal_that_frees_its_name(shop: Books) -> None:
 @pytest.mark.parametrize("state_operations", [[], [IN_STATE]])
 @pytest.mark.parametrize("files", ["one", "two"])
 def test_rename_takes_no_other_index_from_the_old_release(
-    shop: Books, files: str, state_operations: list[m.RenameIndex]
+    shop: Books, files: str, state_operations: list[migrations.RenameIndex]
 ) -> None:
-    shop.add(m.AddIndex("book", Index(fields=["title", "id"], name="pairs")))
+    shop.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="pairs")))
     migrate()
     before = schema()
     operations = [
-        m.RemoveIndex("book", "pairs"),
-        m.RunSQL(RENAME, REVERSE, state_operations),
+        migrations.RemoveIndex("book", "pairs"),
+        migrations.RunSQL(RENAME, REVERSE, state_operations),
     ]
     if files == "two":
         shop.add(operations.pop(0))

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import IntegrityError, connection
-from django.db import migrations as m
+from django.db import IntegrityError, connection, migrations
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     AutoField,
@@ -42,8 +41,8 @@ from tests.support.sources import check, check_migrations, refusal, write
 
 PRE = "--pre-deploy"
 OPTIONAL = char(null=True)
-ADD_REF = m.AddField("book", "ref", OPTIONAL)
-DROP_NOTE = m.RemoveField("book", "note")
+ADD_REF = migrations.AddField("book", "ref", OPTIONAL)
+DROP_NOTE = migrations.RemoveField("book", "note")
 OLD_ROW = "INSERT INTO shop_book (title) VALUES ('a')"
 NEW_ROW = "INSERT INTO shop_book (title, ref) VALUES ('a', '1')"
 
@@ -54,7 +53,7 @@ def unique(*keys: Any, **options: Any) -> UniqueConstraint:
     return UniqueConstraint(*keys, name="one_ref", **options)
 
 
-ADD_PAIR = m.AddConstraint("book", unique("title", "ref"))
+ADD_PAIR = migrations.AddConstraint("book", unique("title", "ref"))
 
 
 @pytest.fixture
@@ -121,8 +120,8 @@ def test_generated_constraint_holds_during_the_rollout(
 def test_constraint_that_the_old_release_can_violate_is_postponed(
     shop: Books, field: Field, constraint: UniqueConstraint
 ) -> None:
-    shop.add(m.AddField("book", "ref", field))
-    shop.add(m.AddConstraint("book", constraint))
+    shop.add(migrations.AddField("book", "ref", field))
+    shop.add(migrations.AddConstraint("book", constraint))
     shop.project.ignore("shared-key")
     migrate(PRE)
     execute(OLD_ROW)
@@ -132,7 +131,7 @@ def test_constraint_that_the_old_release_can_violate_is_postponed(
 def test_later_default_postpones_the_constraint(shop: Books) -> None:
     shop.add(ADD_REF)
     shop.add(ADD_PAIR)
-    shop.add(m.AlterField("book", "ref", char(null=True, db_default="x")))
+    shop.add(migrations.AlterField("book", "ref", char(null=True, db_default="x")))
     migrate(PRE)
     assert "0003" not in applied()
 
@@ -142,7 +141,11 @@ def fill_refs(apps: Any, editor: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "fill", [m.RunPython(fill_refs), m.RunSQL("UPDATE shop_book SET ref = '1'")]
+    "fill",
+    [
+        migrations.RunPython(fill_refs),
+        migrations.RunSQL("UPDATE shop_book SET ref = '1'"),
+    ],
 )
 def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
     shop: Books, fill: Any
@@ -157,7 +160,7 @@ def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
 
 def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
     shop.add(ADD_REF)
-    shop.add_pre_deploy(m.RunSQL("SELECT id FROM missing", ""))
+    shop.add_pre_deploy(migrations.RunSQL("SELECT id FROM missing", ""))
     shop.add(ADD_PAIR)
     with pytest.raises(CommandError, match="missing"):
         migrate(PRE)
@@ -171,7 +174,9 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
 ) -> None:
     unique = 'm.AlterUniqueTogether("book", {("title", "ref")})'
     shop.add(ADD_REF)
-    fills = [m.RunSQL(f"UPDATE shop_book SET ref = {value}") for value in (1, "id")]
+    fills = [
+        migrations.RunSQL(f"UPDATE shop_book SET ref = {value}") for value in (1, "id")
+    ]
     shop.add(*fills, stage="post_deploy")
     write(shop, 4, unique)
     [warning] = find_warnings(check_migrations(), "constraint-gap")
@@ -236,15 +241,15 @@ def related(books: Books) -> Books:
     """Two books, to which the models of another app lead. Its authors have a ref."""
     books.deploy("'a'", "'b'")
     operations = [
-        m.CreateModel("Author", [ID, ("ref", OPTIONAL)]),
-        m.CreateModel("Review", [ID, ("subject", refer("shop.Book"))]),
+        migrations.CreateModel("Author", [ID, ("ref", OPTIONAL)]),
+        migrations.CreateModel("Review", [ID, ("subject", refer("shop.Book"))]),
     ]
     books.project.add(
         "press", "0001_initial", operations, dependencies=[("shop", "0001_step")]
     )
     author = refer("press.Author", null=True, related_name="works")
     books.add(
-        m.AddField("book", "author", author),
+        migrations.AddField("book", "author", author),
         dependencies=[("shop", "0001_step"), ("press", "0001_initial")],
     )
     migrate()
@@ -346,7 +351,7 @@ def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
     shop: Books, base: str
 ) -> None:
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    proxy = m.CreateModel("Novel", [], {"proxy": True}, bases=(base,))
+    proxy = migrations.CreateModel("Novel", [], {"proxy": True}, bases=(base,))
     shop.project.add(
         "press", "0001_initial", [proxy], dependencies=[("shop", "0001_step")]
     )
@@ -372,14 +377,16 @@ def test_default_that_sql_sets_postpones_the_constraint(related: Books) -> None:
 
 CREATE_INDEX = "CREATE UNIQUE INDEX one_ref ON shop_book"
 CREATE_PAIR = f"{CREATE_INDEX} (title, ref)"
-BUILD_PAIR = m.RunSQL(CREATE_PAIR.replace("INDEX", "INDEX CONCURRENTLY"))
-ATTACH_PAIR = m.RunSQL(
+BUILD_PAIR = migrations.RunSQL(CREATE_PAIR.replace("INDEX", "INDEX CONCURRENTLY"))
+ATTACH_PAIR = migrations.RunSQL(
     "ALTER TABLE shop_book ADD CONSTRAINT one_ref UNIQUE USING INDEX one_ref"
 )
-CREATE_PARTIAL = m.RunSQL(
+CREATE_PARTIAL = migrations.RunSQL(
     f"{CREATE_INDEX} (title) WHERE ref IS NOT NULL",
     state_operations=[
-        m.AddConstraint("book", unique("title", condition=Q(ref__isnull=False)))
+        migrations.AddConstraint(
+            "book", unique("title", condition=Q(ref__isnull=False))
+        )
     ],
 )
 
@@ -387,15 +394,22 @@ CREATE_PARTIAL = m.RunSQL(
 @pytest.mark.parametrize(
     "files",
     [
-        [m.RunSQL(CREATE_PAIR, "", [ADD_PAIR])],
-        [m.RunSQL(CREATE_PAIR)],
+        [migrations.RunSQL(CREATE_PAIR, "", [ADD_PAIR])],
+        [migrations.RunSQL(CREATE_PAIR)],
         pytest.param([CREATE_PARTIAL], marks=only_postgresql),
         pytest.param(
-            [m.SeparateDatabaseAndState([BUILD_PAIR, ATTACH_PAIR], [ADD_PAIR])],
+            [
+                migrations.SeparateDatabaseAndState(
+                    [BUILD_PAIR, ATTACH_PAIR], [ADD_PAIR]
+                )
+            ],
             marks=only_postgresql,
         ),
         pytest.param(
-            [BUILD_PAIR, m.SeparateDatabaseAndState([ATTACH_PAIR], [ADD_PAIR])],
+            [
+                BUILD_PAIR,
+                migrations.SeparateDatabaseAndState([ATTACH_PAIR], [ADD_PAIR]),
+            ],
             marks=only_postgresql,
         ),
     ],
@@ -424,15 +438,15 @@ def test_no_advice_postpones_the_sql_of_the_constraint(
 )
 def test_sql_that_is_stricter_than_the_state_is_reported(shop: Books, sql: str) -> None:
     shop.add(ADD_REF)
-    shop.add(m.RunSQL(sql, "", [ADD_PAIR]))
+    shop.add(migrations.RunSQL(sql, "", [ADD_PAIR]))
     assert find_warnings(check_migrations(), "wrong-stage")
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        [ADD_REF, m.RunPython(fill_refs)],
-        [m.AddField("book", "ref", char(null=True, db_default="x"))],
+        [ADD_REF, migrations.RunPython(fill_refs)],
+        [migrations.AddField("book", "ref", char(null=True, db_default="x"))],
     ],
     ids=["filled", "db_default"],
 )
@@ -440,7 +454,7 @@ def test_early_index_on_a_field_with_values_is_reported(
     shop: Books, operations: list[Any]
 ) -> None:
     shop.add_pre_deploy(*operations)
-    shop.add_pre_deploy(m.RunSQL(CREATE_PAIR))
+    shop.add_pre_deploy(migrations.RunSQL(CREATE_PAIR))
     assert find_warnings(check_migrations(), "wrong-stage")
 
 

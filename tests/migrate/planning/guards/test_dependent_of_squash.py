@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import pytest
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import IntegerField
 
 from tests.support.books import Books, execute, migrate, query
 from tests.support.diagnostics import refused_with
 from tests.support.schema import schema
 
-ADD_A = m.AddField("Book", "a", IntegerField(null=True))
-ADD_B = m.AddField("Book", "b", IntegerField(null=True))
+ADD_A = migrations.AddField("Book", "a", IntegerField(null=True))
+ADD_B = migrations.AddField("Book", "b", IntegerField(null=True))
 
 
 def deploy_page(books: Books, dependency: str) -> None:
@@ -24,7 +24,7 @@ def deploy_page(books: Books, dependency: str) -> None:
     project.add("shop", "0002_squashed", [ADD_A, ADD_B], replaces=replaces)
     path = project.path("shop", "0002_squashed")
     path.write_text(path.read_text().replace("0003_step", "0001_step", 1))
-    page = m.CreateModel("Page", [("id", IntegerField(primary_key=True))])
+    page = migrations.CreateModel("Page", [("id", IntegerField(primary_key=True))])
     project.add("press", "0001_page", [page], dependencies=[("shop", dependency)])
     migrate()
     execute("INSERT INTO press_page (id) VALUES (1)")

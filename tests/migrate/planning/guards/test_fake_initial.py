@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import BigAutoField, IntegerField
 
 from tests.support.books import Books, applied, column, execute, migrate
@@ -21,7 +21,7 @@ def test_unrecorded_table_keeps_its_column(books: Books, has_other_app: bool) ->
         books.project.add("press", "0001_step", [])
     books.deploy("'a', 1", n=IntegerField(null=True))
     execute("DELETE FROM django_migrations WHERE app = 'shop'")
-    books.add(m.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"))
     with pytest.raises(CommandError, match='"migrate APP NAME --fake"'):
         migrate(*OPTIONS)
     migrate("shop", "0001", "--fake")
@@ -34,8 +34,8 @@ def test_unrecorded_table_keeps_its_column(books: Books, has_other_app: bool) ->
 
 def test_database_with_unrelated_tables_is_new(books: Books) -> None:
     execute("CREATE TABLE legacy (id integer)")
-    books.add(m.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
-    books.add(m.DeleteModel("Book"))
+    books.add(migrations.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
+    books.add(migrations.DeleteModel("Book"))
     migrate(*OPTIONS)
     assert applied() == ["0001", "0002"]
 
@@ -53,13 +53,13 @@ def adopt(books: Books, **options: object) -> None:
         ("id", BigAutoField(primary_key=True)),
         ("n", IntegerField(null=True)),
     ]
-    creation = m.CreateModel("Note", fields, {"db_table": "legacy", **options})
-    books.add(m.AlterModelOptions("Book", {}), creation, initial=True)
+    creation = migrations.CreateModel("Note", fields, {"db_table": "legacy", **options})
+    books.add(migrations.AlterModelOptions("Book", {}), creation, initial=True)
 
 
 def test_unrecorded_table_is_found_by_its_own_name(legacy: Books) -> None:
     adopt(legacy)
-    legacy.add(m.RemoveField("Note", "n"))
+    legacy.add(migrations.RemoveField("Note", "n"))
     with refused_with("unrecorded-table"):
         migrate(*OPTIONS)
     execute("SELECT n FROM legacy")
@@ -72,6 +72,6 @@ def test_unrecorded_table_without_later_migrations_is_faked(legacy: Books) -> No
 
 def test_table_of_an_unmanaged_model_needs_no_record(legacy: Books) -> None:
     adopt(legacy, managed=False)
-    legacy.add(m.RemoveField("Note", "n"))
+    legacy.add(migrations.RemoveField("Note", "n"))
     migrate(*OPTIONS)
     execute("SELECT n FROM legacy")

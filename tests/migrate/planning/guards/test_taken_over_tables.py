@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
 
@@ -22,15 +22,15 @@ def original(books: Books) -> list[str]:
     """The schema in which books have tags, with a join table that Django creates."""
     books.deploy("'a'")
     books.add(
-        m.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
-        m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+        migrations.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
+        migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
     )
     migrate()
     return schema()
 
 
 def add_through_model(books: Books, table: str = "shop_book_tags") -> None:
-    create = m.CreateModel(
+    create = migrations.CreateModel(
         "Link",
         [
             ("id", BigAutoField(primary_key=True)),
@@ -39,22 +39,22 @@ def add_through_model(books: Books, table: str = "shop_book_tags") -> None:
         ],
         {"db_table": table, "unique_together": {("book", "tag")}},
     )
-    alter = m.AlterField(
+    alter = migrations.AlterField(
         "Book", "tags", ManyToManyField("shop.Tag", through="shop.Link")
     )
     renames: list[Operation] = []
     if table != "shop_book_tags":
-        rename = m.RunSQL(
+        rename = migrations.RunSQL(
             f"ALTER TABLE shop_book_tags RENAME TO {table}",
             f"ALTER TABLE {table} RENAME TO shop_book_tags",
         )
         renames.append(rename)
-    books.add(m.SeparateDatabaseAndState(renames, [create, alter]))
+    books.add(migrations.SeparateDatabaseAndState(renames, [create, alter]))
 
 
 def remove_key(books: Books) -> None:
-    books.add(m.AlterUniqueTogether("Link", set()))
-    books.add(m.RemoveField("Link", "tag"))
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
 
 
 def assert_rollback_is_refused() -> None:
@@ -111,17 +111,21 @@ def test_rollback_is_refused_while_rows_violate_a_restored_key(
 
 def move_books(books: Books) -> None:
     fields = [("id", BigAutoField(primary_key=True)), ("title", char())]
-    create = m.CreateModel("Volume", fields, {"db_table": "shop_book"})
-    books.add(m.SeparateDatabaseAndState(state_operations=[m.DeleteModel("Book")]))
-    books.add(m.SeparateDatabaseAndState(state_operations=[create]))
+    create = migrations.CreateModel("Volume", fields, {"db_table": "shop_book"})
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.DeleteModel("Book")]
+        )
+    )
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[create]))
 
 
 def test_rollback_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
     books.deploy("'a'")
     original = schema()
     move_books(books)
-    books.add(m.AlterModelOptions("Volume", {"ordering": ["id"]}))
-    books.add(m.RemoveField("Volume", "title"))
+    books.add(migrations.AlterModelOptions("Volume", {"ordering": ["id"]}))
+    books.add(migrations.RemoveField("Volume", "title"))
     migrate()
     assert_rollback_is_refused()
     migrate("shop", "0003_step")
@@ -133,7 +137,7 @@ def test_through_model_with_a_new_field_is_rolled_back_at_once(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books)
-    books.add(m.AddField("Link", "note", char(default="")))
+    books.add(migrations.AddField("Link", "note", char(default="")))
     migrate(PRE)
     migrate("--rollback-to", old_release())
     assert schema() == original
@@ -152,7 +156,7 @@ def test_join_table_that_is_dropped_needs_no_keys(
 def test_moved_table_that_is_dropped_needs_no_restoring(books: Books) -> None:
     books.deploy("'a'")
     move_books(books)
-    books.add(m.RemoveField("Volume", "title"))
+    books.add(migrations.RemoveField("Volume", "title"))
     migrate()
     migrate("shop", "zero")
     assert applied() == []
@@ -162,7 +166,7 @@ def test_temporary_change_of_another_table_stops_no_rollback(
     books: Books, original: list[str]
 ) -> None:
     add_through_model(books)
-    books.add(m.RemoveField("Book", "title"))
+    books.add(migrations.RemoveField("Book", "title"))
     migrate(PRE)
     migrate("--rollback-to", old_release())
     assert schema() == original

@@ -6,7 +6,7 @@ from dataclasses import asdict
 
 import pytest
 from django.core.management import CommandError
-from django.db import migrations as m
+from django.db import migrations
 from django.db.models import IntegerField, UniqueConstraint
 
 from tests.support.books import (
@@ -23,7 +23,9 @@ from tests.support.schema import schema
 pytestmark = only_mysql
 
 OPERATIONS = [
-    m.AddConstraint("book", UniqueConstraint(fields=[name], name=f"one_{name}"))
+    migrations.AddConstraint(
+        "book", UniqueConstraint(fields=[name], name=f"one_{name}")
+    )
     for name in ("title", "n")
 ]
 HAS_RUN = "Finished: Create constraint one_title"
@@ -53,7 +55,7 @@ def test_progress_of_a_later_version_is_resumed(
 
 def test_refusal_says_what_has_run_before_an_edit(books: Books) -> None:
     stop_halfway(books)
-    books.correct(m.RunSQL("UPDATE shop_book SET n = id"), *OPERATIONS)
+    books.correct(migrations.RunSQL("UPDATE shop_book SET n = id"), *OPERATIONS)
     with pytest.raises(CommandError, match=f"{HAS_RUN} on model book\n.*Restore"):
         migrate()
 

@@ -15,8 +15,7 @@ from typing import Any
 
 import pytest
 from django.core.management import CommandError
-from django.db import connection
-from django.db import migrations as m
+from django.db import connection, migrations
 from django.db.models import (
     BigAutoField,
     CheckConstraint,
@@ -43,8 +42,8 @@ pytestmark = only_mysql
 
 KEY = ("id", BigAutoField(primary_key=True))
 INITIAL = [
-    m.CreateModel("Shelf", [KEY, ("name", char())]),
-    m.CreateModel(
+    migrations.CreateModel("Shelf", [KEY, ("name", char())]),
+    migrations.CreateModel(
         "Book",
         [
             KEY,
@@ -60,8 +59,8 @@ INSERTS = [
 ]
 PLAIN: list[list[str]] = [[]]
 BOTH_STAGES = [["--pre-deploy"], []]
-ADD_M = m.AddField("Book", "m", IntegerField(null=True))
-REMOVE_N = m.RemoveField("Book", "n")
+ADD_M = migrations.AddField("Book", "m", IntegerField(null=True))
+REMOVE_N = migrations.RemoveField("Book", "n")
 CONVERT = ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100})
 MULTIPLY = "UPDATE shop_book SET n = n * 10"
 
@@ -81,49 +80,58 @@ class KillScenario:
 SCENARIOS = {
     "new model": KillScenario(
         [
-            m.CreateModel(
+            migrations.CreateModel(
                 "Tag",
                 [KEY, ("name", char(unique=True)), ("shelf", refer("shop.Shelf"))],
                 {"indexes": [Index(fields=["shelf", "name"], name="by_shelf")]},
             ),
-            m.AddField("Book", "tags", ManyToManyField("shop.Tag")),
+            migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
         ],
         PLAIN,
     ),
     "new fields": KillScenario(
         [
-            m.AddField("Book", "stock", PositiveIntegerField(default=3)),
-            m.AddField("Book", "sequel", refer("shop.Book", null=True)),
-            m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True)),
+            migrations.AddField("Book", "stock", PositiveIntegerField(default=3)),
+            migrations.AddField("Book", "sequel", refer("shop.Book", null=True)),
+            migrations.AddField(
+                "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
+            ),
         ],
         BOTH_STAGES,
     ),
     "altered fields": KillScenario(
         [
-            m.AlterField("Book", "shelf", refer("shop.Shelf", null=True)),
-            m.AlterField("Book", "n", IntegerField(default=7)),
-            m.AlterField("Book", "title", char(90, db_index=True)),
+            migrations.AlterField("Book", "shelf", refer("shop.Shelf", null=True)),
+            migrations.AlterField("Book", "n", IntegerField(default=7)),
+            migrations.AlterField("Book", "title", char(90, db_index=True)),
         ],
         PLAIN,
     ),
     "constraints": KillScenario(
         [
-            m.AddConstraint("Book", CheckConstraint(condition=Q(n__gt=0), name="c")),
-            m.AddConstraint("Book", UniqueConstraint(fields=["n"], name="u")),
-            m.AlterUniqueTogether("Book", {("shelf", "title")}),
-            m.AlterUniqueTogether("Book", set()),
-            m.RemoveConstraint("Book", "c"),
+            migrations.AddConstraint(
+                "Book", CheckConstraint(condition=Q(n__gt=0), name="c")
+            ),
+            migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="u")),
+            migrations.AlterUniqueTogether("Book", {("shelf", "title")}),
+            migrations.AlterUniqueTogether("Book", set()),
+            migrations.RemoveConstraint("Book", "c"),
         ],
         PLAIN,
     ),
     "removals": KillScenario(
-        [m.RemoveField("Book", "shelf"), REMOVE_N, m.DeleteModel("Shelf")], BOTH_STAGES
+        [
+            migrations.RemoveField("Book", "shelf"),
+            REMOVE_N,
+            migrations.DeleteModel("Shelf"),
+        ],
+        BOTH_STAGES,
     ),
     "renames": KillScenario(
         [
-            m.RenameField("Book", "shelf", "place"),
-            m.RenameModel("Shelf", "Place"),
-            m.RenameField("Book", "title", "name"),
+            migrations.RenameField("Book", "shelf", "place"),
+            migrations.RenameModel("Shelf", "Place"),
+            migrations.RenameField("Book", "title", "name"),
         ],
         [[], ["shop", "0001"]],
     ),
@@ -132,13 +140,17 @@ SCENARIOS = {
     "plain conversion": KillScenario(
         [ADD_M, CONVERT, REMOVE_N], [[], ["shop", "0001"]]
     ),
-    "data migration": KillScenario([m.RunPython(multiply)], PLAIN),
+    "data migration": KillScenario([migrations.RunPython(multiply)], PLAIN),
     "python": KillScenario(
-        [ADD_M, m.RunPython(multiply), m.AddField("Book", "a", char(default="x"))],
+        [
+            ADD_M,
+            migrations.RunPython(multiply),
+            migrations.AddField("Book", "a", char(default="x")),
+        ],
         PLAIN,
         may_ask=True,
     ),
-    "sql": KillScenario([m.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
+    "sql": KillScenario([migrations.RunSQL(MULTIPLY), ADD_M], PLAIN, may_ask=True),
 }
 # Those that have other steps or other algorithms on a large table.
 ONLINE = ["new fields", "altered fields", "constraints"]

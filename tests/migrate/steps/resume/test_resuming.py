@@ -12,8 +12,7 @@ from typing import Any
 import pytest
 from django.core.management import CommandError
 from django.core.signing import Signer
-from django.db import OperationalError, connection
-from django.db import migrations as m
+from django.db import OperationalError, connection, migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import (
     BigAutoField,
@@ -50,11 +49,11 @@ ENTRIES = "syzygy_temporary_change"
 UNFINISHED = "kind = 'unfinished statement'"
 UPDATE = "UPDATE shop_book SET title = concat(title, '+')"
 FAIL = "INSERT INTO missing VALUES (1)"
-FAILING = m.RunSQL(FAIL, m.RunSQL.noop)
-ADD_A = m.AddField("Book", "a", char(10, default="x"))
-ADD_B = m.AddField("Book", "b", char(10, null=True))
-UNIQUE = m.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
-INDEX = m.AddIndex("Book", Index(fields=["title", "id"], name="i"))
+FAILING = migrations.RunSQL(FAIL, migrations.RunSQL.noop)
+ADD_A = migrations.AddField("Book", "a", char(10, default="x"))
+ADD_B = migrations.AddField("Book", "b", char(10, null=True))
+UNIQUE = migrations.AddConstraint("Book", UniqueConstraint(fields=["title"], name="u"))
+INDEX = migrations.AddIndex("Book", Index(fields=["title", "id"], name="i"))
 DUPLICATE = "INSERT INTO shop_book (id, title, sequel) VALUES (2, 'a', 1)"
 ADD_X = "ALTER TABLE shop_book ADD x integer"
 
@@ -71,7 +70,7 @@ def _deployed(books: Books) -> None:
 def allow_null(**options: Any) -> Operation:
     """Django drops the foreign key, alters the column, and adds the key again."""
     field = refer("shop.Book", null=True, db_column="sequel", **options)
-    return m.AlterField("Book", "sequel", field)
+    return migrations.AlterField("Book", "sequel", field)
 
 
 def create_link(length: int, indexed: str, condition: Q | None = None) -> Operation:
@@ -82,7 +81,7 @@ def create_link(length: int, indexed: str, condition: Q | None = None) -> Operat
         ("url", char(length)),
     ]
     index = Index(fields=["id", indexed], name="by_field", condition=condition)
-    return m.CreateModel("Link", fields, {"indexes": [index]})
+    return migrations.CreateModel("Link", fields, {"indexes": [index]})
 
 
 def fail_to_migrate(*arguments: str) -> str:
@@ -151,7 +150,7 @@ def add_earlier_migration(books: Books) -> None:
     books.project.add(
         "shop",
         "0001_other",
-        [m.RunSQL(UPDATE)],
+        [migrations.RunSQL(UPDATE)],
         dependencies=[("shop", "0001_step")],
         run_before=[("shop", "0002_step")],
     )
@@ -181,9 +180,11 @@ def test_corrected_rows(books: Books) -> None:
     assert_finished(books)
 
 
-@pytest.mark.parametrize("corrected", [[], [ADD_B, UNIQUE], [m.RunSQL(UPDATE)]])
+@pytest.mark.parametrize(
+    "corrected", [[], [ADD_B, UNIQUE], [migrations.RunSQL(UPDATE)]]
+)
 def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
-    books.add(ADD_A, FAILING, m.AddField("Book", "c", char(default="")))
+    books.add(ADD_A, FAILING, migrations.AddField("Book", "c", char(default="")))
     fail_to_migrate(PRE)
     books.correct(ADD_A, *corrected, stage="pre_deploy")
     migrate(PRE)
@@ -228,7 +229,7 @@ def test_other_tables_may_change(books: Books) -> None:
 
 def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
     books.add(ADD_B)
-    books.add(m.AlterField("Book", "b", char(10, default="x")))
+    books.add(migrations.AlterField("Book", "b", char(10, default="x")))
     cancel_at("ALTER TABLE .shop_book. MODIFY")
     execute("UPDATE shop_book SET b = NULL")
     migrate()
@@ -236,14 +237,17 @@ def test_nulls_that_were_written_meanwhile_are_filled(books: Books) -> None:
 
 
 def test_migration_may_revert_its_own_changes(books: Books) -> None:
-    renames = [m.AlterModelTable("Book", "other"), m.AlterModelTable("Book", None)]
-    fail_on_duplicate(books, INDEX, m.RemoveIndex("Book", "i"), *renames)
+    renames = [
+        migrations.AlterModelTable("Book", "other"),
+        migrations.AlterModelTable("Book", None),
+    ]
+    fail_on_duplicate(books, INDEX, migrations.RemoveIndex("Book", "i"), *renames)
     assert "Resuming at operation 5." in migrate()
     assert_finished(books)
 
 
 def test_fake_deletes_the_entry(books: Books) -> None:
-    fail_on_duplicate(books, m.RunSQL(UPDATE.replace("'+'", "''")))
+    fail_on_duplicate(books, migrations.RunSQL(UPDATE.replace("'+'", "''")))
     execute("ALTER TABLE shop_book ADD CONSTRAINT u UNIQUE (title)")
     migrate("--fake")
     assert_finished(books)
@@ -269,10 +273,10 @@ def test_stored_statement_takes_no_long_lock(books: Books, settings: Any) -> Non
 def test_another_process_recognizes_the_operations(books: Books) -> None:
     known = CheckConstraint(condition=Q(title__in={"a", "b", "c"}), name="known")
     books.add(
-        m.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
-        m.AddConstraint("Book", known),
-        m.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
-        m.RunPython(m.RunPython.noop),
+        migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4, null=True)),
+        migrations.AddConstraint("Book", known),
+        migrations.AlterUniqueTogether("Book", {("title", "id"), ("token", "id")}),
+        migrations.RunPython(migrations.RunPython.noop),
         FAILING,
         stage="pre_deploy",
     )
@@ -288,10 +292,10 @@ def test_another_process_recognizes_the_operations(books: Books) -> None:
 @pytest.mark.parametrize(
     "edited",
     [
-        [m.AddField("Book", "a", char(20, default="x")), ADD_B],
+        [migrations.AddField("Book", "a", char(20, default="x")), ADD_B],
         [ADD_B, ADD_A],
         [ADD_B],
-        [m.RunSQL(UPDATE), ADD_A, ADD_B],
+        [migrations.RunSQL(UPDATE), ADD_A, ADD_B],
     ],
     ids=["edited", "reordered", "removed", "inserted"],
 )
@@ -313,9 +317,9 @@ def test_restored_file_is_resumed(books: Books) -> None:
     longer = char(20, default="x")
     books.add(ADD_A, FAILING)
     fail_to_migrate()
-    books.correct(m.AddField("Book", "a", longer))
+    books.correct(migrations.AddField("Book", "a", longer))
     assert "Restore that part of the file" in refuse_to_resume().message
-    books.correct(ADD_A, m.AlterField("Book", "a", longer))
+    books.correct(ADD_A, migrations.AlterField("Book", "a", longer))
     migrate()
     assert_finished(books)
 
@@ -335,11 +339,13 @@ def test_half_of_an_edited_operation_is_reverted_by_hand(books: Books) -> None:
 
 def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
     # The column is added empty, and becomes unique in a later part.
-    token = m.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
+    token = migrations.AddField(
+        "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
+    )
     books.add(token)
     cancel_at("ALTER TABLE .shop_book. (?!ADD COLUMN)")
     books.correct(
-        m.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
+        migrations.AddField("Book", "token", char(99, default=uuid.uuid4, unique=True))
     )
     refusal = refuse_to_resume()
     books.correct(token)
@@ -349,15 +355,15 @@ def test_operation_whose_first_part_has_run_is_not_edited(books: Books) -> None:
 
 
 def test_noop_that_has_got_code_is_not_skipped(books: Books) -> None:
-    books.add(ADD_B, m.RunPython(m.RunPython.noop), FAILING)
+    books.add(ADD_B, migrations.RunPython(migrations.RunPython.noop), FAILING)
     fail_to_migrate()
-    books.correct(ADD_B, m.RunPython(append))
+    books.correct(ADD_B, migrations.RunPython(append))
     migrate(*refuse_to_resume().resume_at("2"))
     assert_finished(books)
 
 
 def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
-    books.add(m.AddField("Book", "a", char(10, default="x")), FAILING)
+    books.add(migrations.AddField("Book", "a", char(10, default="x")), FAILING)
     path = books.project.path("shop", "0002_step")
     path.write_text(path.read_text().replace("default='x'", "default=lambda: 'x'"))
     assert books.project.run("migrate").returncode == 1
@@ -378,7 +384,7 @@ def test_edit_of_an_operation_with_a_lambda_is_noticed(books: Books) -> None:
     ids=["reverted", "inexact", "unrelated"],
 )
 def test_changed_table_is_refused(books: Books, change: str, place: str) -> None:
-    fail_on_duplicate(books, m.AlterField("Book", "title", char(90)), INDEX)
+    fail_on_duplicate(books, migrations.AlterField("Book", "title", char(90)), INDEX)
     execute(f"ALTER TABLE shop_book {change}")
     refusal = refuse_to_resume()
     assert "have changed since then: shop_book." in refusal.message
@@ -395,15 +401,15 @@ def test_changed_table_is_refused(books: Books, change: str, place: str) -> None
         ([UNIQUE], ".* ADD CONSTRAINT", "ADD INDEX for_reports (title)"),
         ([INDEX, ADD_B], ".* ADD COLUMN", "DROP INDEX i, ADD x integer"),
         (
-            [ADD_B, INDEX, m.RemoveField("Book", "title")],
+            [ADD_B, INDEX, migrations.RemoveField("Book", "title")],
             ".* DROP COLUMN",
             "DROP INDEX i, ADD x integer",
         ),
         (
             [
                 ADD_B,
-                m.AddIndex("Book", Index(fields=["b"], name="i")),
-                m.RemoveField("Book", "b"),
+                migrations.AddIndex("Book", Index(fields=["b"], name="i")),
+                migrations.RemoveField("Book", "b"),
             ],
             ".* DROP COLUMN",
             "DROP INDEX i, ADD INDEX i (b, id)",
@@ -412,14 +418,17 @@ def test_changed_table_is_refused(books: Books, change: str, place: str) -> None
             [
                 ADD_B,
                 INDEX,
-                m.RemoveIndex("Book", "i"),
-                m.AddIndex("Book", Index(fields=["b"], name="i")),
+                migrations.RemoveIndex("Book", "i"),
+                migrations.AddIndex("Book", Index(fields=["b"], name="i")),
             ],
             r"CREATE INDEX .*\(.b.\)",
             "ADD INDEX i (title, id)",
         ),
         (
-            [ADD_B, m.AlterField("Book", "b", char(10, null=True, db_default="x"))],
+            [
+                ADD_B,
+                migrations.AlterField("Book", "b", char(10, null=True, db_default="x")),
+            ],
             ".* ALTER COLUMN",
             "MODIFY b varchar(5)",
         ),
@@ -437,9 +446,9 @@ def test_change_by_hand_is_not_taken_for_the_interrupted_statement(
 
 
 def test_swap_is_not_taken_for_a_reversal(books: Books) -> None:
-    books.add(m.AddField("Book", "name", char(default="b")))
+    books.add(migrations.AddField("Book", "name", char(default="b")))
     names = [("title", "spare"), ("name", "title"), ("spare", "name")]
-    books.add(*(m.RenameField("Book", *pair) for pair in names))
+    books.add(*(migrations.RenameField("Book", *pair) for pair in names))
     interrupt_at(".* RENAME COLUMN .spare.", has_run=True)
     migrate(*refuse_to_resume().resume_at("4"))
     assert (column("title"), column("name")) == (["b"], ["a"])
@@ -510,10 +519,14 @@ class Send(Operation):
 
 
 @pytest.mark.parametrize(
-    "copy", [m.RunPython(copy_title), m.RunSQL("UPDATE shop_book SET b = title")]
+    "copy",
+    [
+        migrations.RunPython(copy_title),
+        migrations.RunSQL("UPDATE shop_book SET b = title"),
+    ],
 )
 def test_copy_is_not_skipped(books: Books, copy: Operation) -> None:
-    books.add(ADD_B, copy, m.RemoveField("Book", "title"), stage="post_deploy")
+    books.add(ADD_B, copy, migrations.RemoveField("Book", "title"), stage="post_deploy")
     cancel_at(".* DROP COLUMN")
     books.execute_in_both("UPDATE shop_book SET title = 'meanwhile'")
     refusal = refuse_to_resume()
@@ -526,7 +539,7 @@ def test_copy_is_not_skipped(books: Books, copy: Operation) -> None:
 
 
 @pytest.mark.parametrize(
-    "code", [m.RunPython(append), m.RunSQL(UPDATE), Send([UPDATE])]
+    "code", [migrations.RunPython(append), migrations.RunSQL(UPDATE), Send([UPDATE])]
 )
 def test_code_is_not_repeated(books: Books, code: Operation) -> None:
     fail_on_duplicate(books, code)
@@ -538,15 +551,15 @@ def test_code_is_not_repeated(books: Books, code: Operation) -> None:
 
 
 def test_code_is_not_skipped_if_the_failed_operation_is_removed(books: Books) -> None:
-    fail_on_duplicate(books, m.RunSQL(UPDATE))
-    books.correct(m.RunSQL(UPDATE))
+    fail_on_duplicate(books, migrations.RunSQL(UPDATE))
+    books.correct(migrations.RunSQL(UPDATE))
     refusal = refuse_to_resume()
     assert "or 2 if none do." in refusal.message
     migrate(*refusal.resume_at("2"))
     assert_finished(books)
 
 
-@pytest.mark.parametrize("script", [m.RunSQL, Send])
+@pytest.mark.parametrize("script", [migrations.RunSQL, Send])
 def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
     books.add(ADD_B, script([UPDATE, FAIL]), ADD_A)
     fail_to_migrate()
@@ -560,15 +573,15 @@ def test_half_of_a_script_is_not_resumed(books: Books, script: Any) -> None:
 
 def test_operations_in_an_own_transaction_are_unknown(books: Books) -> None:
     locking = ["LOCK TABLES shop_book WRITE", UPDATE, FAIL, "UNLOCK TABLES"]
-    books.add(ADD_B, *map(m.RunSQL, locking))
+    books.add(ADD_B, *map(migrations.RunSQL, locking))
     fail_to_migrate()
     assert list(refuse_to_resume().statuses.values()) == ["done", *4 * ["unknown"]]
 
 
 def test_code_that_the_server_rejects_has_not_run(books: Books) -> None:
-    books.add(ADD_B, m.RunSQL([FAIL, UPDATE]))
+    books.add(ADD_B, migrations.RunSQL([FAIL, UPDATE]))
     fail_to_migrate()
-    books.correct(ADD_B, m.RunSQL([UPDATE]))
+    books.correct(ADD_B, migrations.RunSQL([UPDATE]))
     migrate()
     assert_finished(books)
 
@@ -578,7 +591,7 @@ COPY = Backfill("Book", "b", F("title"))
 
 @pytest.mark.parametrize("stop", [cancel_at, interrupt_at])
 def test_backfill_before_a_drop_runs_again(books: Books, stop: Any) -> None:
-    books.add(ADD_B, COPY, m.RemoveField("Book", "title"), atomic=False)
+    books.add(ADD_B, COPY, migrations.RemoveField("Book", "title"), atomic=False)
     stop(".* DROP COLUMN")
     books.execute_in_both(DUPLICATE)
     migrate()
@@ -586,7 +599,7 @@ def test_backfill_before_a_drop_runs_again(books: Books, stop: Any) -> None:
 
 
 def test_backfill_before_another_change_is_not_skipped(books: Books) -> None:
-    books.add(ADD_B, COPY, ADD_A, m.RemoveField("Book", "title"), atomic=False)
+    books.add(ADD_B, COPY, ADD_A, migrations.RemoveField("Book", "title"), atomic=False)
     cancel_at(".* DROP COLUMN")
     execute("INSERT INTO shop_book (title, sequel, a) VALUES ('new', 1, '')")
     refusal = refuse_to_resume()
@@ -604,7 +617,7 @@ def test_conversion_without_triggers_runs_again(books: Books) -> None:
 
 
 def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
-    books.add(ADD_A, m.RunSQL("DO 1", UPDATE), ADD_B)
+    books.add(ADD_A, migrations.RunSQL("DO 1", UPDATE), ADD_B)
     migrate()
     cancel_at(".* DROP COLUMN .a.", "shop", "0001")
     refusal = refuse_to_resume("shop", "0001")
@@ -629,14 +642,14 @@ def test_reverting_is_resumed_in_its_own_order(books: Books) -> None:
     ],
 )
 def test_wrong_place_changes_nothing(books: Books, argument: str, message: str) -> None:
-    fail_on_duplicate(books, ADD_B, m.RunSQL(UPDATE))
+    fail_on_duplicate(books, ADD_B, migrations.RunSQL(UPDATE))
     entry = read_entry()
     assert message in reject("--resume-at", argument)
     assert read_entry() == entry
 
 
 def test_plan_begins_at_the_place(books: Books) -> None:
-    fail_on_duplicate(books, ADD_B, m.RunSQL(UPDATE))
+    fail_on_duplicate(books, ADD_B, migrations.RunSQL(UPDATE))
     entry = read_entry()
     [step] = read_plan(*refuse_to_resume().resume_at("2"))
     assert step["sql"][0] == UPDATE
@@ -649,7 +662,7 @@ def test_plan_begins_at_the_place(books: Books) -> None:
 def test_containers_of_both_releases_start(books: Books) -> None:
     books.add(ADD_B)
     migrate(PRE)
-    fail_on_duplicate(books, INDEX, m.RunSQL(UPDATE), stage="post_deploy")
+    fail_on_duplicate(books, INDEX, migrations.RunSQL(UPDATE), stage="post_deploy")
     assert "Interrupted and only partially applied" in migrate(PRE)
     migrate(PRE, "--check")
     path = books.project.path("shop", "0003_step")
@@ -668,7 +681,7 @@ def test_new_data_migration_corrects_the_rows(books: Books) -> None:
     books.project.add(
         "shop",
         "0001_other",
-        [m.RunSQL("DELETE FROM shop_book WHERE id = 2")],
+        [migrations.RunSQL("DELETE FROM shop_book WHERE id = 2")],
         dependencies=[("shop", "0001_step")],
         run_before=[("shop", "0002_step")],
     )
@@ -678,11 +691,11 @@ def test_new_data_migration_corrects_the_rows(books: Books) -> None:
 
 @pytest.mark.parametrize(
     "later",
-    [ADD_B, m.RemoveField("Book", "sequel")],
+    [ADD_B, migrations.RemoveField("Book", "sequel")],
     ids=["migration", "temporary change"],
 )
 def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -> None:
-    fail_on_duplicate(books, m.AlterField("Book", "title", char(5)))
+    fail_on_duplicate(books, migrations.AlterField("Book", "title", char(5)))
     books.add(later)
     message = reject(PRE)
     assert "no other step can alter shop_book" in message
@@ -715,7 +728,7 @@ def test_temporary_default_is_not_dropped_meanwhile(books: Books) -> None:
 
 
 def test_migration_is_abandoned(books: Books) -> None:
-    fail_on_duplicate(books, ADD_B, m.RunSQL("DO 1"))
+    fail_on_duplicate(books, ADD_B, migrations.RunSQL("DO 1"))
     books.project.path("shop", "0002_step").unlink()
     books.add(ADD_A)
     [option] = re.findall(r"--resume-at \S+\d", reject())
@@ -727,9 +740,9 @@ def test_migration_is_abandoned(books: Books) -> None:
 @pytest.mark.parametrize(
     "operations",
     [
-        [m.RemoveField("Book", "sequel")],
-        [m.AlterField("Book", "b", char(30, default="x"))],
-        [m.RemoveConstraint("Book", "u"), UNIQUE],
+        [migrations.RemoveField("Book", "sequel")],
+        [migrations.AlterField("Book", "b", char(30, default="x"))],
+        [migrations.RemoveConstraint("Book", "u"), UNIQUE],
     ],
     ids=["dropped column", "not null", "replaced constraint"],
 )
@@ -737,9 +750,9 @@ def test_pre_deploy_reverts_no_finished_operation(
     books: Books, operations: list[Operation]
 ) -> None:
     old_unique = UniqueConstraint(fields=["title", "id"], name="u")
-    books.add(ADD_B, m.AddConstraint("Book", old_unique))
+    books.add(ADD_B, migrations.AddConstraint("Book", old_unique))
     migrate()
-    books.add(*operations, m.RunSQL(UPDATE), stage="post_deploy")
+    books.add(*operations, migrations.RunSQL(UPDATE), stage="post_deploy")
     cancel_at("UPDATE shop_book")
     migrate(PRE)
     migrate()
@@ -753,7 +766,9 @@ def test_pre_deploy_reverts_no_finished_operation(
 def test_entry_needs_the_old_key(
     books: Books, settings: Any, is_temporary: bool
 ) -> None:
-    books.add(m.RemoveField("Book", "sequel") if is_temporary else allow_null())
+    books.add(
+        migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
+    )
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     old_key = settings.SECRET_KEY
     settings.SECRET_KEY = "another key"
@@ -777,7 +792,7 @@ def test_place_is_accepted_without_the_key(
 
 
 def test_changed_table_of_a_temporary_change_is_refused(books: Books) -> None:
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(migrations.RemoveField("Book", "sequel"))
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     execute(ADD_X)
     migrate(PRE, *refuse_to_resume(PRE).resume_at("1.2"))
@@ -801,7 +816,9 @@ def victim() -> Iterator[None]:
 def test_forged_statement_does_not_run(
     books: Books, victim: None, is_temporary: bool
 ) -> None:
-    books.add(m.RemoveField("Book", "sequel") if is_temporary else allow_null())
+    books.add(
+        migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
+    )
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     entry = read_entry()
     write_entry(entry | {"statements": [ATTACK, ATTACK]})
@@ -863,7 +880,7 @@ def test_copy_of_an_old_entry_runs_nothing(books: Books, is_reverted: bool) -> N
 
 
 def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
-    books.add(m.RemoveField("Book", "sequel"))
+    books.add(migrations.RemoveField("Book", "sequel"))
     cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
     with replaying_entry():
         migrate(PRE)
