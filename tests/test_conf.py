@@ -17,8 +17,6 @@ from syzygy.database.backends.mysql.backend import MySQLBackend
 from syzygy.database.backends.postgresql.backend import PostgreSQLBackend
 from syzygy.database.backends.sqlite.backend import SQLiteBackend
 
-PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
-
 
 @pytest.mark.parametrize(
     ("getter", "setting"),
@@ -32,11 +30,17 @@ def test_stage_of_a_migration_takes_precedence_over_that_of_its_app(
 ) -> None:
     assert getter("shop", "0001_initial") is None
     setattr(
-        settings, setting, {"shop": "pre_deploy", "shop.0002_old": POST, "press": POST}
+        settings,
+        setting,
+        {
+            "shop": "pre_deploy",
+            "shop.0002_old": Stage.POST_DEPLOY,
+            "press": Stage.POST_DEPLOY,
+        },
     )
-    assert getter("shop", "0001_initial") is PRE
-    assert getter("shop", "0002_old") is POST
-    assert getter("press", "0002_old") is POST
+    assert getter("shop", "0001_initial") is Stage.PRE_DEPLOY
+    assert getter("shop", "0002_old") is Stage.POST_DEPLOY
+    assert getter("press", "0002_old") is Stage.POST_DEPLOY
     assert getter("other", "0002_old") is None
 
 
@@ -44,12 +48,12 @@ def test_third_party_apps_fall_back_to_pre_deploy_by_default(settings: Any) -> N
     assert conf.is_third_party("auth")
     assert not conf.is_third_party("shop")
     assert not conf.is_third_party("missing")
-    assert conf.get_fallback("auth", "0001_initial") is PRE
+    assert conf.get_fallback("auth", "0001_initial") is Stage.PRE_DEPLOY
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = "post_deploy"
-    assert conf.get_fallback("auth", "0001_initial") is POST
+    assert conf.get_fallback("auth", "0001_initial") is Stage.POST_DEPLOY
     assert conf.get_fallback("shop", "0001_initial") is None
-    settings.MIGRATION_STAGES_FALLBACK = {"auth": PRE}
-    assert conf.get_fallback("auth", "0001_initial") is PRE
+    settings.MIGRATION_STAGES_FALLBACK = {"auth": Stage.PRE_DEPLOY}
+    assert conf.get_fallback("auth", "0001_initial") is Stage.PRE_DEPLOY
     settings.MIGRATION_STAGES_FALLBACK = {}
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     assert conf.get_fallback("auth", "0001_initial") is None
@@ -136,7 +140,7 @@ def test_quorum_backend_that_cannot_be_built_is_an_error(
     [
         (
             "MIGRATION_STAGES_OVERRIDE",
-            {"shop": PRE, "press": "before"},
+            {"shop": Stage.PRE_DEPLOY, "press": "before"},
             "{'press': 'before'}",
         ),
         ("MIGRATION_STAGES_OVERRIDE", {"shop": None}, "{'shop': None}"),
@@ -147,7 +151,7 @@ def test_quorum_backend_that_cannot_be_built_is_an_error(
         ),
         (
             "MIGRATION_STAGES_OVERRIDE",
-            {("shop", "0001_initial"): PRE},
+            {("shop", "0001_initial"): Stage.PRE_DEPLOY},
             "{('shop', '0001_initial')",
         ),
         ("MIGRATION_STAGES_FALLBACK", "pre_deploy", "'pre_deploy'"),

@@ -12,7 +12,6 @@ from syzygy import Stage
 from tests.support.books import Books, applied, column, execute, migrate, only_mysql
 from tests.support.fields import char
 
-PRE = "--pre-deploy"
 ADD_SQL = "ALTER TABLE shop_book ADD COLUMN pages integer NULL"
 DROP_SQL = "ALTER TABLE shop_book DROP COLUMN code"
 ADD = migrations.AddField("Book", "pages", IntegerField(null=True))
@@ -31,7 +30,7 @@ def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
     books.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
     books.add(MIXTURE)
     with pytest.raises(CommandError) as refusal:
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert "Stage.PRE_DEPLOY: add shop.book.pages\n" in str(refusal.value)
     assert "Stage.POST_DEPLOY: drop shop_book.code\n" in str(refusal.value)
     assert applied() == ["0001"]
@@ -41,7 +40,7 @@ def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(
     books.add(
         migrations.RunSQL(DROP_SQL, "", state_operations=[REMOVE]), stage="post_deploy"
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert column("code") == ["abc"]
     assert column("pages") == [None]
     migrate()
@@ -53,7 +52,7 @@ def test_declared_stage_decides_on_sql_that_adds_and_drops(books: Books) -> None
     drop = migrations.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE])
     books.add(drop, stage="post_deploy")
     call_command("check_migrations")
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001"]
     migrate()
     books.assert_same_as_django()
@@ -61,7 +60,7 @@ def test_declared_stage_decides_on_sql_that_adds_and_drops(books: Books) -> None
 
 def test_declared_drop_of_an_old_column_gets_a_warning(books: Books) -> None:
     books.add_pre_deploy(MIXTURE)
-    assert "The old release uses shop.book.code" in migrate(PRE)
+    assert "The old release uses shop.book.code" in migrate("--pre-deploy")
 
 
 def test_override_decides_on_sql_that_adds_and_drops(
@@ -69,7 +68,7 @@ def test_override_decides_on_sql_that_adds_and_drops(
 ) -> None:
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.PRE_DEPLOY}
     books.add(MIXTURE)
-    assert "The old release may fail" in migrate(PRE)
+    assert "The old release may fail" in migrate("--pre-deploy")
     books.assert_same_as_django()
 
 
@@ -81,8 +80,8 @@ def test_procedure_that_drops_a_table_is_created_before_the_rollout(
         "CREATE PROCEDURE tidy() BEGIN SELECT 1; DROP TABLE IF EXISTS picked; END"
     )
     books.add_pre_deploy(migrations.RunSQL([procedure], ""))
-    assert "DESTROYS DATA" not in migrate(PRE, "--plan")
-    migrate(PRE)
+    assert "DESTROYS DATA" not in migrate("--pre-deploy", "--plan")
+    migrate("--pre-deploy")
     execute("CALL tidy()")
 
 
@@ -90,7 +89,7 @@ def test_procedure_that_drops_a_table_is_created_before_the_rollout(
 def test_drop_in_a_procedure_that_is_called_is_postponed(books: Books) -> None:
     procedure = f"CREATE PROCEDURE once() BEGIN IF 1 THEN {DROP_SQL}; END IF; END"
     books.add(migrations.RunSQL([procedure, "CALL once()", "DROP PROCEDURE once"], ""))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert column("code") == ["abc"]
     migrate()
     books.assert_same_as_django()
@@ -107,7 +106,7 @@ def test_drop_in_a_procedure_that_is_called_is_postponed(books: Books) -> None:
 )
 def test_archive_is_postponed_with_the_drop(books: Books, archive: str) -> None:
     books.add(migrations.RunSQL([archive, DROP_SQL], "", state_operations=[REMOVE]))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001"]
 
 
@@ -115,7 +114,7 @@ def test_view_is_replaced_by_nested_operations(books: Books) -> None:
     drop = migrations.RunSQL("DROP VIEW IF EXISTS titles", "")
     create = migrations.RunSQL("CREATE VIEW titles AS SELECT title FROM shop_book", "")
     books.add(migrations.SeparateDatabaseAndState([drop, REMOVE, create], [REMOVE]))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001"]
 
 
@@ -169,12 +168,12 @@ def test_custom_operation_may_have_any_attributes(books: Books, value: str) -> N
     books.add(ADD)
     books.count_as_large()
     call_command("check", "--tag=migrations")
-    migrate(PRE, "--plan")
-    migrate(PRE)
+    migrate("--pre-deploy", "--plan")
+    migrate("--pre-deploy")
     assert column("title") == ["a", "seed", "seed"]
     migrate()
     books.assert_same_as_django()
-    migrate("shop", "0001", PRE)
+    migrate("shop", "0001", "--pre-deploy")
     migrate("shop", "0001")
 
 

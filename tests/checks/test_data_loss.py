@@ -18,7 +18,6 @@ from tests.support.fields import money
 from tests.support.rollbacks import old_release
 from tests.support.sources import check_migrations, write
 
-PRE = "--pre-deploy"
 CODE = "[undeclared-stage]"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 FILL = 'm.RunSQL("UPDATE shop_book SET pages = id", "")'
@@ -37,7 +36,10 @@ def shop(books: Books) -> Books:
 
 
 def plan_and_run(*arguments: str) -> list[str]:
-    return [migrate(PRE, "--plan", *arguments), migrate(PRE, *arguments)]
+    return [
+        migrate("--pre-deploy", "--plan", *arguments),
+        migrate("--pre-deploy", *arguments),
+    ]
 
 
 def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
@@ -68,7 +70,7 @@ def test_other_migration_gets_no_warning(
 ) -> None:
     write(shop, 2, CREATE)
     write(shop, 3, operations, attributes)
-    assert CODE not in migrate(PRE)
+    assert CODE not in migrate("--pre-deploy")
 
 
 def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
@@ -99,7 +101,7 @@ def test_rollback_warns_if_it_would_drop_the_only_copy(
         accepted,
     )
     write(shop, 4, 'm.RemoveField("book", "pages")')
-    migrate(PRE)
+    migrate("--pre-deploy")
     if is_dropped:
         migrate()
     outputs = plan_and_run("--rollback-to", old_release())
@@ -166,7 +168,7 @@ def test_backfill_of_a_foreign_key_counts_for_its_column(shop: Books) -> None:
     write(shop, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
     check = CHECK.replace("pages__gt=1", "first_id__isnull=False")
     write(shop, 4, f'm.AddConstraint("book", {check})')
-    assert "To find" not in migrate(PRE)
+    assert "To find" not in migrate("--pre-deploy")
     migrate()
 
 
@@ -193,7 +195,7 @@ def test_rounded_values_are_not_said_to_stop_migrate(books: Books) -> None:
     books.deploy("'a', 1.25", price=money(5, 2))
     field = "models.DecimalField(max_digits=4, decimal_places=1)"
     write(books, 2, f'm.AlterField("book", "price", {field})')
-    output = migrate(PRE)
+    output = migrate("--pre-deploy")
     assert "will round some existing values" in output
     assert WILL_FAIL not in output
     migrate()

@@ -19,7 +19,6 @@ from syzygy import Stage, constants, exceptions
 from syzygy.legacy import plan
 from tests.support import ROOT
 
-PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 ADD, REMOVE = (
     migrations.AddField("m", "new", BooleanField(null=True)),
     migrations.RemoveField("m", "old"),
@@ -104,10 +103,10 @@ def test_module_has_only_its_own_old_names() -> None:
     [
         ([], {}, None),
         ([OPTIONS], {}, None),
-        ([ADD, OPTIONS], {}, PRE),
-        ([REMOVE], {}, POST),
-        ([REMOVE], {"stage": PRE}, PRE),
-        ([ADD, REMOVE], {"stage": "post_deploy"}, POST),
+        ([ADD, OPTIONS], {}, Stage.PRE_DEPLOY),
+        ([REMOVE], {}, Stage.POST_DEPLOY),
+        ([REMOVE], {"stage": Stage.PRE_DEPLOY}, Stage.PRE_DEPLOY),
+        ([ADD, REMOVE], {"stage": "post_deploy"}, Stage.POST_DEPLOY),
         ([CREATE, DELETE], {}, "before the rollout"),
         ([ADD, REMOVE], {}, "before the rollout"),
         ([migrations.RenameField("m", "old", "new")], {}, "no stage is safe"),
@@ -123,9 +122,11 @@ def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
             plan.get_migration_stage(given)
         return
     assert plan.get_migration_stage(given) is stage
-    assert plan.must_post_deploy_migration(given) is (stage and stage is POST)
+    assert plan.must_post_deploy_migration(given) is (
+        stage and stage is Stage.POST_DEPLOY
+    )
     assert plan.must_post_deploy_migration(given, backward=True) is (
-        stage and stage is PRE
+        stage and stage is Stage.PRE_DEPLOY
     )
     if len(operations) == 1 and not attributes:
         assert plan.get_operation_stage(operations[0]) is stage
@@ -134,12 +135,23 @@ def test_stage_of_a_migration_follows_its_operations_or_its_declaration(
 @pytest.mark.parametrize(
     ("settings_", "stage"),
     [
-        ({"MIGRATION_STAGES_OVERRIDE": {"tests": POST}}, POST),
         (
-            {"MIGRATION_STAGES_OVERRIDE": {"tests": POST, "tests.0001": "pre_deploy"}},
-            PRE,
+            {"MIGRATION_STAGES_OVERRIDE": {"tests": Stage.POST_DEPLOY}},
+            Stage.POST_DEPLOY,
         ),
-        ({"MIGRATION_STAGES_FALLBACK": {"tests.0001": POST}}, POST),
+        (
+            {
+                "MIGRATION_STAGES_OVERRIDE": {
+                    "tests": Stage.POST_DEPLOY,
+                    "tests.0001": "pre_deploy",
+                }
+            },
+            Stage.PRE_DEPLOY,
+        ),
+        (
+            {"MIGRATION_STAGES_FALLBACK": {"tests.0001": Stage.POST_DEPLOY}},
+            Stage.POST_DEPLOY,
+        ),
     ],
 )
 def test_settings_decide_the_stage_of_a_mixed_migration(
@@ -153,7 +165,7 @@ def test_settings_decide_the_stage_of_a_mixed_migration(
 def test_third_party_migrations_have_a_fallback(settings: Any) -> None:
     ambiguous = migrations.Migration("0100", "auth")
     ambiguous.operations = [ADD, REMOVE]
-    assert plan.get_migration_stage(ambiguous) is PRE
+    assert plan.get_migration_stage(ambiguous) is Stage.PRE_DEPLOY
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     with pytest.raises(exceptions.AmbiguousStage):
         plan.get_migration_stage(ambiguous)
@@ -170,7 +182,7 @@ def test_pre_deploy_plan_leaves_out_postponed_migrations() -> None:
     steps = [(add, False), (remove, False), (later, False)]
     assert plan.get_pre_deploy_plan(steps) == [steps[0], steps[2]]
     assert plan.get_pre_deploy_plan([(remove, True), (add, True)]) == [(remove, True)]
-    tighten = migration("0001", ALTER, stage=POST)
+    tighten = migration("0001", ALTER, stage=Stage.POST_DEPLOY)
     describe = migration("0002", ALTER, dependencies=[("tests", "0001")])
     assert plan.get_pre_deploy_plan([(tighten, False), (describe, False)]) == []
     with pytest.raises(

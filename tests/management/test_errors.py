@@ -42,8 +42,6 @@ from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.project import Project
 
-PRE = "--pre-deploy"
-
 
 def get_notes(error: BaseException) -> str:
     return "\n".join(error.__notes__)
@@ -83,7 +81,7 @@ def test_failed_data_migration_gives_its_first_error(
     books.deploy("'a'")
     books.add(migrations.RunPython(code))
     with pytest.raises(error, match=message):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert applied() == ["0001"]
     assert column("title") == ["a"]
     if connection.vendor == "sqlite":
@@ -155,7 +153,7 @@ def test_caller_gets_a_refusal_as_command_error(books: Books) -> None:
     books.deploy()
     books.add(migrations.RenameField("Book", "title", "name"))
     with refused_with("rename-field"):
-        call_command("migrate", PRE, verbosity=0)
+        call_command("migrate", "--pre-deploy", verbosity=0)
 
 
 def test_mistyped_constraint_name_fails(books: Books) -> None:
@@ -202,7 +200,7 @@ def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(
 
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     with (
         connection.execute_wrapper(deny),
         pytest.raises(CommandError, match="permission denied"),
@@ -215,7 +213,7 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
 ) -> None:
     books.deploy(code=char(unique=True))
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     assert "because existing rows violate it" in migrate(
         "shop", "0001", "--verbosity=0"
@@ -233,7 +231,7 @@ def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
     books.deploy("'a', 'x'", code=char(null=True))
     execute("CREATE VIEW report AS SELECT b.code FROM shop_book b")
     books.add(operation)
-    migrate(PRE)
+    migrate("--pre-deploy")
     with pytest.raises(
         CommandError, match=f"{dropped} wasn't dropped because .* uses it: report"
     ):
@@ -290,7 +288,7 @@ def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) 
     with pytest.raises(
         CommandError, match=r"contains (DROP|RENAME|TRUNCATE) and would run before"
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert column("title") == ["a"]
     with pytest.raises(SystemExit, match="1"):
         call_command("check_migrations", stdout=StringIO())
@@ -309,13 +307,13 @@ def test_destructive_sql_is_accepted(
     else:
         stage = {"stage": "pre_deploy"} if reason == "declared" else {}
         books.add(migrations.RunSQL("DROP VIEW IF EXISTS report", ""), **stage)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert ("0002" in applied()) is (reason != "postponed")
 
 
 def assert_rehearsal_fails_as_migrate_does(complaint: str) -> None:
     with pytest.raises(CommandError, match=complaint):
-        migrate(PRE)
+        migrate("--pre-deploy")
     output = StringIO()
     with pytest.raises(SystemExit, match="1"):
         call_command("rehearse", stdout=output)

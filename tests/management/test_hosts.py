@@ -80,7 +80,6 @@ from tests.support.servers import (
 
 only_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 
-PRE = "--pre-deploy"
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 ADD_INDEX = migrations.AddIndex("Book", Index(fields=["title"], name="by_title"))
 WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
@@ -290,10 +289,10 @@ def test_privilege_to_create_the_journal_is_named(shop: Books) -> None:
         restricted(shop, NO_CREATE, f"{ROWS}, ALTER"),
         pytest.raises(CommandError, match="needs the CREATE privilege"),
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert applied() == ["0001"]
     with restricted(shop, NO_TEMPORARY, f"{ROWS}, ALTER, CREATE"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     shop.assert_same_as_django()
 
 
@@ -336,7 +335,7 @@ def test_missing_journal_allows_no_long_lock(guarded: Books) -> None:
 @only_postgresql
 def test_privileges_on_the_journal_are_named(shop: Books) -> None:
     shop.add(ADD_STOCK)
-    migrate(PRE)
+    migrate("--pre-deploy")
     tables = "syzygy_release, syzygy_rollout, syzygy_temporary_change"
     with as_role(shop, f"ALL ON {tables}"):
         with pytest.raises(CommandError, match=r"needs the SELECT, .* privileges on"):
@@ -365,7 +364,7 @@ def test_journal_is_not_read_where_caches_intercept_queries(shop: Books) -> None
 
     shop.monkeypatch.setattr(SQLCompiler, "execute_sql", intercept)
     shop.add(migrations.AddField("Book", "stock", IntegerField(default=1)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert read_status()["temporary"]
     migrate()
     migrate("--rollback-to", old_release())
@@ -415,7 +414,7 @@ def test_offline_rules_accept_what_takes_no_long_lock(
         guarded.add(operation)
     with restricted(guarded, NO_TEMPORARY, NO_DROP):
         assert get_backend(connection).analyzer.advise_on_probes()
-        lines = (migrate(PRE) + migrate()).splitlines()
+        lines = (migrate("--pre-deploy") + migrate()).splitlines()
     assert find_warnings("\n".join(lines)) == find_warnings(
         "\n".join(lines), "new-foreign-key"
     )
@@ -482,7 +481,7 @@ def test_conversion_needs_triggers_only_before_the_rollout(shop: Books) -> None:
     original = schema()
     with restricted(shop, "TRIGGER ON shop_book", NO_DROP):
         with pytest.raises(CommandError, match=r"needs the .*TRIGGER.* on"):
-            migrate(PRE)
+            migrate("--pre-deploy")
         assert schema() == original
         migrate()
         assert column("pages") == [1]
@@ -494,7 +493,10 @@ def test_conversion_needs_triggers_only_before_the_rollout(shop: Books) -> None:
 def test_conversion_needs_no_temporary_table(shop: Books) -> None:
     shop.add(*CONVERSION)
     with restricted(shop, NO_TEMPORARY, f"{NO_DROP}, TRIGGER"):
-        assert migrate(PRE).count("Can't test the rows in a temporary table") == 1
+        assert (
+            migrate("--pre-deploy").count("Can't test the rows in a temporary table")
+            == 1
+        )
         migrate()
     shop.assert_same_as_django()
 
@@ -502,7 +504,7 @@ def test_conversion_needs_no_temporary_table(shop: Books) -> None:
 @only_mysql
 def test_triggers_that_the_account_cannot_see_are_not_left_behind(shop: Books) -> None:
     shop.add(*CONVERSION)
-    migrate(PRE)
+    migrate("--pre-deploy")
     with as_user(shop, NO_DROP), pytest.raises(CommandError, match="TRIGGER"):
         migrate()
     assert column("n") == [1]
@@ -549,12 +551,12 @@ def test_setting_for_triggers_with_a_binary_log_is_named(shop: Books) -> None:
         shop.add(*CONVERSION)
         with as_user(shop, "ALL"):
             with pytest.raises(CommandError, match="log_bin_trust_function_creators"):
-                migrate(PRE)
+                migrate("--pre-deploy")
             assert "pages" not in str(schema())
             migrate()
             migrate("shop", "0001")
             administrator.execute("SET GLOBAL log_bin_trust_function_creators = 1")
-            migrate(PRE)
+            migrate("--pre-deploy")
             assert find_sync_triggers()
 
 
@@ -576,7 +578,7 @@ def test_string_in_a_conversion_may_be_a_dollar_quote(shop: Books) -> None:
         ConvertFields("Book", {"name": name}, {"title": F("name")}),
         migrations.RemoveField("Book", "title"),
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('$syzygy$')")
     assert column("name") == ["a", None]
 
@@ -649,7 +651,7 @@ def run_composed_sql(apps: Any, editor: Any) -> None:
 )
 def test_count_finds_nothing_to_report(shop: Books, operation: Any) -> None:
     shop.add(operation)
-    output = migrate(PRE)
+    output = migrate("--pre-deploy")
     assert "Postponed until" in output
     assert "counted" not in output
 
@@ -661,7 +663,7 @@ def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
             "Book", CheckConstraint(condition=~Q(n="x"), name="known")
         ),
     )
-    assert migrate(PRE).count("Can't yet count the rows") == 1
+    assert migrate("--pre-deploy").count("Can't yet count the rows") == 1
     migrate()
     shop.assert_same_as_django()
 
@@ -670,7 +672,7 @@ def test_count_that_needs_a_later_type_steps_aside(shop: Books) -> None:
 def test_count_leaves_no_timeout_in_the_transaction(shop: Books) -> None:
     shop.add(migrations.AlterField("Book", "title", char(unique=True)))
     with transaction.atomic():
-        migrate(PRE)
+        migrate("--pre-deploy")
         assert query("SHOW statement_timeout") == [("0",)]
 
 
@@ -682,7 +684,7 @@ def test_cancelled_count_stops_the_command(shop: Books) -> None:
         before(r"SELECT COUNT\(\*\) FROM \(", lambda: execute(CANCEL)),
         pytest.raises(CommandError, match="canceling statement"),
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
 
 @only_postgresql
@@ -708,7 +710,7 @@ def test_replica_without_a_driver_is_left_out(shop: Books) -> None:
     }
     shop.add(ADD_STOCK)
     with patch.dict(connections.settings, far=replica):
-        assert migrate(PRE, "--wait", "1").count("without the replica") == 1
+        assert migrate("--pre-deploy", "--wait", "1").count("without the replica") == 1
 
 
 # Threads, signals and streams.
@@ -796,7 +798,7 @@ def test_output_escapes_what_its_encoding_lacks(books: Books) -> None:
     books.add(migrations.RemoveField("Book", "code"))
     written = io.BytesIO()
     stream = io.TextIOWrapper(written, encoding="cp1252")
-    call_command("migrate", PRE, stdout=stream)
+    call_command("migrate", "--pre-deploy", stdout=stream)
     assert stream.errors == "strict"
     assert rb"\u043a" in written.getvalue()
 
@@ -834,7 +836,7 @@ def test_both_stages_on_an_unsupported_database_can_be_rolled_back(
     shop: Books,
 ) -> None:
     shop.add(ADD_STOCK)
-    output = migrate_unsupported(PRE) + migrate_unsupported()
+    output = migrate_unsupported("--pre-deploy") + migrate_unsupported()
     assert "can't be rolled back" not in output
     migrate_unsupported("--rollback-to", old_release())
     assert schema() == schema("other")

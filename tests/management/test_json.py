@@ -17,7 +17,6 @@ from tests.support.example_shop import find_blocks
 from tests.support.planned import read_document
 from tests.support.sources import check_migrations, run_plan, write
 
-PRE = "--pre-deploy"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
 RENAME = 'm.RenameField("book", "title", "name")'
@@ -36,8 +35,8 @@ def test_plan_and_review_have_the_diagnostics_of_their_text(
     shop: Books, operation: str
 ) -> None:
     write(shop, 2, operation)
-    text, error, status = run_plan(PRE)
-    document, json_error, json_status = run_plan(PRE, "--format=json")
+    text, error, status = run_plan("--pre-deploy")
+    document, json_error, json_status = run_plan("--pre-deploy", "--format=json")
     assert (json_error, json_status) == (error, status)
     assert_same_diagnostics(text + error, document)
     assert bool(json.loads(document)["diagnostics"]) == (operation not in {ADD, DROP})
@@ -55,7 +54,7 @@ def test_review_has_a_third_party_app(shop: Books) -> None:
 def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
     addition = 'm.AddField("book", "total", models.IntegerField(default=0))'
     write(shop, 2, f'{addition}, m.RunSQL("UPDATE shop_book SET total = 1", "")')
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     [warning] = read_document()["diagnostics"]
     assert (warning["level"], warning["code"]) == ("warning", "missed-rows")
@@ -68,22 +67,26 @@ def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None
     shop.count_as_large()
     check = "ALTER TABLE shop_book ADD CONSTRAINT small CHECK (pages < 9)"
     write(shop, 2, f'm.RunSQL("{check}", "")', f"stage = Stage.{stage}")
-    diagnostics = read_document(PRE)["diagnostics"]
+    diagnostics = read_document("--pre-deploy")["diagnostics"]
     [lock] = [each for each in diagnostics if each["code"] == "long-lock"]
     assert lock["location"] == "shop.0002_step"
-    assert_same_diagnostics(run_plan(PRE)[0], run_plan(PRE, "--format=json")[0])
+    assert_same_diagnostics(
+        run_plan("--pre-deploy")[0], run_plan("--pre-deploy", "--format=json")[0]
+    )
 
 
 def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
     write(shop, 2, REQUIRE)
     write(shop, 3, 'm.RemoveField("book", "title")')
     write(shop, 4, "m.RunPython(print, print)", "stage = Stage.POST_DEPLOY")
-    assert [tuple(each.values()) for each in read_document(PRE)["postponed"]] == [
+    assert [
+        tuple(each.values()) for each in read_document("--pre-deploy")["postponed"]
+    ] == [
         ("shop.0002_step", False, False),
         ("shop.0003_step", True, False),
         ("shop.0004_step", False, True),
     ]
-    assert "unknown for Python code, which" in migrate(PRE, "--plan")
+    assert "unknown for Python code, which" in migrate("--pre-deploy", "--plan")
 
 
 def test_review_that_fails_is_json(shop: Books) -> None:
@@ -128,7 +131,7 @@ def test_gate_of_the_manual(shop: Books, operation: str, needs_approval: bool) -
     page = (ROOT / "docs" / "plan.rst").read_text()
     [gate] = [code for _, name, code in find_blocks(page) if name == "gate.py"]
     write(shop, 2, operation)
-    arguments = "migrate", PRE, "--plan", "--format", "json"
+    arguments = "migrate", "--pre-deploy", "--plan", "--format", "json"
     planning = shop.project.run(*arguments, SYZYGY_TEST_APPS="syzygy tests.shop")
     result = subprocess.run(
         [sys.executable, "-c", gate],

@@ -33,7 +33,6 @@ from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 
-PRE = "--pre-deploy"
 ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
 REMOVE_CODE = migrations.RemoveField("Book", "code")
 NO_MIGRATIONS = "No migrations to apply."
@@ -93,21 +92,21 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
     books.add(
         *constraints, migrations.AlterField("Book", "price", rounded), REMOVE_CODE
     )
-    plan = migrate(PRE, "--plan")
+    plan = migrate("--pre-deploy", "--plan")
     assert "now, 1 migration postponed" in plan
     assert (
         "  Destroys data:\n"
         "    Alter field price on Book (after the rollout)\n"
         "    Remove field code from Book (after the rollout)\n"
     ) in plan
-    text = migrate(PRE)
+    text = migrate("--pre-deploy")
     assert (
         "    Alter field price on Book (DESTROYS DATA)\n"
         "    Remove field code from Book (DESTROYS DATA)\n"
         "    and 3 more"
     ) in text
     assert "-v 2" in text
-    assert "constraint c4" in migrate(PRE, "-v", "2")
+    assert "constraint c4" in migrate("--pre-deploy", "-v", "2")
 
 
 @only_postgresql
@@ -128,8 +127,8 @@ def test_only_the_operation_that_destroys_data_is_marked(books: Books) -> None:
     drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code")
     books.add(migrations.RunSQL("SELECT 1"), drop, stage="post_deploy")
     listing = "    Raw SQL operation\n    Raw SQL operation (DESTROYS DATA)\n"
-    assert listing in migrate(PRE, "--plan")
-    assert "DESTROYS DATA" not in migrate(PRE, "--fake")
+    assert listing in migrate("--pre-deploy", "--plan")
+    assert "DESTROYS DATA" not in migrate("--pre-deploy", "--fake")
 
 
 # Progress.
@@ -163,7 +162,7 @@ def test_duration_is_printed_once_at_verbosity_2(
     books.deploy()
     books.add(ADD_SIZE)
     monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
-    text = migrate(PRE, "--verbosity", "2")
+    text = migrate("--pre-deploy", "--verbosity", "2")
     assert re.search(r"Applying shop.0002_step... OK \([\d.]+s\)\n(?!    Took)", text)
     # Django doesn't report the other steps.
     assert "book.size... OK\n    Took " in migrate("--verbosity", "2")
@@ -201,15 +200,15 @@ def test_printed_commands_finish_a_rollout_and_its_rollback(
     books.deploy(code=char(null=True))
     before = snapshot()
     books.add(operation)
-    first = migrate(PRE)
-    run_next_command(migrate(PRE))
+    first = migrate("--pre-deploy")
+    run_next_command(migrate("--pre-deploy"))
     migrate_with_django()
     assert snapshot() == snapshot("other")
     assert read_status()["next"] == "Nothing."
     assert find_commands(first) == [[]]
 
     finish = ["--rollback-to", old_release()]
-    assert find_commands(migrate(PRE, *finish)) == [finish]
+    assert find_commands(migrate("--pre-deploy", *finish)) == [finish]
     migrate(*finish)
     assert snapshot() == before
     assert is_undeployed(read_status()["next"])
@@ -220,8 +219,10 @@ def test_next_step_names_the_releases(books: Books, settings: Any) -> None:
     books.deploy()
     settings.MIGRATION_RELEASE = "v3"
     books.add(ADD_SIZE)
-    assert migrate(PRE).endswith('\n\nNext: Roll out release v3, then run "migrate".\n')
-    text = migrate(PRE, "--rollback-to", "v2")
+    assert migrate("--pre-deploy").endswith(
+        '\n\nNext: Roll out release v3, then run "migrate".\n'
+    )
+    text = migrate("--pre-deploy", "--rollback-to", "v2")
     assert "Postponed until only v2 is running:" in text
     assert "Next: Switch back to v2." in text
     assert text.endswith('run "migrate --rollback-to v2" from v3\'s code.\n')
@@ -231,7 +232,7 @@ def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:
     books.deploy(code=char())
     books.add(ADD_SIZE)
     books.add(REMOVE_CODE)
-    text = migrate(PRE, "shop", "0002", "--database", "other")
+    text = migrate("--pre-deploy", "shop", "0002", "--database", "other")
     assert find_commands(text) == [["shop", "0002", "--database", "other"]]
     run_next_command(text)
     assert column("code", "other") == []
@@ -242,9 +243,9 @@ def test_next_command_waits_for_the_same_quorum(books: Books, settings: Any) -> 
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     books.deploy()
     books.add(ADD_SIZE)
-    migrate(PRE)
+    migrate("--pre-deploy")
     # With nothing pending, the command doesn't wait for the other cluster.
-    assert find_commands(migrate(PRE, "--quorum=2")) == [["--quorum", "2"]]
+    assert find_commands(migrate("--pre-deploy", "--quorum=2")) == [["--quorum", "2"]]
 
 
 def test_next_command_finishes_migrating_backwards(books: Books) -> None:
@@ -252,8 +253,8 @@ def test_next_command_finishes_migrating_backwards(books: Books) -> None:
     before = snapshot()
     books.add(REMOVE_CODE)
     migrate()
-    assert "Switch back to the old release" in migrate(PRE, "shop", "0001")
-    text = migrate(PRE, "shop", "0001")
+    assert "Switch back to the old release" in migrate("--pre-deploy", "shop", "0001")
+    text = migrate("--pre-deploy", "shop", "0001")
     assert "Switch back to the old release" in text
     run_next_command(text)
     assert snapshot() == before
@@ -266,7 +267,7 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     books.deploy(n=IntegerField(), options={"constraints": [positive]})
     before = snapshot()
     books.add(migrations.RemoveConstraint("Book", "positive"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     text = migrate("--rollback-to", old_release())
     execute("DELETE FROM shop_book")
@@ -278,7 +279,7 @@ def test_next_command_finishes_the_other_apps(books: Books) -> None:
     books.deploy(code=char())
     books.add(REMOVE_CODE)
     books.project.add("press", "0001_empty", [])
-    migrate(PRE)
+    migrate("--pre-deploy")
     run_next_command(migrate("press"))
     assert read_status()["next"] == "Nothing."
 
@@ -296,16 +297,16 @@ def test_backfill_names_the_next_command(books: Books) -> None:
 
 def test_no_migrations_is_printed_only_if_nothing_changes(books: Books) -> None:
     books.deploy(code=char())
-    text = migrate(PRE)
+    text = migrate("--pre-deploy")
     assert f"Running migrations:\n  {NO_MIGRATIONS}\n" in text
     assert not find_commands(text)
     books.add(ADD_SIZE)
-    migrate(PRE)
-    assert NO_MIGRATIONS in migrate(PRE)
+    migrate("--pre-deploy")
+    assert NO_MIGRATIONS in migrate("--pre-deploy")
     assert NO_MIGRATIONS not in migrate()
     assert NO_MIGRATIONS in migrate()
     books.add(REMOVE_CODE)
-    assert NO_MIGRATIONS not in migrate(PRE)
+    assert NO_MIGRATIONS not in migrate("--pre-deploy")
 
 
 def test_plain_migrate_alone_prints_no_next_command(books: Books) -> None:

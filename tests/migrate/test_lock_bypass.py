@@ -19,7 +19,6 @@ from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.processes import MANAGE, wait_until
 from tests.support.rollbacks import old_release
 
-PRE = "--pre-deploy"
 PASSES = "No need to keep waiting"
 # A command that looks at the journal at once, and exits with 9 if it keeps waiting.
 IMPATIENT = """
@@ -85,7 +84,12 @@ def passes(books: Books, *arguments: str, is_old: bool, preamble: str = "") -> b
 
 def find_passing(books: Books, *arguments: str) -> list[set[str]]:
     """Run a command, and return who passes it at each of its lasting changes."""
-    commands = {"old pre": [PRE], "old post": [], "new pre": [PRE], "new post": []}
+    commands = {
+        "old pre": ["--pre-deploy"],
+        "old post": [],
+        "new pre": ["--pre-deploy"],
+        "new post": [],
+    }
     passing = []
 
     def arrive(run: Any, sql: str, *others: Any) -> Any:
@@ -117,9 +121,11 @@ OWN_LOCKS = (
 def test_command_arrives_at_each_statement_of_another(books: Books) -> None:
     add_tokens(books)
     add_backfill(books)
-    assert all(each == {"old pre", "old post"} for each in find_passing(books, PRE))
+    assert all(
+        each == {"old pre", "old post"} for each in find_passing(books, "--pre-deploy")
+    )
     assert not any(find_passing(books))
-    assert not any(find_passing(books, PRE, "--rollback-to", old_release()))
+    assert not any(find_passing(books, "--pre-deploy", "--rollback-to", old_release()))
     assert not any(find_passing(books, "--rollback-to", old_release()))
 
 
@@ -130,10 +136,10 @@ def test_old_release_does_not_take_migrate_for_a_failed_pre_deploy(
     books.add(migrations.RemoveField("Book", "pages"))
     count = "SELECT COUNT.*token"
     with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
-        migrate(PRE)
+        migrate("--pre-deploy")
     answers = []
     with before_statement(
-        count, lambda: answers.append(passes(books, PRE, is_old=True))
+        count, lambda: answers.append(passes(books, "--pre-deploy", is_old=True))
     ):
         migrate()
     assert answers == [False]
@@ -144,11 +150,13 @@ def test_error_while_planning_without_the_lock_means_waiting(books: Books) -> No
     answers = []
 
     def arrive() -> None:
-        answers.append(passes(books, PRE, is_old=True))
-        answers.append(passes(books, PRE, is_old=True, preamble=FAILING_PLAN))
+        answers.append(passes(books, "--pre-deploy", is_old=True))
+        answers.append(
+            passes(books, "--pre-deploy", is_old=True, preamble=FAILING_PLAN)
+        )
 
     with before_statement("SELECT COUNT.*token", arrive):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert answers == [True, False]
 
 
@@ -166,13 +174,15 @@ def test_live_release_passes_in_each_cluster(
     }
 
     def arrive() -> None:
-        fixes = [clusters.start(PRE, "--quorum", "2", **shared) for _ in range(2)]
+        fixes = [
+            clusters.start("--pre-deploy", "--quorum", "2", **shared) for _ in range(2)
+        ]
         for fix in fixes:
             fix.says(PASSES)
             assert fix.end() == 0
 
     with before_statement("SELECT COUNT.*token", arrive):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
 
 def start_slow_job(clusters: Clusters) -> Migrate:
@@ -191,13 +201,13 @@ def job(books: Books, clusters: Clusters) -> Migrate:
     books.project.path("shop", "0001_initial").unlink()
     deploy_books(books, 450)
     add_backfill(books)
-    migrate(PRE)
+    migrate("--pre-deploy")
     return start_slow_job(clusters)
 
 
 @pytest.mark.usefixtures("job")
 def test_release_with_the_same_migrations_waits_for_the_job(books: Books) -> None:
-    assert not passes(books, PRE, is_old=False)
+    assert not passes(books, "--pre-deploy", is_old=False)
 
 
 @pytest.mark.slow
@@ -243,7 +253,7 @@ def test_live_release_resumes_its_job_after_a_failed_deployment(
     )
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     books.add_pre_deploy(migrations.RunSQL("SELECT * FROM missing_table", ""))
-    assert clusters.start(PRE).end() == 1
+    assert clusters.start("--pre-deploy").end() == 1
     live = clusters.start("--wait", "0", MIGRATION_MODULES={"shop": "live"})
     assert live.end() == 0
     assert column("place") == [7] * 450

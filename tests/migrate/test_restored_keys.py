@@ -22,7 +22,6 @@ from tests.support.relations import create, link_to
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 REMOVE = migrations.RemoveField("Book", "shelf")
 REFILL = migrations.RunSQL("", "UPDATE shop_book SET shelf_id = 1")
 UNRELATED = migrations.RunSQL("", "UPDATE shop_book SET title = 'a'")
@@ -64,15 +63,15 @@ def test_required_key_comes_back_as_null_with_a_warning(
     deploy_key(books, field)
     before = schema()
     books.add(REMOVE)
-    assert not find_empty_keys(migrate(PRE) + migrate())
+    assert not find_empty_keys(migrate("--pre-deploy") + migrate())
     target = ["shop", "0002"] if by_app else ["--rollback-to", old_release()]
-    assert find_empty_keys(migrate(PRE, *target, "-v0")) == [(1,)]
+    assert find_empty_keys(migrate("--pre-deploy", *target, "-v0")) == [(1,)]
     if not by_app:
-        assert find_empty_keys(migrate(PRE, *target)) == [(1,)]
+        assert find_empty_keys(migrate("--pre-deploy", *target)) == [(1,)]
     assert column("shelf_id") == [None]
 
     execute("UPDATE shop_book SET shelf_id = 1")
-    assert not find_empty_keys(migrate(PRE, *target) + migrate(*target))
+    assert not find_empty_keys(migrate("--pre-deploy", *target) + migrate(*target))
     assert column("shelf_id") == [1]
     assert schema() == before
 
@@ -84,7 +83,7 @@ def test_second_command_fills_the_key_only_if_it_has_a_default(
     deploy_key(books, link_to("Shelf", **options))
     books.add(REMOVE)
     roll_out()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     output = migrate("--rollback-to", old_release())
     assert ("Couldn't restore" in output) == (not options)
     assert column("shelf_id") == [options.get("default")]
@@ -105,7 +104,7 @@ def test_no_warning_only_if_a_reverse_has_filled_the_key(
     books.add(reverse, stage=stage)
     books.add(REMOVE)
     roll_out()
-    output = migrate(PRE, "--rollback-to", old_release())
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
     assert column("shelf_id") == [None if is_empty else 1]
     assert bool(find_empty_keys(output)) == is_empty
 
@@ -126,7 +125,7 @@ def test_no_warning_if_the_old_release_finds_no_empty_key(
     deploy_key(books, field, has_rows=has_rows)
     books.add(REMOVE)
     roll_out()
-    assert not find_empty_keys(migrate(PRE, "--rollback-to", old_release()))
+    assert not find_empty_keys(migrate("--pre-deploy", "--rollback-to", old_release()))
 
 
 def test_no_warning_about_a_key_that_only_the_new_release_has(books: Books) -> None:
@@ -141,9 +140,9 @@ def test_no_warning_about_a_key_that_only_the_new_release_has(books: Books) -> N
     )
     books.add(migrations.AlterField("Book", "home", link_to("Shelf", related_name="+")))
     roll_out()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, shelf_id) VALUES ('old', 1)")
-    assert not find_empty_keys(migrate(PRE, "--rollback-to", old_release()))
+    assert not find_empty_keys(migrate("--pre-deploy", "--rollback-to", old_release()))
 
 
 class Router:
@@ -158,7 +157,7 @@ def test_no_warning_about_a_table_in_another_database(
     deploy_key(books, link_to("Shelf"), has_rows=False)
     books.add(REMOVE)
     roll_out()
-    assert not find_warnings(migrate(PRE, "--rollback-to", old_release()))
+    assert not find_warnings(migrate("--pre-deploy", "--rollback-to", old_release()))
 
 
 NUMBER = BigIntegerField(null=True, db_column="shelf_id")
@@ -187,7 +186,7 @@ def test_orphans_fail_the_rollback_of_a_key_that_lost_its_constraint(
     books.add(*operations)
     roll_out()
     execute("DELETE FROM shop_shelf WHERE id = 1")
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     with pytest.raises(CommandError, match=r"(?i)foreign key") as error:
         migrate("--rollback-to", old_release())
     assert "Can't yet count" not in str(error.value)

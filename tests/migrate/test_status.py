@@ -32,8 +32,6 @@ from tests.support.rollbacks import read_next_command
 from tests.support.schema import schema
 from tests.support.sources import write
 
-PRE = "--pre-deploy"
-RELEASE = ["--rollback-to", "v1"]
 TARGET = ["shop", "0001"]
 # Each of these fails until its table exists.
 FAILS_FORWARDS = 'm.RunSQL("SELECT id FROM forwards", "")'
@@ -63,15 +61,15 @@ def fail(table: str, *arguments: str) -> None:
 
 
 def fail_pre_deploy(books: Books, target: list[str]) -> None:
-    fail("forwards", PRE)
+    fail("forwards", "--pre-deploy")
 
 
 def pre_deploy(books: Books, target: list[str]) -> None:
-    migrate(PRE)
+    migrate("--pre-deploy")
 
 
 def fail_post_deploy(books: Books, target: list[str]) -> None:
-    migrate(PRE)
+    migrate("--pre-deploy")
     fail("forwards")
 
 
@@ -85,17 +83,17 @@ def complete(books: Books, target: list[str]) -> None:
 
 def fail_first_rollback_stage(books: Books, target: list[str]) -> None:
     roll_out()
-    fail("backwards", PRE, *target)
+    fail("backwards", "--pre-deploy", *target)
 
 
 def begin_rollback(books: Books, target: list[str]) -> None:
     roll_out()
-    migrate(PRE, *target)
+    migrate("--pre-deploy", *target)
 
 
 def begin_abort(books: Books, target: list[str]) -> None:
-    migrate(PRE)
-    migrate(PRE, *target)
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", *target)
 
 
 def fail_second_rollback_stage(books: Books, target: list[str]) -> None:
@@ -111,14 +109,14 @@ def roll_back(books: Books, target: list[str]) -> None:
 def roll_back_with_leftovers(books: Books, target: list[str]) -> None:
     roll_out()
     execute("UPDATE shop_book SET code = NULL")
-    migrate(PRE, *target)
+    migrate("--pre-deploy", *target)
     migrate(*target)
     assert read_status()["temporary"]
     execute("UPDATE shop_book SET code = 'c'")
 
 
 def withdraw(books: Books, target: list[str]) -> None:
-    migrate(PRE)
+    migrate("--pre-deploy")
     check_out(books, "old")
     migrate(*target)
 
@@ -148,9 +146,9 @@ STATES = [
     *(
         State(reach, "old", target)
         for reach in ROLLBACKS
-        for target in (RELEASE, TARGET)
+        for target in (["--rollback-to", "v1"], TARGET)
     ),
-    State(withdraw, "old", RELEASE),
+    State(withdraw, "old", ["--rollback-to", "v1"]),
 ]
 
 
@@ -196,7 +194,7 @@ def follow_advice(books: Books, state: State, reader: str) -> None:
     """Run the advised commands. The live release writes before the last of them."""
     name = "stars" if state.goal == "new" else "note"
     advice = read_advice(books, reader)
-    if advice and PRE in advice.arguments:
+    if advice and "--pre-deploy" in advice.arguments:
         check_out(books, advice.release)
         migrate(*advice.arguments)
         advice = read_advice(books, reader)
@@ -258,7 +256,7 @@ def test_journal_is_shown_if_a_dependency_is_missing(shop: Books) -> None:
 
 
 def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> None:
-    withdraw(shop, RELEASE)
+    withdraw(shop, ["--rollback-to", "v1"])
     advice = read_status()["next"]
     assert read_next_command(advice) == ["--rollback-to", "v1"]
     assert "the one with shop.0004_step" in advice
@@ -267,7 +265,7 @@ def test_advice_after_a_withdrawal_names_the_code_that_it_needs(shop: Books) -> 
 def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> None:
     check_out(shop, "old")
     shop.project.add("shop", "0002_newer", [RemoveField("book", "title")])
-    migrate(PRE)
+    migrate("--pre-deploy")
     shop.project.path("shop", "0002_newer").unlink()
     shop.project.add("press", "0001_initial", [])
     assert '"migrate shop 0001_step"' in migrate("press")
@@ -280,7 +278,7 @@ def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> 
 def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
     books.deploy("'a'")
     write(books, 2, FAILS_FORWARDS, "stage = Stage.POST_DEPLOY")
-    migrate(PRE)
+    migrate("--pre-deploy")
     with pytest.raises(CommandError):
         migrate()
     assert "Only its pre-deploy stage has finished." in migrate("--status")

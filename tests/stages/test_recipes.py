@@ -36,7 +36,6 @@ from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
 
-PRE = "--pre-deploy"
 ID = "id", BigAutoField(primary_key=True)
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
 
@@ -50,7 +49,7 @@ def assert_refused(match: str) -> None:
     """Assert that the pre-deploy stage is refused, and applies nothing."""
     before = applied()
     with pytest.raises(CommandError, match=match):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert applied() == before
 
 
@@ -76,7 +75,7 @@ def test_check_of_new_column_is_validated_online(
             for name in names
         ]
     )
-    steps = migrate_as_planned(PRE, verbosity=0)
+    steps = migrate_as_planned("--pre-deploy", verbosity=0)
     validations = [sql for step in steps for sql in step["sql"] if "VALIDATE" in sql]
     assert len(validations) == len(names)
     with pytest.raises(IntegrityError, match="shop_book_stock_check"):
@@ -106,7 +105,7 @@ def validated(books: Books) -> Books:
 def test_unrelated_migrations_overtake_a_validation(validated: Books) -> None:
     validated.add(ADD_STOCK)
     validated.add(migrations.RunSQL("UPDATE shop_book SET stock = 2", ""))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0004", "0005"]
     insert_book("b", -1)
     execute("DELETE FROM shop_book WHERE title = 'b'")
@@ -150,7 +149,7 @@ def test_additions_overtake_sql_that_drops(forgotten: Books) -> None:
     forgotten.add(migrations.RunSQL(f"{DROP_CODE}; {DROP_TAGS}"))
     # SQLite copies the table for the new field.
     forgotten.add(ADD_STOCK, migrations.CreateModel("Shelf", [ID, ("code", char())]))
-    migrate_as_planned(PRE, verbosity=0)
+    migrate_as_planned("--pre-deploy", verbosity=0)
     assert applied() == ["0001", "0002", "0004"]
     assert column("code") == ["abc"]
     migrate_as_planned(verbosity=0)
@@ -162,8 +161,8 @@ def test_rollback_keeps_the_column_of_an_overtaken_drop(forgotten: Books) -> Non
     forgotten.add(
         migrations.AddField("Book", "stock", IntegerField(default=1, db_index=True))
     )
-    migrate(PRE)
-    migrate(PRE, "shop", "0002")
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", "shop", "0002")
     migrate("shop", "0002")
     assert applied() == ["0001", "0002"]
     assert column("code") == ["abc"]
@@ -173,7 +172,7 @@ def test_addition_overtakes_sql_that_follows_a_postponed_drop(forgotten: Books) 
     forgotten.add(migrations.RemoveField("Book", "n"))
     forgotten.add(migrations.RunSQL(DROP_CODE))
     forgotten.add(ADD_STOCK)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0005"]
     migrate()
     forgotten.assert_same_as_django()
@@ -213,7 +212,7 @@ def new_unique(*fields: str, name: str = "new", **options: Any) -> UniqueConstra
 
 def is_postponed(books: Books) -> bool:
     """Run the pre-deploy stage, and return whether it postpones the last migration."""
-    migrate(PRE)
+    migrate("--pre-deploy")
     return f"{books.count:04}" not in applied()
 
 
@@ -241,7 +240,7 @@ def test_weaker_unique_constraint_replaces_the_old_one_at_once(
     migrate()
     books.assert_same_as_django()
     # In a rollback, it stays until the new release has stopped.
-    migrate(PRE, "shop", "0001")
+    migrate("--pre-deploy", "shop", "0001")
     assert applied() == ["0001", "0002"]
 
 
@@ -290,7 +289,7 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
     books.add_pre_deploy(REMOVE_OLD, migrations.AlterField("Book", "title", title))
     books.add(ADD_WEAKER)
     books.project.accept_gaps()
-    migrate(PRE)
+    migrate("--pre-deploy")
     insert_book("A", 1)
     assert applied() == ["0001", "0002"]
 
@@ -306,7 +305,7 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
         migrations.AlterUniqueTogether("Book", {("n",)}),
         migrations.RemoveField("Book", "code"),
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(migrations.AddConstraint("Book", new_unique(*names)))
     books.project.accept_gaps()
     assert is_postponed(books)
@@ -401,7 +400,7 @@ def test_check_that_the_old_release_may_violate_is_postponed(
     books.add(migrations.AddField("Book", "size", field))
     books.add(add_check(condition))
     books.add(*later)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert "0003" not in applied()
     insert_book("a", 0)
 
@@ -419,7 +418,7 @@ def test_check_from_makemigrations_can_wait_for_a_later_default(books: Books) ->
         state = develop(books.project, state, step, disable_syzygy=False)
         if not applied():
             migrate()
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
@@ -454,7 +453,7 @@ def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
     books.deploy("'a', 1", n=IntegerField(null=True))
     books.add(migrations.RunSQL(sql), atomic=False)
     books.add(migrations.AddField("Book", "note", char(null=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
     insert_book("a", 2)
     execute("DELETE FROM shop_book WHERE n = 2")
@@ -543,7 +542,7 @@ def test_split_is_demanded_only_if_the_server_creates_the_constraint(
     if is_created:
         assert_refused("has to run after")
         return
-    migrate_as_planned(PRE)
+    migrate_as_planned("--pre-deploy")
     assert applied() == ["0001", "0002"]
     insert_book("a", 1)
     execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)", "other")
@@ -597,7 +596,7 @@ def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
         migrations.RemoveConstraint("Book", "one"),
         migrations.RemoveField("Book", "code"),
     )
-    migrate_as_planned(PRE)
+    migrate_as_planned("--pre-deploy")
     assert applied() == ["0001"]
     migrate("--wait", "0")
     books.assert_same_as_django()
@@ -608,7 +607,7 @@ def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -
     books.deploy("'a', 1", n=IntegerField(null=True))
     books.add(migrations.AddConstraint("Book", DEFERRED))
     books.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0003"]
 
 
@@ -620,7 +619,7 @@ def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) ->
         migrations.RemoveField("Book", "code"),
     )
     books.add(migrations.RemoveConstraint("Book", "one"), ADD_NOTE)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
 
 
@@ -662,13 +661,13 @@ def test_declared_deletion_overtakes_the_removal_of_an_unrelated_field(
 ) -> None:
     deploy_jobs(books, field)
     add_accepted(books, *RECREATE_JOB)
-    migrate_as_planned(PRE)
+    migrate_as_planned("--pre-deploy")
     assert applied() == ["0001", "0002", "0004"]
     # Later commands accept the order.
-    migrate(PRE, "--check")
+    migrate("--pre-deploy", "--check")
     migrate_as_planned("--wait", "0")
     books.assert_same_as_django()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0004"]
     migrate("--rollback-to", old_release(), "--wait", "0")
     assert applied() == ["0001", "0002"]

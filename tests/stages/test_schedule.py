@@ -33,7 +33,6 @@ from syzygy.stages.ordering.skipping import restore_skipped
 from syzygy.stages.schedule import Schedule, make_schedule
 from tests.support.fields import char, refer
 
-PRE, POST = Stage.PRE_DEPLOY, Stage.POST_DEPLOY
 ID = "id", BigAutoField(primary_key=True)
 BOOK_FIELDS = [
     ID,
@@ -129,14 +128,17 @@ def test_unique_constraint_that_is_not_implied_needs_the_post_deploy_stage(
     earlier: Step, constraint: UniqueConstraint
 ) -> None:
     addition = migrations.AddConstraint("Book", constraint)
-    assert find_needed_stage(addition, earlier, [addition]) is POST
+    assert find_needed_stage(addition, earlier, [addition]) is Stage.POST_DEPLOY
 
 
 def test_constraint_of_the_same_rollout_is_not_obeyed_by_the_old_release() -> None:
     second = migrations.AddConstraint(
         "Book", UniqueConstraint(fields=["n"], name="again")
     )
-    assert find_needed_stage(second, [ADD_ONE_N], [REMOVE_ONE_N, second]) is POST
+    assert (
+        find_needed_stage(second, [ADD_ONE_N], [REMOVE_ONE_N, second])
+        is Stage.POST_DEPLOY
+    )
 
 
 # Checks that the old release may violate
@@ -223,13 +225,13 @@ def test_check_of_a_field_that_may_have_values_needs_the_post_deploy_stage(
     addition: Operation,
 ) -> None:
     check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [addition], [check]) is POST
+    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
 
 
 def test_new_field_of_another_model_does_not_count_for_a_check() -> None:
     addition = migrations.AddField("Shelf", "n", IntegerField(null=True))
     check = add_check_of_kind(Q(n__gt=0))
-    assert find_needed_stage(check, [addition], [check]) is POST
+    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
 
 
 SET_DEFAULT = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN size SET DEFAULT 0")
@@ -270,7 +272,7 @@ def test_check_needs_the_post_deploy_stage_if_its_field_may_get_values_later(
     later: list[Operation | Stage],
 ) -> None:
     check = add_check_of_kind(NO_SIZE)
-    assert find_needed_stage(check, [ADD_SIZE], [check], later) is POST
+    assert find_needed_stage(check, [ADD_SIZE], [check], later) is Stage.POST_DEPLOY
 
 
 @pytest.mark.parametrize(
@@ -288,7 +290,7 @@ def test_check_that_is_not_understood_needs_the_post_deploy_stage(
     field: Field, check: Operation
 ) -> None:
     addition = migrations.AddField("Book", "size", field)
-    assert find_needed_stage(check, [addition], [check]) is POST
+    assert find_needed_stage(check, [addition], [check]) is Stage.POST_DEPLOY
 
 
 # Data migrations
@@ -302,7 +304,7 @@ before_restriction = pytest.mark.parametrize(
 
 @before_restriction
 def test_data_migration_is_postponed_with_a_restriction(restriction: Operation) -> None:
-    assert find_needed_stage(UPDATE, [UPDATE, restriction]) is POST
+    assert find_needed_stage(UPDATE, [UPDATE, restriction]) is Stage.POST_DEPLOY
 
 
 @before_restriction
@@ -312,7 +314,7 @@ def test_data_migration_that_may_backfill_a_new_field_is_not_postponed(
     assert "doesn't declare a stage" in find_problems([ADD_SIZE], [UPDATE, restriction])
 
 
-@pytest.mark.parametrize("stage", [PRE, POST])
+@pytest.mark.parametrize("stage", [Stage.PRE_DEPLOY, Stage.POST_DEPLOY])
 def test_new_field_becomes_required_in_the_stage_of_its_fill(stage: Stage) -> None:
     required = migrations.AlterField("Book", "size", IntegerField(default=0))
     assert find_needed_stage(required, [ADD_SIZE, stage, UPDATE, required]) is stage
@@ -470,7 +472,7 @@ def test_constraint_is_not_skipped_for_its_namesake_in_another_app() -> None:
 
 
 def test_longer_column_is_postponed_with_its_dependency() -> None:
-    schedule = schedule_steps([POST, UPDATE], [LONGER_TITLE])
+    schedule = schedule_steps([Stage.POST_DEPLOY, UPDATE], [LONGER_TITLE])
     assert not schedule.problems
     assert not schedule.running
 
@@ -478,11 +480,16 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
 @pytest.mark.parametrize(
     "steps",
     [
-        pytest.param([[POST, UPDATE], [PRE, LONGER_TITLE]], id="declared"),
-        pytest.param([[POST, REQUIRE_N], [ALLOW_NULL]], id="lifts-a-restriction"),
+        pytest.param(
+            [[Stage.POST_DEPLOY, UPDATE], [Stage.PRE_DEPLOY, LONGER_TITLE]],
+            id="declared",
+        ),
+        pytest.param(
+            [[Stage.POST_DEPLOY, REQUIRE_N], [ALLOW_NULL]], id="lifts-a-restriction"
+        ),
         pytest.param(
             [
-                [POST, UPDATE],
+                [Stage.POST_DEPLOY, UPDATE],
                 [
                     migrations.AlterField(
                         "Book", "id", BigAutoField(primary_key=True, db_default=1)
@@ -493,7 +500,7 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
         ),
         pytest.param(
             [
-                [POST, UPDATE],
+                [Stage.POST_DEPLOY, UPDATE],
                 [
                     migrations.AlterField(
                         "Book",
@@ -511,7 +518,7 @@ def test_longer_column_is_postponed_with_its_dependency() -> None:
                     REQUIRE_N,
                     migrations.AlterField("Book", "title", char(help_text="Short")),
                 ],
-                [PRE, LONGER_TITLE],
+                [Stage.PRE_DEPLOY, LONGER_TITLE],
             ],
             id="indirect",
         ),
@@ -523,7 +530,10 @@ def test_migration_that_the_new_release_needs_is_refused_rather_than_postponed(
     assert "It depends on shop.0002" in find_problems(*steps)
 
 
-@pytest.mark.parametrize(("is_third_party", "fallback"), [(False, PRE), (True, POST)])
+@pytest.mark.parametrize(
+    ("is_third_party", "fallback"),
+    [(False, Stage.PRE_DEPLOY), (True, Stage.POST_DEPLOY)],
+)
 def test_drop_runs_early_only_by_the_pre_deploy_fallback_of_a_third_party_app(
     settings: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -583,11 +593,11 @@ def test_name_of_the_old_release_is_not_used_again(
 @pytest.mark.parametrize(
     ("removal", "stage", "overtakes"),
     [
-        (REMOVE_N, PRE, True),
-        (REMOVE_N, POST, False),
-        (migrations.RemoveField("Book", "shelf"), PRE, False),
-        (migrations.RemoveField("Shelf", "id"), PRE, False),
-        (migrations.RemoveField("Book", "unknown"), PRE, False),
+        (REMOVE_N, Stage.PRE_DEPLOY, True),
+        (REMOVE_N, Stage.POST_DEPLOY, False),
+        (migrations.RemoveField("Book", "shelf"), Stage.PRE_DEPLOY, False),
+        (migrations.RemoveField("Shelf", "id"), Stage.PRE_DEPLOY, False),
+        (migrations.RemoveField("Book", "unknown"), Stage.PRE_DEPLOY, False),
     ],
 )
 def test_early_deletion_overtakes_only_the_removal_of_an_unrelated_field(
@@ -635,7 +645,7 @@ def test_early_constraint_is_refused_if_a_postponed_removal_would_drop_it(
 ) -> None:
     problems = find_problems([ADD_SIZE], [UNINDEX, *others], [addition])
     assert ("removes db_index" in problems) == is_refused
-    assert not find_problems([ADD_SIZE], [PRE, UNINDEX], [addition])
+    assert not find_problems([ADD_SIZE], [Stage.PRE_DEPLOY, UNINDEX], [addition])
     assert not find_problems([UNINDEX], [CREATE_VIEW], [ADD_SIZE], [addition])
 
 

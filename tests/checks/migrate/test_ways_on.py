@@ -28,7 +28,6 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check_migrations, refusal, remove, write
 
-PRE = "--pre-deploy"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'
 ALLOW_NULL = (
@@ -59,10 +58,10 @@ def test_removal_that_keeps_its_column_blocks_nothing(
         2,
         template.format("ALTER TABLE shop_book ALTER title SET DEFAULT ''", DROP),
     )
-    assert "after the rollout:\n  shop.0002_step" in migrate(PRE, "--plan")
+    assert "after the rollout:\n  shop.0002_step" in migrate("--pre-deploy", "--plan")
     write(shop, 2, template.format(f"ALTER TABLE shop_book {change}", DROP))
     write(shop, 3, ADD)
-    for arguments in ([PRE], []):
+    for arguments in (["--pre-deploy"], []):
         migrate(*arguments)
         execute("INSERT INTO shop_book (title, pages) VALUES ('old', 3)")
         execute("INSERT INTO shop_book (title, total) VALUES ('new', 1)")
@@ -80,7 +79,7 @@ def test_new_table_overtakes_with_its_constraint(shop: Books, constraint: str) -
     write(shop, 2, 'm.RunSQL("CREATE UNIQUE INDEX one_size ON shop_book (pages)", "")')
     fields = '("id", models.AutoField(primary_key=True)), ("n", models.IntegerField())'
     write(shop, 3, f'm.CreateModel("Shelf", [{fields}]), {constraint}')
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_shelf (n) VALUES (1), (1)")
@@ -96,7 +95,7 @@ def test_shared_key_names_the_comment_for_a_table_without_duplicates(
     write(shop, 3, unique)
     [comment] = re.findall(r'"(# syzygy: .*?)"', refusal())
     write(shop, 3, unique, comment)
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
 
 
@@ -114,7 +113,7 @@ def test_generated_field_is_replaced_with_the_printed_lines(shop: Books) -> None
     lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
     write(shop, 3, operations, "\n    ".join(lines))
     assert not find_diagnostics(check_migrations(), "error")
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert column("sides") == [6]
 
 
@@ -148,11 +147,11 @@ def test_release_with_a_migration_and_its_squash_is_rolled_back(
     squash = "shop 0002 0003 --noinput --squashed-name both"
     call_command("squashmigrations", *squash.split(), verbosity=0)
     for _ in range(2):
-        migrate(PRE)
+        migrate("--pre-deploy")
         migrate()
         assert schema() != before
         target = ["--rollback-to", old] if by_release else ["shop", "0002_step"]
-        migrate(*target, PRE)
+        migrate(*target, "--pre-deploy")
         execute("INSERT INTO shop_book (title, pages, total) VALUES ('old', 1, 1)")
         migrate(*target)
         assert schema() == before
@@ -218,7 +217,7 @@ def test_other_app_is_reverted_on_request_or_as_in_django(
 
 def test_table_of_a_model_is_not_advised_to_be_dropped(shop: Books) -> None:
     write(shop, 2, DROP)
-    migrate(PRE)
+    migrate("--pre-deploy")
     models = MigrationLoader(None).project_state()
     remove(shop, 1, 2)
     with patch.object(ProjectState, "from_apps", return_value=models):

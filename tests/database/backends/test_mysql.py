@@ -75,7 +75,6 @@ from tests.support.schema import schema
 
 pytestmark = only_mysql
 
-PRE = "--pre-deploy"
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
 COPY = "syzygy_probe_copy"
@@ -305,7 +304,7 @@ def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
         "ON UPDATE CURRENT_TIMESTAMP(6)"
     )
     books.add(migrations.RemoveField("Book", "changed"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
     assert "ON UPDATE" in str(schema())
 
@@ -335,13 +334,13 @@ def test_converted_column_keeps_its_check(books: Books, name: str) -> None:
     books.deploy("'a', '1'", n=CHECKED_FIELDS[name].clone())
     first_schema, checks = schema(), count_checks()
     books.add(*rename_by_conversion("n", "m", CHECKED_FIELDS[name].clone()))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert count_checks() == checks
     migrate("--rollback-to", old_release())
     assert schema() == first_schema
 
     roll_out()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert count_checks() == checks
     migrate("--rollback-to", old_release())
     # MySQL numbers the check of a restored column anew.
@@ -378,7 +377,7 @@ def test_relaxed_column_keeps_a_check_from_sql(
     execute(f"ALTER TABLE shop_book MODIFY n {definition} CHECK (n NOT LIKE '%7')")
     first_schema = schema()
     books.add(migrations.RemoveField("Book", "n"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     with pytest.raises(DatabaseError, match=r"(?i)constraint"):
         execute("INSERT INTO shop_book (title, n) VALUES ('old', 7)")
@@ -398,8 +397,8 @@ def test_column_keeps_its_check_without_a_long_lock(
     books.add(migrations.RemoveField("Book", "n"))
     if not can_probe:
         with as_user(books, "SELECT"):
-            assert not any(step["long_lock"] for step in read_plan(PRE))
-    migrate_as_planned(PRE)
+            assert not any(step["long_lock"] for step in read_plan("--pre-deploy"))
+    migrate_as_planned("--pre-deploy")
     assert count_checks() == checks
 
 
@@ -595,7 +594,7 @@ def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> No
         writer = pool.submit(write)
         try:
             wait_until(lambda: expected[1] > 1)
-            migrate(PRE)
+            migrate("--pre-deploy")
         finally:
             has_ended.set()
         writer.result()
@@ -619,7 +618,7 @@ def test_fulltext_index_makes_a_column_need_a_copy(
     guarded.add(operation)
     assert any(step["refused"] for step in read_plan()) != copies_online()
     guarded.correct(operation, allow_long_locks=True)
-    assert "allow_long_locks" not in migrate(PRE) + migrate()
+    assert "allow_long_locks" not in migrate("--pre-deploy") + migrate()
     guarded.assert_same_as_django()
 
 
@@ -656,7 +655,7 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
 
     start = dt.datetime.now(dt.UTC).replace(tzinfo=None)
     with connection.execute_wrapper(insert_afterwards):
-        migrate_as_planned(PRE, verbosity=0)
+        migrate_as_planned("--pre-deploy", verbosity=0)
     assert query("SELECT @@sql_mode") == sql_mode
     assert len(column("title")) >= 4
     assert {*column("note"), *column("cover")} == {"", b""}
@@ -691,9 +690,9 @@ def test_interrupted_between_a_column_and_its_default(
         migrations.AddField("Book", "remark", TextField(null=True, default="")),
     )
     with interrupted_after("ADD COLUMN `remark`"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     guarded.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
-    steps = migrate_as_planned(PRE, verbosity=0)
+    steps = migrate_as_planned("--pre-deploy", verbosity=0)
     assert not any("ADD COLUMN" in sql for step in steps for sql in step["sql"])
     migrate()
     guarded.assert_same_as_django()
@@ -729,7 +728,7 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
 def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> None:
     field = UUIDField(unique=True, default=uuid.uuid4)
     guarded.add(migrations.AddField("Book", "token", field))
-    migrate_as_planned(PRE, verbosity=0)
+    migrate_as_planned("--pre-deploy", verbosity=0)
     rows = ", ".join(["('old')"] * 50)
     execute(f"INSERT INTO shop_book (title) VALUES {rows}")
     select_tokens = "SELECT token FROM shop_book WHERE title = 'old' ORDER BY id"
@@ -756,12 +755,12 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
     books.add(*removals, to_text)
     if not is_mariadb():
         with refused_with("index-on-text"):
-            migrate(PRE)
+            migrate("--pre-deploy")
         assert applied() == ["0001"]
         books.correct(*removals, migrations.AlterField("Book", "code", char(null=True)))
         books.declare_pre_deploy("shop", "0003_step")
         books.add(to_text)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")
     migrate()
@@ -778,7 +777,7 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
     removal = migrations.RemoveIndex("Book", "by_title")
     books.add(add, to_text)
     with pytest.raises(CommandError, match="used in key specification"):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
     books.project.add(
         "shop",
@@ -790,10 +789,10 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
     books.declare_pre_deploy("shop", "0001_unindex")
     advice = "shop.0001_unindex since then, move its operations into shop.0002_step"
     with pytest.raises(CommandError, match=advice):
-        migrate(PRE)
+        migrate("--pre-deploy")
     books.project.path("shop", "0001_unindex").unlink()
     books.correct(add, removal, to_text)
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.assert_same_as_django()
 
 
@@ -808,7 +807,7 @@ def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
     index = FullTextIndex(fields=["code"], name="by_code")
     books.deploy("'a', 'x'", options={"indexes": [index]}, code=char(null=True))
     books.add(migrations.AlterField("Book", "code", TextField()))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")
     migrate()

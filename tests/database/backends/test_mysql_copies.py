@@ -45,7 +45,6 @@ from tests.support.sources import check_migrations
 
 pytestmark = only_mysql
 
-PRE = "--pre-deploy"
 DDL = "(ALTER TABLE|CREATE INDEX|CREATE TRIGGER|DROP TRIGGER) "
 
 
@@ -73,7 +72,7 @@ def deploy_while_clients_write(books: Books, insert: str) -> None:
     """Run both stages. Above the limit, the server refuses to copy the table."""
     assert "long-lock" not in check_migrations("--all")
     with client_writing(insert):
-        assert "is locked" not in migrate(PRE)
+        assert "is locked" not in migrate("--pre-deploy")
     assert len(column("id")) > 1
     with client_writing("UPDATE shop_book SET title = 'new' WHERE id = 1"):
         migrate()
@@ -286,7 +285,7 @@ def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
     books.add(add_x(models.TextField(default="")))
     if is_mysql_9():
         with pytest.raises(CommandError, match="When the server has to copy"):
-            migrate(PRE)
+            migrate("--pre-deploy")
         books.correct(add_x(models.TextField(null=True)))
         books.add(alter_x(models.TextField(default="")))
     deploy_while_clients_write(books, "INSERT INTO shop_book (title) VALUES ('old')")
@@ -308,7 +307,7 @@ def test_new_default_of_a_foreign_key_only_changes_the_state(
     delete_last_migration(books)
     books.add(migrations.SeparateDatabaseAndState(state_operations=[operation]))
     assert "long-lock" not in check_migrations("--all")
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.assert_same_as_django()
 
 
@@ -331,7 +330,7 @@ def test_each_cause_in_a_migration_has_its_own_advice(
     books.add(*operations, allow_long_locks=True)
     for text in (check_migrations("--all"), check_migrations(), migrate("--plan")):
         assert "allow_long_locks" not in text
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -463,7 +462,7 @@ def test_example_with_pt_online_schema_change_ends_with_the_schema_of_django(
     run_migrate(fake_command)
     assert applied() == ["0001", "0002"]
 
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -488,7 +487,7 @@ def test_fake_is_offered_only_if_it_records_nothing_else(
     books.add(migrations.AddField("Book", "z", models.IntegerField(null=True)))
     execute("ALTER TABLE shop_book ADD x integer NULL")
     with pytest.raises(CommandError) as error:
-        migrate(PRE)
+        migrate("--pre-deploy")
     commands = re.findall(r'"migrate ([^"]*--fake)"', str(error.value))
     if obstacle is None:
         [command] = commands
@@ -503,6 +502,6 @@ def test_fake_is_offered_only_if_it_records_nothing_else(
             if "`x`" not in statement:
                 execute(statement)
         migrate("shop", name, "--fake")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()

@@ -21,7 +21,6 @@ from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 quote = connection.ops.quote_name
 CHANGES: dict[str, list[Any]] = {
     "add": [migrations.AddField("Book", "size", IntegerField(default=7))],
@@ -54,9 +53,9 @@ def deploy_quoted(books: Books) -> None:
 def test_quoted_table_is_migrated_as_by_django(books: Books, change: str) -> None:
     deploy_quoted(books)
     books.add(*CHANGES[change])
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
     assert not query(f"SELECT * FROM {ENTRIES_TABLE}")
@@ -67,9 +66,9 @@ def test_quoted_table_is_rolled_back(books: Books, change: str) -> None:
     deploy_quoted(books)
     before = schema()
     books.add(*CHANGES[change])
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
-    migrate(PRE, "shop", "0001")
+    migrate("--pre-deploy", "shop", "0001")
     execute("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
     migrate("shop", "0001")
     assert schema() == before
@@ -79,7 +78,7 @@ def test_quoted_table_is_rolled_back(books: Books, change: str) -> None:
 def test_column_that_is_really_missing_is_still_noticed(books: Books) -> None:
     deploy_quoted(books)
     books.add(*CHANGES["add"])
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN size")
     with refused_with("journal-mismatch"):
         migrate()
@@ -101,7 +100,7 @@ def test_temporary_change_keeps_attributes_that_were_set_by_hand(books: Books) -
     definition = "varchar(10) COLLATE utf8mb4_bin NOT NULL COMMENT 'by hand'"
     execute(f"ALTER TABLE shop_book MODIFY code {definition}")
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     [line] = [line for line in schema() if line.startswith("shop_book `code`")]
     assert "NOT NULL" not in line
     assert "utf8mb4_bin" in line

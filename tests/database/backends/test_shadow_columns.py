@@ -55,7 +55,6 @@ from tests.support.interference import (
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
-PRE = "--pre-deploy"
 WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
 WIDEN_KEY = migrations.AlterField("Book", "id", BigAutoField(primary_key=True))
 USES_SHADOW_COLUMN = "a shadow column for the new type of shop_book.n"
@@ -196,7 +195,7 @@ def test_table_with_an_obstacle_is_altered_as_django_does_it(
     large.add(WIDEN)
     with large.as_owner():
         large.execute_in_both(sql)
-        output = migrate(PRE)
+        output = migrate("--pre-deploy")
     assert "shop_book is locked while it is rewritten" in output
     assert reason in output
     assert column("n") == [1, 2]
@@ -226,7 +225,9 @@ def test_key_with_a_leftover_sequence_reuses_no_value(books: Books) -> None:
         INSERT INTO shop_book (title) VALUES ('a')
     """)
     books.add(WIDEN_KEY)
-    assert "several sequences: shop_book_id_seq, shop_book_id_seq1" in migrate(PRE)
+    assert "several sequences: shop_book_id_seq, shop_book_id_seq1" in migrate(
+        "--pre-deploy"
+    )
     books.assert_same_as_django()
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
     assert column("id") == column("id", "other") == [50, 51]
@@ -238,7 +239,7 @@ def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
     books.count_as_large()
     execute("ALTER TABLE shop_book REPLICA IDENTITY USING INDEX shop_book_pkey")
     books.add(WIDEN_KEY)
-    output = migrate(PRE)
+    output = migrate("--pre-deploy")
     identity = query("SELECT indexrelid::regclass FROM pg_index WHERE indisreplident")
     assert identity == [("shop_book_pkey",)]
     assert "an index as its replica identity" in output
@@ -257,7 +258,7 @@ def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
         GRANT SELECT ON shop_book TO PUBLIC
     """)
     large.add(WIDEN)
-    assert USES_SHADOW_COLUMN in migrate(PRE)
+    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
     large.assert_same_as_django()
 
 
@@ -274,7 +275,7 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
     )
     before = query(find_privileges)
     books.add(WIDEN_KEY)
-    assert "Adding a shadow column for the new type" in migrate(PRE)
+    assert "Adding a shadow column for the new type" in migrate("--pre-deploy")
     assert query(find_privileges) == before
 
 
@@ -296,7 +297,7 @@ def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
     books.count_as_large()
     books.add(WIDEN_KEY)
     with before_statement("LOCK TABLE", insert):
-        assert "Adding a shadow column for the new type" in migrate(PRE)
+        assert "Adding a shadow column for the new type" in migrate("--pre-deploy")
     insert()
     assert column("id") == [1, 2, 3]
     books.assert_same_as_django()
@@ -325,7 +326,7 @@ def test_publication_of_a_schema_that_the_role_cannot_use_is_no_obstacle(
     """)
     try:
         with large.as_owner():
-            assert USES_SHADOW_COLUMN in migrate(PRE)
+            assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
     finally:
         execute("DROP PUBLICATION audit; DROP SCHEMA audit CASCADE")
 
@@ -337,7 +338,7 @@ def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> N
     execute(f"REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC")
     try:
         with large.as_owner():
-            output = migrate(PRE)
+            output = migrate("--pre-deploy")
     finally:
         execute(f"GRANT TEMPORARY ON DATABASE {name} TO PUBLIC")
     assert "needs the TEMPORARY privilege" in output
@@ -369,7 +370,7 @@ def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
     large.add(WIDEN)
     interference = before_statement(start, lambda: execute(sql))
     with interference, pytest.raises(CommandError, match=complaint):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert column("n") == [1, 2]
     assert schema() == before
 
@@ -401,9 +402,9 @@ def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> N
         before_statement('LOCK TABLE "shop_book"', lambda: client(sql)),
         refused_with("original-altered"),
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert schema() == schema("other")
-    migrate(PRE)
+    migrate("--pre-deploy")
     large.assert_same_as_django()
 
 
@@ -430,9 +431,9 @@ def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> N
         before_statement('ALTER TABLE "shop_book" ADD COLUMN "note"', interfere),
         pytest.raises(CommandError, match=r"missing a copy of (small|unplanned)\."),
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert schema() == before
-    assert USES_SHADOW_COLUMN in migrate(PRE)
+    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
     large.assert_same_as_django()
 
 
@@ -517,7 +518,7 @@ def test_keys_of_related_models_are_widened_online_unless_changed_first(
         operations.insert(0, migrations.AlterField("Book", "author", foreign_key))
     books.add(*operations)
     assert (CHANGED_EARLIER in check_migrations("--all")) == alters_foreign_key
-    output = migrate(PRE)
+    output = migrate("--pre-deploy")
     assert (CHANGED_EARLIER in output) == alters_foreign_key
     assert ("is locked" in output) == alters_foreign_key
     books.assert_same_as_django()
@@ -530,7 +531,7 @@ def test_new_column_that_is_extended_leaves_others_online(large: Books) -> None:
         migrations.AlterField("Book", "note", CharField(max_length=9, null=True)),
         WIDEN,
     )
-    assert USES_SHADOW_COLUMN in migrate(PRE)
+    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
     large.assert_same_as_django()
 
 
@@ -544,8 +545,8 @@ def test_write_after_the_sync_trigger_was_dropped_is_kept(large: Books) -> None:
     large.add(WIDEN)
     interference = before_statement("LOCK TABLE", write_without_trigger)
     with interference, refused_with("sync-trigger-lost"):
-        migrate(PRE)
-    migrate(PRE)
+        migrate("--pre-deploy")
+    migrate("--pre-deploy")
     assert column("n") == [7, 7]
 
 
@@ -560,7 +561,7 @@ def test_shadow_column_is_rebuilt_if_its_trigger_was_ever_disabled(
         UPDATE shop_book SET n = 7;
         ALTER TABLE shop_book ENABLE TRIGGER USER
     """)
-    assert USES_SHADOW_COLUMN in migrate(PRE)
+    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
     assert column("n") == [7, 7]
 
 
@@ -574,9 +575,9 @@ def test_older_snapshot_keeps_a_shadow_column_from_replacing_its_column(
         report("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [(process,)] = report("SELECT pg_backend_pid()")  # It locks no table.
         with pytest.raises(CommandError, match=f"started before .* Process {process} "):
-            migrate(PRE)
+            migrate("--pre-deploy")
         assert report("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
-    migrate(PRE)
+    migrate("--pre-deploy")
     large.assert_same_as_django()
 
 
@@ -595,7 +596,7 @@ def test_only_older_snapshots_are_waited_for_and_without_a_lock(large: Books) ->
         large.monkeypatch.setattr(
             "syzygy.database.backends.postgresql.snapshots.time", clock
         )
-        migrate(PRE)
+        migrate("--pre-deploy")
         assert newer("SHOW transaction_isolation") == [("repeatable read",)]
         assert newer("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
 

@@ -30,7 +30,6 @@ from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL
 
-PRE = "--pre-deploy"
 CONVERSION = (
     migrations.AddField("Book", "n", IntegerField(null=True)),
     ConvertFields(
@@ -47,7 +46,7 @@ def add_nullable(books: Books, name: str) -> None:
 def roll_back(name: str = "") -> None:
     """Run both commands, by default for the release before the last rollout."""
     name = name or old_release()
-    migrate(PRE, "--rollback-to", name)
+    migrate("--pre-deploy", "--rollback-to", name)
     migrate("--rollback-to", name)
 
 
@@ -92,7 +91,7 @@ def test_database_that_a_test_runner_has_kept_gets_no_journal(books: Books) -> N
 def test_asking_records_nothing(books: Books, option: str) -> None:
     books.deploy(code=char(null=True))
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE, option)
+    migrate("--pre-deploy", option)
     assert not has_journal()
 
 
@@ -139,11 +138,11 @@ def test_rollback_of_a_release_without_migrations_reverts_nothing(
 
 def test_migrations_that_go_out_again_are_a_new_rollout(two_rollouts: Books) -> None:
     roll_back()
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert read_statuses() == ["complete", "undone", "expanded"]
     migrate()
     migrate("shop", "0002")
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert read_statuses()[3:] == ["expanded"]
 
 
@@ -152,7 +151,7 @@ def test_failed_and_corrected_attempt_is_one_rollout(books: Books) -> None:
     add_nullable(books, "size")
     books.project.add("shop", "0003_fails", [migrations.RunSQL("SELECT nothing", "")])
     with pytest.raises(CommandError, match="nothing"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     books.project.path("shop", "0003_fails").unlink()
     add_nullable(books, "pages")
     roll_out()
@@ -165,7 +164,7 @@ def test_postponed_migration_belongs_to_the_rollout_that_postponed_it(
 ) -> None:
     books.deploy(code=char())
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)  # Its "migrate" is forgotten.
+    migrate("--pre-deploy")  # Its "migrate" is forgotten.
     old = read_status()["release"]["name"]
     add_nullable(books, "size")
     roll_out()
@@ -181,9 +180,9 @@ def test_rollback_keeps_the_temporary_changes_of_an_earlier_rollout(
     addition, *rest = rename_by_conversion("pages", "length", IntegerField(null=True))
     books.add(addition)
     books.add(*rest, migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     add_nullable(books, "weight")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002", "0003"]
     execute("INSERT INTO shop_book (title, code, pages) VALUES ('oldest', 'x', 1)")
@@ -196,7 +195,7 @@ def test_rollback_restores_a_column_of_a_rollout_that_has_applied_nothing(
 ) -> None:
     books.deploy(code=char())
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title) VALUES ('new')")
@@ -254,7 +253,7 @@ def test_rollback_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) 
     roll_out()
     books.add(migrations.RunSQL("UPDATE shop_book SET size = 7", ""))
     MigrationExecutor(connection).migrate([("shop", "0003_step")])
-    for stage in ([PRE], []):
+    for stage in (["--pre-deploy"], []):
         with refused_with("rollback-of-unrecorded"):
             migrate(*stage, "--rollback-to", old_release(1))
     assert (applied(), column("size")) == (["0001", "0002", "0003"], [7])
@@ -276,7 +275,7 @@ def test_older_release_does_not_complete_the_rollout_of_a_newer_one(
 ) -> None:
     books.deploy()
     add_nullable(books, "size")
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.project.path("shop", "0002_step").unlink()
     migrate()
     assert read_statuses() == ["expanded"]
@@ -285,7 +284,7 @@ def test_older_release_does_not_complete_the_rollout_of_a_newer_one(
 def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
     books.deploy("'a', '12'", code=char(null=True))
     books.add(*CONVERSION)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001"]
     assert "No migrations to prune" in migrate("shop", "--prune")
     migrate("shop", "0002")
@@ -296,23 +295,23 @@ def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
 def test_refusal_names_a_forgotten_migrate(books: Books) -> None:
     books.deploy(code=char())
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(migrations.AddField("Book", "code", IntegerField(null=True)))
     with pytest.raises(
         CommandError, match=r'deployment hasn\'t finished.*\n.* run "migrate" from'
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
 
 def fail_before_the_rollout(books: Books) -> None:
     """Pre-deploy a migration that fails, and delete it."""
     books.add_pre_deploy(migrations.RunSQL("SELECT nonsense", ""))
     with pytest.raises(CommandError, match="nonsense"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     books.project.path("shop", f"{books.count:04}_step").unlink()
 
 
-@pytest.mark.parametrize("commands", [[[PRE], []], [[]]])
+@pytest.mark.parametrize("commands", [[["--pre-deploy"], []], [[]]])
 def test_failed_migration_is_deleted(books: Books, commands: list[list[str]]) -> None:
     """Its rollout is complete without it, and so doesn't take in the next release."""
     books.deploy("'a'")
@@ -322,7 +321,7 @@ def test_failed_migration_is_deleted(books: Books, commands: list[list[str]]) ->
         migrate(*arguments)
     execute("UPDATE shop_book SET size = 7")
     add_nullable(books, "pages")
-    migrate(PRE)
+    migrate("--pre-deploy")
     roll_back()
     assert column("size") == [7]
 
@@ -339,8 +338,8 @@ def test_rollback_is_called_off(books: Books) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     roll_out()
-    migrate(PRE, "--rollback-to", old_release())
-    migrate(PRE)
+    migrate("--pre-deploy", "--rollback-to", old_release())
+    migrate("--pre-deploy")
     assert "--rollback-to" not in migrate("--status")
     assert read_statuses() == ["expanded"]
     migrate()
@@ -352,7 +351,7 @@ def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     create = migrations.CreateModel("Press", [("id", BigAutoField(primary_key=True))])
     books.project.add("press", "0001_step", [create])
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("press")
     assert "Only its pre-deploy stage has finished" in migrate("--status")
     migrate("shop")
@@ -365,7 +364,7 @@ def test_journal_gets_the_grants_of_django_migrations(books: Books) -> None:
     books.deploy("'a'")
     execute("GRANT SELECT ON django_migrations, django_migrations_id_seq TO pg_monitor")
     add_nullable(books, "size")
-    migrate(PRE)
+    migrate("--pre-deploy")
     for table in JOURNAL:
         assert query(
             f"SELECT has_table_privilege('pg_monitor', '{table}', 'SELECT'), "

@@ -42,7 +42,6 @@ from tests.support.interference import leave_prebuilt_objects
 from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 FIRST, SECOND = ("shop", "0001_step"), ("shop", "0002_step")
 ADD_SIZE = migrations.AddField("Book", "size", models.IntegerField(null=True))
 ADD_PREQUEL = migrations.AddField(
@@ -167,7 +166,7 @@ def assert_refused_until_deleted() -> None:
     """Check that every command names a malformed row, and that its advice works."""
     before = read_objects()
     rollback = ["--rollback-to", get_fingerprint([FIRST])]
-    for arguments in ([PRE], ["--plan"], rollback, ["--fake"], []):
+    for arguments in (["--pre-deploy"], ["--plan"], rollback, ["--fake"], []):
         with refused_with("malformed-journal") as error:
             migrate(*arguments)
     with refused_with("malformed-journal"):
@@ -182,7 +181,7 @@ def assert_refused_until_deleted() -> None:
 @pytest.mark.parametrize("kind", EntryKind, ids=lambda kind: kind.name.lower())
 def test_forged_entry_drops_nothing(shop: Books, kind: EntryKind) -> None:
     before = read_objects()
-    for status, arguments in product(["done", "intended"], [[PRE], []]):
+    for status, arguments in product(["done", "intended"], [["--pre-deploy"], []]):
         for name in TARGETS:
             forge(kind, name, status=status)
         migrate_as_advised(*arguments)
@@ -215,7 +214,7 @@ def test_entry_that_the_catalog_contradicts_is_refused(
     shop.add(ADD_SIZE)
     before = schema()
     with pytest.raises(CommandError, match=reason):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert schema() == before
 
 
@@ -224,7 +223,7 @@ def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
         migrations.AlterField("Book", "title", char(null=True)), stage="post_deploy"
     )
     forge(EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (isbn) VALUES (2)")
 
 
@@ -414,7 +413,7 @@ def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> 
     migrate()
     books.add(migrations.AlterField("Book", "code", char(null=True)))
     forge(EntryKind.WIDENED_COLUMN, "code", definition=definition)
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -437,7 +436,7 @@ def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> 
     books.deploy("'a'")
     sequel = models.ForeignKey("shop.Book", models.CASCADE, default=1)
     books.add(migrations.AddField("Book", "sequel", sequel))
-    migrate(PRE)
+    migrate("--pre-deploy")
     with recording_ddl() as statements:
         migrate()
     [statement] = statements
@@ -459,7 +458,7 @@ def test_no_column_of_a_join_table_is_recommended_for_a_drop(shop: Books) -> Non
 def test_recommended_sql_quotes_the_migrations_of_a_rollout(books: Books) -> None:
     books.deploy(code=char())
     books.add(ADD_SIZE)
-    migrate(PRE)
+    migrate("--pre-deploy")
     journal = Journal(connection)
     [record] = journal.get_open()
     key = "shop", "\\'; DROP TABLE shop_book; --"
@@ -508,7 +507,7 @@ def forge_release(**columns: Any) -> None:
 
 
 def assert_rollback_keeps_the_live_release(name: str) -> None:
-    migrate(PRE, "--rollback-to", name)
+    migrate("--pre-deploy", "--rollback-to", name)
     migrate("--rollback-to", name)
     assert (applied(), column("size")) == (["0001", "0002"], [7])
 
@@ -546,7 +545,7 @@ def test_malformed_release_is_ignored(live: Books, case: str) -> None:
     labels = [release["labels"] for release in read_status()["releases"]]
     assert labels == [[], ["v1"], ["v2"]]
     with refused_with("unknown-release") as error:
-        migrate(PRE, "--rollback-to", "forged")
+        migrate("--pre-deploy", "--rollback-to", "forged")
     assert "DROP" not in str(error.value)
     assert_rollback_keeps_the_live_release("v1")
 

@@ -40,7 +40,6 @@ from tests.support.interference import (
 )
 from tests.support.processes import wait_until
 
-PRE = "--pre-deploy"
 INDEXED = IntegerField(null=True, db_index=True)
 ADD = migrations.AddField("Book", "place", INDEXED)
 ADD_TOKEN = migrations.AddField(
@@ -180,11 +179,11 @@ def test_index_that_the_server_finishes_after_a_kill_is_kept(
     books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
     with other_session() as report:  # The build can't end before this transaction.
         report("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        killed = clusters.start(PRE)
+        killed = clusters.start("--pre-deploy")
         wait_until(lambda: query(FIND_INDEX))
         index = query(FIND_INDEX)
         killed.kill()
-        repeated = clusters.start(PRE)
+        repeated = clusters.start("--pre-deploy")
         repeated.says("is still building this index")
     assert repeated.end() == 0
     assert query(FIND_INDEX) == index
@@ -195,11 +194,11 @@ def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> 
     books.add(ADD_TOKEN)
     count = "SELECT COUNT.*token"
     with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
-        migrate(PRE)
+        migrate("--pre-deploy")
     with pytest.raises(SystemExit):
-        migrate(PRE, "--check")
-    migrate(PRE)
-    migrate(PRE, "--check")
+        migrate("--pre-deploy", "--check")
+    migrate("--pre-deploy")
+    migrate("--pre-deploy", "--check")
 
 
 @only_postgresql
@@ -212,13 +211,13 @@ def test_advice_for_an_optional_unique_field_avoids_the_lock(
     field = UUIDField(default=uuid.uuid4, unique=True, null=True)
     books.add(migrations.AddField("Book", "token", field))
     with pytest.raises(CommandError, match="Add token without its default"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     books.correct(
         migrations.AddField("Book", "token", UUIDField(unique=True, null=True))
     )
     books.add(Backfill("Book", "token", uuid.uuid4), atomic=False)
     books.add(migrations.AlterField("Book", "token", field))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     migrate()
     assert len(set(column("token")) - {None}) == 3

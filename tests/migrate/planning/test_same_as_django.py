@@ -38,7 +38,6 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check_migrations
 
-PRE = "--pre-deploy"
 NOOP = migrations.RunPython.noop
 
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
@@ -142,7 +141,7 @@ def test_loaded_migrations_are_not_modified(books: Books) -> None:
     for operation in CONSTRAINTS["check"]:
         books.add(operation)
     before = write_all()
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert write_all() == before
     books.assert_same_as_django()
@@ -153,7 +152,7 @@ def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
     books.add(migrations.AddField("Book", "slug", char(null=True)))
     books.add(Backfill("Book", "slug", F("title")), atomic=False)
     books.add(migrations.AlterField("Book", "slug", char(default="")))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0002"]
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('bob')")
     migrate()
@@ -170,7 +169,7 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
     books.deploy(price=price(6, 2))
     books.add(migrations.AlterField("Book", "price", price(6, 2, unique=True)))
     books.add(migrations.AlterField("Book", "price", price(8, 4, unique=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute(
         "INSERT INTO shop_book (title, price) "
         "VALUES ('old', 1), ('old', 1), ('new', 1.2345)"
@@ -193,7 +192,7 @@ def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) 
         return run(sql, *args)
 
     with connection.execute_wrapper(insert_before_validation):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert set(column("size")) == {3}
 
 
@@ -217,7 +216,7 @@ def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtake
     add_shelf(books, CASCADE)
     books.add(migrations.RemoveField("Book", "shelf"))
     books.add(migrations.RunPython(delete_shelves, NOOP))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0004"]
     assert query("SELECT id FROM shop_shelf") == []
     assert column("title") == ["a"]
@@ -229,7 +228,7 @@ def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(
 ) -> None:
     add_shelf(books, vars(models)["DB_CASCADE"])
     books.add(migrations.RemoveField("Book", "shelf"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf")
     assert column("title") == ["a"]
 
@@ -244,7 +243,7 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
         )
     )
     books.add(migrations.RunPython(create_book, NOOP))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert column("code") == ["new"]
     books.assert_same_as_django()
@@ -257,7 +256,7 @@ def test_data_migration_does_not_overtake_a_database_default_for_nulls(
     books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
     books.add(migrations.RunPython(mark_as_legacy, NOOP))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert column("plan") == [None]
 
 
@@ -289,10 +288,10 @@ def test_constraint_that_the_same_rollout_removes_is_skipped(
     books.add(add)
     books.add(remove, migrations.AddField("Book", "note", char(null=True)))
     skipped = "(skipped, because shop.0003_step removes the constraint)"
-    assert skipped in migrate(PRE)
+    assert skipped in migrate("--pre-deploy")
     assert skipped in migrate()
     assert applied() == ["0001", "0002", "0003"]
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
 
@@ -318,7 +317,7 @@ def test_constraint_is_not_skipped_across_a_data_migration(
         CommandError,
         match=r"Deploy shop\.0002_step in an earlier release than shop\.0004",
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert applied() == ["0001"]
 
 
@@ -327,7 +326,7 @@ def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> N
     add, remove = CONSTRAINTS["check"]
     for operation in (add, remove, add):
         books.add(operation)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('old', -1)")
     execute("DELETE FROM shop_book")
     migrate()
@@ -345,7 +344,7 @@ def test_field_is_renamed_in_python_and_then_removed(
     )
     books.add(keep_column, migrations.RenameField("Book", "pages", "length"))
     books.add(migrations.RemoveField("Book", "length"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
     execute("INSERT INTO shop_book (title) VALUES ('b')")
@@ -363,7 +362,7 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
     books.add(
         migrations.AlterField("Book", "size", IntegerField(default=3, db_column="n"))
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert column("n") == [7]
     books.assert_same_as_django()
@@ -375,7 +374,7 @@ def test_data_migration_does_not_overtake_a_rounding(books: Books) -> None:
     books.add(migrations.AlterField("Book", "price", money(6, 1)))
     books.add(migrations.RunSQL("UPDATE shop_book SET price = price * 2", ""))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     assert [float(price) for price in column("price")] == [1.26]
     migrate()
     books.assert_same_as_django()
@@ -388,14 +387,14 @@ def test_data_migration_does_not_overtake_a_changed_database_default(
     books.add(migrations.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
     books.add(migrations.RunPython(create_book, NOOP))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
 
 @pytest.mark.parametrize("kind", [models.TextField, models.JSONField])
 def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "note", kind(null=True, default="x")))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
     execute("INSERT INTO shop_book (title) VALUES ('b')")
@@ -413,7 +412,7 @@ def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> No
     books.deploy("'a', 'x'", code=char())
     books.execute_in_both(sql)
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -427,7 +426,7 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
     # Django gives such names to its own indexes.
     books.execute_in_both("CREATE UNIQUE INDEX extra_0123abcd ON shop_book (extra)")
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert column("extra") == [7]
     books.assert_same_as_django()
@@ -476,5 +475,5 @@ def test_null_of_a_many_to_many_field_has_no_effect(
     )
     books.add(migrations.AlterField("Book", "links", nullable))
     assert "NULL" not in check_migrations("--all")
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0003", "0004"]

@@ -18,7 +18,6 @@ from tests.support.fields import char
 from tests.support.moments import before
 from tests.support.rollbacks import old_release
 
-PRE = "--pre-deploy"
 ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
 CREATE_INK = migrations.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])
 
@@ -40,7 +39,7 @@ def test_migration_that_two_apps_have_overtaken_is_applied(books: Books) -> None
     books.add(ADD_SIZE)
     dependencies = [("shop", "0003_step")]
     books.project.add("press", "0009_step", [CREATE_INK], dependencies=dependencies)
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert applied() == ["0001", "0002", "0003", "0009"]
 
@@ -51,7 +50,7 @@ def test_rollback_without_a_safe_stage_is_refused(books: Books) -> None:
     books.add(migrations.RemoveField("Book", "title"))
     migrate()
     with pytest.raises(CommandError, match=r"shop\.0002_step"):
-        migrate(PRE, "--rollback-to", old_release())
+        migrate("--pre-deploy", "--rollback-to", old_release())
     assert (applied(), column("isbn")) == (["0001", "0002", "0003"], ["abc"])
 
 
@@ -61,7 +60,7 @@ def test_target_leaves_the_temporary_changes_of_another_app(books: Books) -> Non
         addition = migrations.AddField("Ink", name, IntegerField(null=True))
         books.project.add("press", f"0008_{name}", [addition])
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("press", "0007")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     assert column("code") == ["abc", ""]
@@ -69,7 +68,7 @@ def test_target_leaves_the_temporary_changes_of_another_app(books: Books) -> Non
 
 def test_older_release_that_names_its_app_ends_no_rollout(books: Books) -> None:
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.project.path("shop", "0002_step").unlink()
     migrate("shop")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
@@ -86,7 +85,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     )
     migrate()
     books.add(migrations.AlterField("Book", "size", IntegerField()))
-    migrate(PRE)
+    migrate("--pre-deploy")
     for name in ("0003_step", "0004_step"):
         books.project.path("shop", name).unlink()
     migrate()
@@ -97,7 +96,7 @@ def test_rollback_relaxes_the_column_of_a_pending_removal(books: Books) -> None:
     books.add(ADD_SIZE)
     migrate()
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE, "shop", "0001")
+    migrate("--pre-deploy", "shop", "0001")
     execute("INSERT INTO shop_book (title, size) VALUES ('new', 1)")
     assert column("code") == ["abc", ""]
 

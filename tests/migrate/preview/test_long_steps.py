@@ -30,7 +30,6 @@ from tests.support.fields import char, refer
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
 
-PRE = "--pre-deploy"
 ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 # With atomic = False, only MariaDB 11.2 and later validate it online.
@@ -89,7 +88,7 @@ def test_long_lock_is_accepted_by_the_limit_or_by_the_migration(
 def test_pre_deploy_warns_of_a_postponed_long_lock(huge: Books) -> None:
     huge.add(ADD_STOCK)
     huge.add(get_locking_operation(), atomic=False)
-    for arguments in ([PRE, "--plan"], [PRE]):
+    for arguments in (["--pre-deploy", "--plan"], ["--pre-deploy"]):
         [warning] = find_warnings(migrate(*arguments), "long-lock")
         assert "After the rollout, shop_book is locked" in warning
         assert find_places(warning, "warning", "long-lock") == ["shop.0003_step"]

@@ -35,7 +35,6 @@ from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
 ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
 WIDEN = migrations.AlterField("Book", "n", BigIntegerField())
@@ -57,7 +56,7 @@ def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)
     books.add(migrations.RemoveField("Book", "code"))
-    assert describe_steps(migrate_as_planned(PRE, verbosity=0)) == [
+    assert describe_steps(migrate_as_planned("--pre-deploy", verbosity=0)) == [
         "Add a temporary default to shop_book.code",
         "Add field stock to Book",
     ]
@@ -68,7 +67,8 @@ def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
     assert not removal["unknown"]
     target = "--rollback-to", old_release()
     assert not any(
-        step["destructive"] for step in migrate_as_planned(PRE, *target, verbosity=0)
+        step["destructive"]
+        for step in migrate_as_planned("--pre-deploy", *target, verbosity=0)
     )
     assert migrate_as_planned(*target, verbosity=0)[0]["destructive"]
     assert read_plan(*target) == []
@@ -82,7 +82,7 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
     books.deploy("'a', 'x', 'y'", code=char(db_index=is_indexed), note=char())
     books.add(ADD_STOCK)
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(migrations.AlterField("Book", "note", char(db_column="remark")))
     *_, default = migrate_as_planned(verbosity=0)
     assert default["description"] == "Remove the temporary default from shop_book.stock"
@@ -92,9 +92,9 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
 def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> None:
     books.deploy("'a', 'x'", code=char())
     books.add(ADD_STOCK)
-    assert has_pending_changes(PRE)
-    migrate_as_planned(PRE, verbosity=0)
-    assert not has_pending_changes(PRE)
+    assert has_pending_changes("--pre-deploy")
+    migrate_as_planned("--pre-deploy", verbosity=0)
+    assert not has_pending_changes("--pre-deploy")
     assert has_pending_changes()
     assert "1. Remove the temporary default from" in migrate("--plan")
     migrate_as_planned(verbosity=0)
@@ -133,12 +133,12 @@ def test_user_who_may_only_read_gets_the_same_answers(
     books.count_as_large()
     books.add(ADD_STOCK)
     books.add(*rename_by_conversion("code", "isbn", char(default="")))
-    expected = describe_steps(read_plan(PRE))
+    expected = describe_steps(read_plan("--pre-deploy"))
     with as_reader(monkeypatch):
-        assert describe_steps(read_plan(PRE)) == expected
-    migrate(PRE)
+        assert describe_steps(read_plan("--pre-deploy")) == expected
+    migrate("--pre-deploy")
     with as_reader(monkeypatch):
-        assert not has_pending_changes(PRE)
+        assert not has_pending_changes("--pre-deploy")
         assert has_pending_changes()
 
 
@@ -147,9 +147,9 @@ def test_rows_of_the_old_release_do_not_close_the_start_gate(books: Books) -> No
     books.add(
         migrations.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True))
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    assert not has_pending_changes(PRE)
+    assert not has_pending_changes("--pre-deploy")
 
 
 def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) -> None:
@@ -184,7 +184,7 @@ def insert_book() -> int:
 def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "stock", IntegerField(default=insert_book)))
-    assert "would run INSERT" in migrate(PRE, "--plan")
+    assert "would run INSERT" in migrate("--pre-deploy", "--plan")
     books.add(migrations.RemoveField("Book", "stock"), migrations.DeleteModel("Book"))
     assert [step["migration"] for step in read_plan() if step["destructive"]] == [
         "shop.0003_step"
@@ -236,8 +236,8 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
         "rewrites the table, blocks reads and writes (ACCESS EXCLUSIVE) |"
         in report.getvalue()
     )
-    assert warning in read_warnings(migrate(PRE, "--plan"))
-    assert warning in migrate(PRE)
+    assert warning in read_warnings(migrate("--pre-deploy", "--plan"))
+    assert warning in migrate("--pre-deploy")
 
 
 @only_postgresql
@@ -255,7 +255,7 @@ def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
             "Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)
         )
     )
-    migrate_as_planned(PRE, verbosity=0)
+    migrate_as_planned("--pre-deploy", verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     migrate_as_planned(verbosity=0)
     first, second, third = column("token")
@@ -284,7 +284,7 @@ def test_steps_are_printed_logged_and_signalled(
 ) -> None:
     books.deploy("'a'")
     books.add(ADD_STOCK)
-    migrate(PRE)
+    migrate("--pre-deploy")
     events = []
 
     def receive(signal: object, description: str, **arguments: Any) -> None:
@@ -383,7 +383,7 @@ def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) 
     books.add(
         migrations.AddField("Book", "stock", IntegerField(default=get_second_number))
     )
-    migrate_as_planned(PRE, verbosity=0)
+    migrate_as_planned("--pre-deploy", verbosity=0)
     assert column("stock") == [2, 2]
 
 

@@ -44,7 +44,6 @@ from tests.support.processes import wait_until
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 REMOVE_N = migrations.RemoveField("Book", "n")
 DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."
 FAIL = "INSERT INTO missing VALUES (1)"
@@ -77,27 +76,27 @@ def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) 
             before("ALTER TABLE .shop_book. MODIFY", cancel),
             pytest.raises(CommandError, match="was interrupted"),
         ):
-            migrate(PRE)
+            migrate("--pre-deploy")
         [(entry,)] = query(
             "SELECT definition FROM syzygy_temporary_change "
             "WHERE kind = 'unfinished statement'"
         )
         assert "MODIFY" in entry
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     assert column("sequel_id") == [1, None]
 
 
 @only_mysql
 @pytest.mark.parametrize(
-    ("stage", "by_release"), [([PRE], True), ([], True), ([], False)]
+    ("stage", "by_release"), [(["--pre-deploy"], True), ([], True), ([], False)]
 )
 def test_rollback_does_not_complete_a_drop(
     books: Books, stage: list[str], by_release: bool
 ) -> None:
     books.deploy("'a', 7", n=IntegerField(null=True))
     books.add(REMOVE_N)
-    migrate(PRE)
+    migrate("--pre-deploy")
     with killed_before(DROP_N):
         migrate()
     target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
@@ -175,7 +174,7 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
     # Django has dropped the foreign key by then.
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert column("sequel_id") == [1]
 
 
@@ -200,15 +199,15 @@ def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books.add(migrations.AddField("Book", "cents", IntegerField(null=True)))
     conversion = ConvertFields("Book", {"cents": F("n") * 100}, {"n": F("cents") / 100})
     books.add(conversion, REMOVE_N)
-    migrate(PRE)
+    migrate("--pre-deploy")
     with killed_before(statement):
         migrate()
     execute("UPDATE shop_book SET cents = 900")
     with pytest.raises(CommandError, match="repeat the interrupted command") as caught:
-        migrate(PRE, "--rollback-to", old_release())
+        migrate("--pre-deploy", "--rollback-to", old_release())
     assert "keep the data" not in str(caught.value)  # The old column is stale.
     migrate()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert column("n") == [9]
 
 
@@ -219,13 +218,13 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     books.deploy("'a', 7", n=IntegerField(null=True))
     books.add(REMOVE_N)
-    migrate(PRE)
+    migrate("--pre-deploy")
     with (
         client("BEGIN", "SELECT title FROM shop_book"),
         pytest.raises(LockNotGranted),
     ):
         migrate()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     assert column("n") == [7]
 
 

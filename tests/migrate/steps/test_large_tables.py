@@ -32,7 +32,6 @@ from tests.support.books import (
 from tests.support.moments import client
 from tests.support.rollbacks import old_release
 
-PRE = "--pre-deploy"
 KEY = "id", models.BigAutoField(primary_key=True)
 ADD_STOCK = migrations.AddField("Book", "stock", models.IntegerField(default=1))
 
@@ -63,9 +62,9 @@ def test_locked_table_that_only_refers_to_the_changed_one_delays_nothing(
     with client("BEGIN", "LOCK TABLE shop_review"):
         # Fail instead of waiting for ever.
         execute("SET statement_timeout = '20s'")
-        for arguments in ([PRE], ["--status"], []):
+        for arguments in (["--pre-deploy"], ["--status"], []):
             migrate(*arguments)
-        for stage in ([PRE], []):
+        for stage in (["--pre-deploy"], []):
             migrate(*stage, "--rollback-to", old_release())
         execute("RESET statement_timeout")
     assert applied() == ["0001", "0002"]
@@ -76,7 +75,7 @@ def test_unrelated_table_is_not_measured(shop: Books) -> None:
     shop.count_as_large()
     shop.add(ADD_STOCK)
     with CaptureQueriesContext(connection) as queries:
-        migrate(PRE)
+        migrate("--pre-deploy")
         migrate()
     for captured in queries:
         sql = captured["sql"]
@@ -260,7 +259,7 @@ def test_other_alias_is_not_loaded(books: Books, reports: dict[str, Any]) -> Non
     execute("INSERT INTO shop_book (title) VALUES ('a')")
     books.count_as_large()
     books.add(ADD_STOCK)
-    for arguments in (["--plan"], [PRE], ["--status"], []):
+    for arguments in (["--plan"], ["--pre-deploy"], ["--status"], []):
         migrate(*arguments)
     assert run_checks(tags=["syzygy"], databases=["default"]) == []
     loaded = [each.alias for each in connections.all(initialized_only=True)]
@@ -280,6 +279,6 @@ def test_plan_refuses_writes_on_an_alias_that_code_loads(
     books.add(
         migrations.AddField("Book", "stock", models.IntegerField(default=insert_report))
     )
-    assert "would run INSERT" in migrate(PRE, "--plan")
+    assert "would run INSERT" in migrate("--pre-deploy", "--plan")
     assert query("SELECT * FROM shop_book", "other") == []
     insert_report()

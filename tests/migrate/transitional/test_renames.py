@@ -26,7 +26,6 @@ from tests.support.rollbacks import old_release
 from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 OLD_FAILS = "The old release fails on shop_book until it's shut down."
 NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'
 
@@ -57,14 +56,14 @@ def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
     books.deploy("'a', 1", n=IntegerField())
     before = schema()
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
-    assert OLD_FAILS in migrate(PRE, "--plan")
-    assert OLD_FAILS in migrate(PRE)
+    assert OLD_FAILS in migrate("--pre-deploy", "--plan")
+    assert OLD_FAILS in migrate("--pre-deploy")
     assert_no_temporary_changes()
     books.assert_same_as_django()
     migrate()
 
     assert "old release fails on shop_book until the rollback" in migrate(
-        PRE, "--rollback-to", old_release()
+        "--pre-deploy", "--rollback-to", old_release()
     )
     assert read_columns() == {"size"}
     migrate("--rollback-to", old_release())
@@ -78,12 +77,12 @@ def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
     books.deploy("'a', 1", n=IntegerField())
     before = schema()
     books.add(RenameField("Book", "n", "size", Stage.POST_DEPLOY))
-    assert NEW_FAILS in migrate(PRE)
+    assert NEW_FAILS in migrate("--pre-deploy")
     assert schema() == before
     migrate()
     books.assert_same_as_django()
 
-    output = migrate(PRE, "--rollback-to", old_release())
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
     assert "The new release fails on shop_book until it's shut down." in output
     assert schema() == before
 
@@ -91,12 +90,12 @@ def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
 def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
     books.deploy(n=IntegerField())
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.project.path("shop", "0002_step").unlink()
     with pytest.raises(
         CommandError, match=r"(?s)n was dropped or renamed.*migrate --rollback-to"
     ):
-        migrate(PRE)
+        migrate("--pre-deploy")
 
 
 @pytest.mark.usefixtures("third_party")
@@ -105,12 +104,12 @@ def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) ->
     books.add(migrations.RenameField("Book", "n", "size"))
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     with pytest.raises(CommandError, match="no stage is safe"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = Stage.POST_DEPLOY
-    assert NEW_FAILS in migrate(PRE)
+    assert NEW_FAILS in migrate("--pre-deploy")
     assert read_columns() == {"n"}
     del settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK
-    output = migrate(PRE)
+    output = migrate("--pre-deploy")
     assert "runs pre-deploy, the fallback stage" in output
     assert OLD_FAILS in output
     books.assert_same_as_django()
@@ -123,7 +122,7 @@ def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
         migrations.RenameField("Book", "n", "size"),
         migrations.RemoveField("Book", "code"),
     )
-    assert OLD_FAILS in migrate(PRE)
+    assert OLD_FAILS in migrate("--pre-deploy")
     assert read_columns() == {"size", "code"}
     books.execute_in_both("DELETE FROM shop_book")
     migrate()
@@ -150,7 +149,9 @@ def test_warning_names_the_renamed_tables(
     )
     migrate()
     books.add(operation)
-    assert f"The old release fails on {tables} until it's shut down." in migrate(PRE)
+    assert f"The old release fails on {tables} until it's shut down." in migrate(
+        "--pre-deploy"
+    )
 
 
 @pytest.mark.parametrize(
@@ -173,9 +174,9 @@ def test_temporary_default_follows_a_rename(
 ) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(rename)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute(f"INSERT INTO {table} (title) VALUES ('b')")
     [change] = Journal(connection).get_entries()
     assert change.describe() == f"temporary default on {table}.{name}"
@@ -186,7 +187,7 @@ def test_temporary_default_follows_a_rename(
     execute("INSERT INTO shop_book (title) VALUES ('c')")
     assert column("n") == [3, 3, 3]
 
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_no_temporary_changes()
     migrate("shop", "0002")
@@ -213,7 +214,7 @@ def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     books.add(later)
     books.project.accept_gaps()
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert Journal(connection).get_entries()
     migrate("--rollback-to", old_release())
     assert_no_temporary_changes()
@@ -227,9 +228,9 @@ def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
 ) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
-    run_killed(books.project, "shop", PRE)
+    run_killed(books.project, "shop", "--pre-deploy")
     migrate()
     assert_no_temporary_changes()
     books.assert_same_as_django()

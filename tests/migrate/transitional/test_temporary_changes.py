@@ -45,7 +45,6 @@ from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 CONVERSION = [
     migrations.AddField("Book", "label", char(default="")),
@@ -125,14 +124,14 @@ def test_change_is_on_record_until_its_migration_is_applied(
 ) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)
-    migrate(PRE)
+    migrate("--pre-deploy")
     status = read_status()
     assert status["postponed"] == ["shop.0002_step"]
     assert {each["kind"] for each in status["temporary"]} == change.kinds
     assert {(each["table"], each["migration"]) for each in status["temporary"]} == {
         ("shop_book", "shop.0002_step")
     }
-    migrate(PRE, "--check")
+    migrate("--pre-deploy", "--check")
     migrate()
     status = read_status()
     assert (status["postponed"], status["temporary"], status["next"]) == (
@@ -150,7 +149,7 @@ def test_old_code_ends_the_changes_of_a_withdrawn_release(
 ) -> None:
     books.deploy(n=change.field, options=change.options)
     books.add(change.operation)
-    migrate(PRE)
+    migrate("--pre-deploy")
     withdraw(books, 2)
     migrate()  # A pod of the old release restarts.
     assert len(read_status()["temporary"]) == len(change.kinds)
@@ -179,7 +178,7 @@ def test_withdrawn_conversion_loses_its_triggers(
     books.deploy("'a', 1", n=IntegerField())
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     books.add(*CONVERSION)
-    migrate(PRE)
+    migrate("--pre-deploy")
     withdraw(books, 2, 3)
     output = migrate(*get_target(by_release))
     assert "this release doesn't have their files" in output
@@ -198,7 +197,7 @@ def test_withdrawn_code_keeps_the_column_of_a_later_release(
 ) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True, unique=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("ALTER TABLE shop_book ADD COLUMN pages integer")
     execute("UPDATE shop_book SET pages = 7")
     MigrationRecorder(connection).record_applied("shop", "0002_later")
@@ -213,7 +212,7 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
     books.add(migrations.AddConstraint("Book", POSITIVE))
     migrate()
     books.add(migrations.RemoveConstraint("Book", "positive"), stage="post_deploy")
-    migrate(PRE)
+    migrate("--pre-deploy")
     withdraw(books, 2, 3)
     migrate()
     assert "Dropped constraint shop_book.positive" in migrate("--status")
@@ -222,9 +221,9 @@ def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
 def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE syzygy_temporary_change SET status = 'intended'")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -232,10 +231,10 @@ def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
 def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     smaller = migrations.AlterField("Book", "size", SmallIntegerField(default=3))
     books.add(smaller, stage="post_deploy")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     assert column("size") == [3]
 
@@ -245,7 +244,7 @@ def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
 ) -> None:
     books.deploy(n=IntegerField(null=True))
     books.add_pre_deploy(migrations.AlterField("Book", "n", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     assert column("n") == [3]
 
@@ -262,7 +261,7 @@ def test_column_that_becomes_required_before_its_removal_may_be_omitted(
     insert = migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
     books.add(insert, stage="post_deploy")
     books.add(migrations.RemoveField("Book", "n"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert column("title") == ["new"]
 
@@ -272,7 +271,7 @@ def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) 
     books.add(
         migrations.AddField("Book", "size", IntegerField(default=3)), atomic=False
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -282,7 +281,7 @@ def test_change_that_has_ended_before_an_interruption_is_forgotten(
 ) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     with (
         before_statement("DELETE FROM .syzygy_temporary_change", press_ctrl_c),
         pytest.raises(KeyboardInterrupt),
@@ -297,7 +296,7 @@ def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
     books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
     execute(FREEZING_TRIGGER)
     books.add(migrations.RemoveField("Book", "code"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET n = 2")
     assert column("n") == [1]
 
@@ -306,7 +305,7 @@ def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> N
     kept = ("title", "n")
     books.deploy("'a', 1", n=IntegerField(), options={"unique_together": {kept}})
     books.add(migrations.AlterUniqueTogether("Book", {kept, ("n",)}))
-    migrate(PRE)
+    migrate("--pre-deploy")
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
 
@@ -316,7 +315,7 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
 ) -> None:
     books.deploy(n=IntegerField(), options={"constraints": [POSITIVE]})
     books.add(migrations.RemoveConstraint("Book", "positive"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     assert "1 row in shop_book violates positive" in migrate(
         "--rollback-to", old_release()
@@ -333,7 +332,7 @@ def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> N
     books.add(REMOVE)
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("shop", "0003")
     assert applied() == ["0001", "0003"]
     execute("INSERT INTO shop_book (title) VALUES ('a')")
@@ -342,7 +341,7 @@ def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> N
 def test_faked_migration_leaves_nothing_on_record(books: Books) -> None:
     books.deploy(n=IntegerField())
     books.add(REMOVE)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN n")
     migrate("--fake")
     migrate()
@@ -352,7 +351,7 @@ def test_faked_migration_leaves_nothing_on_record(books: Books) -> None:
 def test_manual_change_stops_the_command_until_it_is_settled(books: Books) -> None:
     books.deploy(n=IntegerField())
     books.add(REMOVE)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN n")
     execute("ALTER TABLE shop_book ADD COLUMN n integer")
     with pytest.raises(CommandError, match="but the column has no default") as caught:
@@ -375,7 +374,7 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
         "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
     )
     books.add(migrations.RemoveField("Book", "code"))
-    for arguments in ([PRE], ["--rollback-to", old_release()]):
+    for arguments in (["--pre-deploy"], ["--rollback-to", old_release()]):
         migrate(*arguments)
         assert query(find) == [("utf8mb4_bin", "5%")]
 
@@ -399,9 +398,9 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
 ) -> None:
     books.deploy("'a', 1", n=price(6, 2))
     books.add(migrations.AlterField("Book", "n", price(6, 3)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(migrations.RemoveField("Book", "n"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     withdraw(books, 3)
     migrate()
     execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
@@ -410,11 +409,11 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
 def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> None:
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     withdraw(books, 2)
     migrate("--rollback-to", old_release())
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert "--rollback-to" not in read_status()["next"]
 
 
@@ -437,7 +436,7 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
         "press", "0001_step", [create], dependencies=[("shop", "0003_step")]
     )
     books.declare_pre_deploy("press", "0001_step")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     with pytest.raises(DatabaseError):
         execute("INSERT INTO shop_book (title) VALUES ('without a size')")
@@ -451,7 +450,7 @@ def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
         migrations.AddField("Book", "size", IntegerField(default=3)),
         migrations.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -459,7 +458,7 @@ def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
 def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
     books.deploy("'a', 1", n=IntegerField())
     books.add(*CONVERSION)
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.project.add(
         "shop",
         "0002_squashed",
@@ -478,7 +477,7 @@ def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None
     settings.USE_TZ = False
     books.deploy("'a', '2020-01-01 00:00:00'", n=DateTimeField())
     books.add(migrations.RemoveField("Book", "n"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     migrate()
     assert column("title") == ["a", "new"]
@@ -494,14 +493,14 @@ def test_default_outlasts_a_later_alteration(
     """SQLite and MySQL have to repeat the default that an earlier command has set."""
     books.deploy("'a'")
     books.add(migrations.AddField("Book", "note", kind(default=default, **options)))
-    migrate(PRE)
+    migrate("--pre-deploy")
     books.add(
         migrations.AlterField(
             "Book", "note", kind(default=default, db_comment="Free text", **options)
         ),
         migrations.AlterField("Book", "title", char(30)),
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old release')")
     assert column("note") == [default, default]
 

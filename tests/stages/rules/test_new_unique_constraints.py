@@ -39,7 +39,6 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import check, check_migrations, refusal, write
 
-PRE = "--pre-deploy"
 OPTIONAL = char(null=True)
 ADD_REF = migrations.AddField("book", "ref", OPTIONAL)
 DROP_NOTE = migrations.RemoveField("book", "note")
@@ -93,13 +92,13 @@ def test_generated_constraint_holds_during_the_rollout(
     state = MigrationLoader(None).project_state()
     develop(shop.project, state, changes, disable_syzygy=False)
     assert "no issues" in check()
-    assert not find_warnings(migrate(PRE))
+    assert not find_warnings(migrate("--pre-deploy"))
     if not is_unsupported(constraint, connection):
         assert_only_new_duplicates_are_rejected()
         execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
     shop.assert_same_as_django()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
 
@@ -123,7 +122,7 @@ def test_constraint_that_the_old_release_can_violate_is_postponed(
     shop.add(migrations.AddField("book", "ref", field))
     shop.add(migrations.AddConstraint("book", constraint))
     shop.project.ignore("shared-key")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute(OLD_ROW)
     execute(OLD_ROW)
 
@@ -132,7 +131,7 @@ def test_later_default_postpones_the_constraint(shop: Books) -> None:
     shop.add(ADD_REF)
     shop.add(ADD_PAIR)
     shop.add(migrations.AlterField("book", "ref", char(null=True, db_default="x")))
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert "0003" not in applied()
 
 
@@ -154,7 +153,7 @@ def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
     shop.add(ADD_REF)
     shop.add_pre_deploy(fill)
     shop.add(ADD_PAIR)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
 
 
@@ -163,9 +162,9 @@ def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
     shop.add_pre_deploy(migrations.RunSQL("SELECT id FROM missing", ""))
     shop.add(ADD_PAIR)
     with pytest.raises(CommandError, match="missing"):
-        migrate(PRE)
+        migrate("--pre-deploy")
     execute("CREATE TABLE missing (id integer)")
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
 
 
@@ -182,7 +181,9 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
     [warning] = find_warnings(check_migrations(), "constraint-gap")
     assert 'current order and add "# syzygy: ignore[constraint-gap]"' in warning
     write(shop, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
-    assert not find_warnings(check_migrations() + migrate(PRE), "constraint-gap")
+    assert not find_warnings(
+        check_migrations() + migrate("--pre-deploy"), "constraint-gap"
+    )
     migrate()
     assert len(applied()) == 4
 
@@ -198,7 +199,7 @@ def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> No
         shop.add(fill, atomic=False)
         shop.add(ADD_PAIR)
     assert "no issues" in check()
-    for output in (check_migrations(), migrate(PRE, "--plan")):
+    for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
         [warning] = find_warnings(output, "constraint-gap")
         assert "its own migration, right after" in warning
     for number in range(3, shop.count + 1):
@@ -207,7 +208,7 @@ def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> No
     shop.count = 2
     shop.add(ADD_PAIR)
     shop.add(DROP_NOTE if cause == "drop" else fill, atomic=cause == "drop")
-    assert not find_warnings(migrate(PRE), "constraint-gap")
+    assert not find_warnings(migrate("--pre-deploy"), "constraint-gap")
     assert_only_new_duplicates_are_rejected()
     migrate()
 
@@ -274,7 +275,7 @@ def test_same_word_in_another_app_does_not_postpone_the_constraint(
     for operations in files:
         related.add(*operations)
     add_to_press(related, code)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
 
 
@@ -298,7 +299,7 @@ def test_fill_by_another_app_postpones_the_constraint(
     related.add(ADD_REF)
     related.add(ADD_PAIR)
     add_to_press(related, code)
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
@@ -311,7 +312,7 @@ def test_fill_of_a_model_that_a_row_names_postpones_the_constraint(
     related.add(ADD_PAIR)
     model = f"apps.get_model({AUTHORS}.get().ref)"
     add_to_press(related, f"{model}.objects.update(ref='1')")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
@@ -341,7 +342,7 @@ def test_fill_of_an_imported_model_postpones_the_constraint(related: Books) -> N
     add_to_press(related, "done = Order().items().update(ref='1')")
     path = related.project.path("press", "0002_code")
     path.write_text(IMPORTED_MODEL + path.read_text())
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
@@ -359,7 +360,7 @@ def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
     shop.add(ADD_REF)
     shop.add(ADD_PAIR)
     add_to_press(shop, "apps.get_model('press.Novel').objects.update(ref='1')")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
 
@@ -369,7 +370,7 @@ def test_default_that_sql_sets_postpones_the_constraint(related: Books) -> None:
     related.add(ADD_REF)
     related.add(ADD_PAIR)
     add_to_press(related, "ALTER TABLE shop_book ALTER ref SET DEFAULT '1'")
-    migrate(PRE)
+    migrate("--pre-deploy")
     execute(OLD_ROW)
     execute(OLD_ROW)
     assert column("ref") == [None, None, "1", "1"]
@@ -421,7 +422,9 @@ def test_no_advice_postpones_the_sql_of_the_constraint(
     shop.add(ADD_REF)
     for operation in files:
         shop.add(operation, atomic=False)
-    assert not find_warnings(check_migrations() + migrate(PRE), "wrong-stage")
+    assert not find_warnings(
+        check_migrations() + migrate("--pre-deploy"), "wrong-stage"
+    )
     assert_only_new_duplicates_are_rejected()
 
 
@@ -495,14 +498,16 @@ def test_old_release_loses_no_replaced_index_without_a_warning(
     else:
         generate(books, addition, replacement)
     # The second run can't know that the field is new, and writes one file.
-    assert bool(find_warnings(migrate(PRE), "wrong-stage")) == (runs == "two")
+    assert bool(find_warnings(migrate("--pre-deploy"), "wrong-stage")) == (
+        runs == "two"
+    )
     assert has_index_on_title() == (runs == "one")
     assert_only_new_duplicates_are_rejected()
     execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
     books.assert_same_as_django()
     assert not has_index_on_title()
-    migrate(PRE, "--rollback-to", old_release())
+    migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
 
@@ -513,7 +518,7 @@ def test_index_stays_beside_a_pair_of_old_fields_and_a_longer_field(
     books.deploy(title=char(db_index=True), ref=OPTIONAL)
     options = {"constraints": [unique("title", "ref")]}
     generate(books, {"Book.title": char(), "Book": options}, {"Book.title": char(200)})
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert has_index_on_title()
     migrate()
     books.assert_same_as_django()
@@ -522,7 +527,7 @@ def test_index_stays_beside_a_pair_of_old_fields_and_a_longer_field(
 def test_constraint_holds_beside_a_shorter_field(shop: Books) -> None:
     options = {"constraints": [unique("title", "ref")]}
     generate(shop, {"Book.title": char(5), "Book.ref": OPTIONAL, "Book": options})
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
 
 
@@ -530,7 +535,7 @@ def test_index_gives_way_to_a_constraint_of_the_same_name(books: Books) -> None:
     books.deploy(options={"indexes": [Index(fields=["title"], name="one_ref")]})
     options = {"indexes": [], "constraints": [unique("title", "ref")]}
     generate(books, {"Book.ref": OPTIONAL}, {"Book": options})
-    [warning] = find_warnings(migrate(PRE), "wrong-stage")
+    [warning] = find_warnings(migrate("--pre-deploy"), "wrong-stage")
     assert "Move this operation" not in warning
     assert_only_new_duplicates_are_rejected()
 
@@ -551,7 +556,7 @@ def test_removal_of_an_index_spares_the_constraint_on_its_column(
 ) -> None:
     books.deploy(title=char(db_index=True))
     generate(books, {"Book.ref": OPTIONAL}, {"Book.title": char(), "Book": options})
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     execute(NEW_ROW)
     with pytest.raises(IntegrityError):
@@ -568,7 +573,7 @@ def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
     books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
     books.add(ADD_REF)
     write(books, 3, f"{removal}, {addition}")
-    for output in (check_migrations(), migrate(PRE, "--plan")):
+    for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
         [warning] = find_warnings(output, "wrong-stage")
         assert "its own migration, after this one" in warning
         assert comment in warning
@@ -578,7 +583,7 @@ def test_early_removal_of_an_index_is_moved_or_accepted_as_advised(
         write(books, 4, removal)
     else:
         write(books, 3, f"\n{comment}\n{removal}, {addition}")
-    assert not find_warnings(migrate(PRE))
+    assert not find_warnings(migrate("--pre-deploy"))
     assert has_index_on_title() == is_moved
     assert_only_new_duplicates_are_rejected()
 
@@ -603,7 +608,7 @@ def test_early_partial_constraint_outlasts_the_index_of_its_column(
 ) -> None:
     books.deploy(title=char(db_index=True), note=IntegerField(null=True))
     generate(books, *steps)
-    for arguments in [PRE], []:
+    for arguments in ["--pre-deploy"], []:
         migrate(*arguments)
         assert_only_new_duplicates_are_rejected()
         execute("DELETE FROM shop_book")
@@ -619,7 +624,7 @@ def test_partial_constraint_waits_for_a_postponed_removal_as_advised(
     generate(books, {"Book.title": char(), **more}, PARTIAL_ON_TITLE)
     assert "in an earlier release" in refusal()
     migrate("shop", "0002")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_only_new_duplicates_are_rejected()
 
@@ -636,7 +641,7 @@ def test_only_a_constraint_on_the_plain_column_takes_its_index_away(
     constraint = UniqueConstraint(key, name="one_ref", condition=Q(ref="1"))
     options = {"constraints": [constraint]}
     generate(books, {"Book.title": char(), "Book.ref": OPTIONAL, "Book": options})
-    assert bool(find_warnings(migrate(PRE), "wrong-stage")) != keeps_index
+    assert bool(find_warnings(migrate("--pre-deploy"), "wrong-stage")) != keeps_index
     assert has_index_on_title()
     migrate()
     books.assert_same_as_django()
@@ -651,7 +656,7 @@ def test_late_removal_of_an_index_holds_back_no_other_constraint(books: Books) -
     generate(
         books, {"Book.title": char(default=""), "Book.ref": OPTIONAL, "Book": options}
     )
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
     execute("DELETE FROM shop_book")
     migrate()

@@ -12,8 +12,6 @@ from django.db.models import BigAutoField, IntegerField
 from tests.support.books import Books, applied, column, execute, migrate
 from tests.support.diagnostics import refused_with
 
-OPTIONS = "--pre-deploy", "--fake-initial"
-
 
 @pytest.mark.parametrize("has_other_app", [False, True])
 def test_unrecorded_table_keeps_its_column(books: Books, has_other_app: bool) -> None:
@@ -23,9 +21,9 @@ def test_unrecorded_table_keeps_its_column(books: Books, has_other_app: bool) ->
     execute("DELETE FROM django_migrations WHERE app = 'shop'")
     books.add(migrations.RemoveField("Book", "n"))
     with pytest.raises(CommandError, match='"migrate APP NAME --fake"'):
-        migrate(*OPTIONS)
+        migrate("--pre-deploy", "--fake-initial")
     migrate("shop", "0001", "--fake")
-    migrate(*OPTIONS)
+    migrate("--pre-deploy", "--fake-initial")
     books.execute_in_both("INSERT INTO shop_book (title, n) VALUES ('b', 2)")
     assert column("n") == [1, 2]
     migrate()
@@ -36,7 +34,7 @@ def test_database_with_unrelated_tables_is_new(books: Books) -> None:
     execute("CREATE TABLE legacy (id integer)")
     books.add(migrations.CreateModel("Book", [("id", BigAutoField(primary_key=True))]))
     books.add(migrations.DeleteModel("Book"))
-    migrate(*OPTIONS)
+    migrate("--pre-deploy", "--fake-initial")
     assert applied() == ["0001", "0002"]
 
 
@@ -61,17 +59,17 @@ def test_unrecorded_table_is_found_by_its_own_name(legacy: Books) -> None:
     adopt(legacy)
     legacy.add(migrations.RemoveField("Note", "n"))
     with refused_with("unrecorded-table"):
-        migrate(*OPTIONS)
+        migrate("--pre-deploy", "--fake-initial")
     execute("SELECT n FROM legacy")
 
 
 def test_unrecorded_table_without_later_migrations_is_faked(legacy: Books) -> None:
     adopt(legacy)
-    assert "0002_step... FAKED" in migrate(*OPTIONS)
+    assert "0002_step... FAKED" in migrate("--pre-deploy", "--fake-initial")
 
 
 def test_table_of_an_unmanaged_model_needs_no_record(legacy: Books) -> None:
     adopt(legacy, managed=False)
     legacy.add(migrations.RemoveField("Note", "n"))
-    migrate(*OPTIONS)
+    migrate("--pre-deploy", "--fake-initial")
     execute("SELECT n FROM legacy")

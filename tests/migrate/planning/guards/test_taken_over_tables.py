@@ -13,7 +13,6 @@ from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 
-PRE = "--pre-deploy"
 REFUSAL = 'Nothing was changed.\n.* Run "migrate shop 0003_step" first'
 
 
@@ -66,7 +65,7 @@ def assert_rollback_is_refused() -> None:
 
 @pytest.mark.parametrize(
     ("commands", "has_first_stage"),
-    [([[]], False), ([[PRE]], False), ([[PRE], []], True)],
+    [([[]], False), ([["--pre-deploy"]], False), ([["--pre-deploy"], []], True)],
     ids=["one-stage", "pre-deployed", "rolled-back-in-two-stages"],
 )
 def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
@@ -77,7 +76,7 @@ def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
     for arguments in commands:
         migrate(*arguments)
     if has_first_stage:
-        migrate(PRE, "--rollback-to", old_release())
+        migrate("--pre-deploy", "--rollback-to", old_release())
     assert_rollback_is_refused()
     migrate("shop", "0003_step")
     migrate("--rollback-to", old_release())
@@ -138,7 +137,7 @@ def test_through_model_with_a_new_field_is_rolled_back_at_once(
 ) -> None:
     add_through_model(books)
     books.add(migrations.AddField("Link", "note", char(default="")))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
     assert schema() == original
 
@@ -167,6 +166,6 @@ def test_temporary_change_of_another_table_stops_no_rollback(
 ) -> None:
     add_through_model(books)
     books.add(migrations.RemoveField("Book", "title"))
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
     assert schema() == original

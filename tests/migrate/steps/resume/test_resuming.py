@@ -44,7 +44,6 @@ from tests.support.schema import schema
 
 pytestmark = only_mysql
 
-PRE = "--pre-deploy"
 ENTRIES = "syzygy_temporary_change"
 UNFINISHED = "kind = 'unfinished statement'"
 UPDATE = "UPDATE shop_book SET title = concat(title, '+')"
@@ -185,9 +184,9 @@ def test_corrected_rows(books: Books) -> None:
 )
 def test_correction_of_what_has_not_run(books: Books, corrected: list[Any]) -> None:
     books.add(ADD_A, FAILING, migrations.AddField("Book", "c", char(default="")))
-    fail_to_migrate(PRE)
+    fail_to_migrate("--pre-deploy")
     books.correct(ADD_A, *corrected, stage="pre_deploy")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_finished(books)
 
@@ -209,7 +208,9 @@ def test_migration_that_was_reverted_by_hand_starts_again(books: Books) -> None:
     assert_finished(books)
 
 
-@pytest.mark.parametrize(("first", "second"), [([], [PRE]), ([PRE], [])])
+@pytest.mark.parametrize(
+    ("first", "second"), [([], ["--pre-deploy"]), (["--pre-deploy"], [])]
+)
 def test_other_stage_continues(
     books: Books, first: list[str], second: list[str]
 ) -> None:
@@ -301,14 +302,14 @@ def test_another_process_recognizes_the_operations(books: Books) -> None:
 )
 def test_edit_of_what_has_run_is_refused(books: Books, edited: list[Any]) -> None:
     books.add(ADD_A, ADD_B, FAILING)
-    fail_to_migrate(PRE)
+    fail_to_migrate("--pre-deploy")
     books.correct(*edited)
     add_earlier_migration(books)
-    refusal = refuse_to_resume(PRE)
+    refusal = refuse_to_resume("--pre-deploy")
     assert "was edited" in refusal.message
     assert set(refusal.statuses.values()) == {"unknown"}
     execute("ALTER TABLE shop_book DROP a, DROP b")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_finished(books)
 
@@ -661,10 +662,10 @@ def test_plan_begins_at_the_place(books: Books) -> None:
 
 def test_containers_of_both_releases_start(books: Books) -> None:
     books.add(ADD_B)
-    migrate(PRE)
+    migrate("--pre-deploy")
     fail_on_duplicate(books, INDEX, migrations.RunSQL(UPDATE), stage="post_deploy")
-    assert "Interrupted and only partially applied" in migrate(PRE)
-    migrate(PRE, "--check")
+    assert "Interrupted and only partially applied" in migrate("--pre-deploy")
+    migrate("--pre-deploy", "--check")
     path = books.project.path("shop", "0003_step")
     text = path.read_text()
     path.unlink()
@@ -697,16 +698,18 @@ def test_new_data_migration_corrects_the_rows(books: Books) -> None:
 def test_next_release_does_not_alter_the_table(books: Books, later: Operation) -> None:
     fail_on_duplicate(books, migrations.AlterField("Book", "title", char(5)))
     books.add(later)
-    message = reject(PRE)
+    message = reject("--pre-deploy")
     assert "no other step can alter shop_book" in message
     [arguments] = re.findall(r'the arguments "(.*?)"', message)
     migrate(*arguments.split())
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_finished(books)
 
 
-@pytest.mark.parametrize(("first", "second"), [([], [PRE]), ([PRE], [])])
+@pytest.mark.parametrize(
+    ("first", "second"), [([], ["--pre-deploy"]), (["--pre-deploy"], [])]
+)
 def test_migration_in_two_parts_is_finished_in_the_same_stage(
     books: Books, first: list[str], second: list[str]
 ) -> None:
@@ -720,7 +723,7 @@ def test_migration_in_two_parts_is_finished_in_the_same_stage(
 
 def test_temporary_default_is_not_dropped_meanwhile(books: Books) -> None:
     books.add(ADD_A)
-    migrate(PRE)
+    migrate("--pre-deploy")
     fail_on_duplicate(books, INDEX)
     assert "no other step can alter shop_book" in reject("shop", "0002")
     migrate()
@@ -754,7 +757,7 @@ def test_pre_deploy_reverts_no_finished_operation(
     migrate()
     books.add(*operations, migrations.RunSQL(UPDATE), stage="post_deploy")
     cancel_at("UPDATE shop_book")
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
 
@@ -769,12 +772,12 @@ def test_entry_needs_the_old_key(
     books.add(
         migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
     )
-    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
     old_key = settings.SECRET_KEY
     settings.SECRET_KEY = "another key"
-    assert "SECRET_KEY_FALLBACKS" in refuse_to_resume(PRE).message
+    assert "SECRET_KEY_FALLBACKS" in refuse_to_resume("--pre-deploy").message
     settings.SECRET_KEY_FALLBACKS = [old_key]
-    migrate(PRE)
+    migrate("--pre-deploy")
     migrate()
     assert_finished(books)
 
@@ -793,9 +796,9 @@ def test_place_is_accepted_without_the_key(
 
 def test_changed_table_of_a_temporary_change_is_refused(books: Books) -> None:
     books.add(migrations.RemoveField("Book", "sequel"))
-    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
     execute(ADD_X)
-    migrate(PRE, *refuse_to_resume(PRE).resume_at("1.2"))
+    migrate("--pre-deploy", *refuse_to_resume("--pre-deploy").resume_at("1.2"))
     execute("INSERT INTO shop_book (title) VALUES ('new')")
 
 
@@ -819,16 +822,18 @@ def test_forged_statement_does_not_run(
     books.add(
         migrations.RemoveField("Book", "sequel") if is_temporary else allow_null()
     )
-    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
     entry = read_entry()
     write_entry(entry | {"statements": [ATTACK, ATTACK]})
-    refusal = refuse_to_resume(PRE)
+    refusal = refuse_to_resume("--pre-deploy")
     assert "untrusted" in refusal.message
     assert ATTACK not in refusal.message
-    assert "has no operation or statement" in reject(PRE, *refusal.resume_at("1.2"))
+    assert "has no operation or statement" in reject(
+        "--pre-deploy", *refusal.resume_at("1.2")
+    )
     for statement in entry["statements"][1:]:
         execute(statement)
-    migrate(PRE, *refusal.resume_at("1"))
+    migrate("--pre-deploy", *refusal.resume_at("1"))
     migrate()
     assert_finished(books)
 
@@ -839,10 +844,10 @@ def test_forged_entry_lets_no_step_alter_a_table(
 ) -> None:
     fail_on_duplicate(books, ADD_B, stage="post_deploy")
     write_entry(forged)
-    migrate(PRE)
+    migrate("--pre-deploy")
     assert "won't complete that drop" in reject("shop", "0001")
     books.add(create_link(200, "url"))
-    assert "no other step can alter shop_link" in reject(PRE)
+    assert "no other step can alter shop_link" in reject("--pre-deploy")
 
 
 @pytest.mark.parametrize(
@@ -881,9 +886,9 @@ def test_copy_of_an_old_entry_runs_nothing(books: Books, is_reverted: bool) -> N
 
 def test_copy_of_an_old_temporary_change_runs_nothing(books: Books) -> None:
     books.add(migrations.RemoveField("Book", "sequel"))
-    cancel_at("ALTER TABLE .shop_book. MODIFY", PRE)
+    cancel_at("ALTER TABLE .shop_book. MODIFY", "--pre-deploy")
     with replaying_entry():
-        migrate(PRE)
+        migrate("--pre-deploy")
         migrate("--rollback-to", old_release())
         execute(ADD_X)
-    assert "untrusted" in refuse_to_resume(PRE).message
+    assert "untrusted" in refuse_to_resume("--pre-deploy").message
