@@ -77,12 +77,16 @@ CONVERT = (
 
 
 def deploy(books: Books) -> None:
-    books.deploy("'a', 1", "'b', 2", options=OPTIONS, n=IntegerField(null=True))
+    books.deploy(options=OPTIONS, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
 
 
 def deploy_with_size(books: Books, **options: object) -> None:
     size = IntegerField(null=True, db_column="size")
-    books.deploy("'a', 1", "'b', 2", options=OPTIONS | options, size=size)
+    books.deploy(options=OPTIONS | options, size=size)
+    books.insert(title="a", size=1)
+    books.insert(title="b", size=2)
 
 
 def write_around(
@@ -201,7 +205,8 @@ def test_new_key_that_exempts_the_old_release_is_refused(
     books: Books, renaming: Renaming
 ) -> None:
     options = {**OPTIONS, "unique_together": {("title", "n")}}
-    books.deploy("'a', 1", options=options, n=IntegerField(null=True))
+    books.deploy(options=options, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     exchange = 'm.AlterUniqueTogether("MODEL", {("title", "n", "NAME")})'
     write_around(books, renaming, [add("null=True")], [exchange])
     assert_refused("constraint-gap")
@@ -236,7 +241,8 @@ def test_postponed_rename_keeps_a_unique_together(
 def test_field_can_be_omitted_while_its_rename_and_removal_are_postponed(
     books: Books, renaming: Renaming
 ) -> None:
-    books.deploy("'a', 1", options=OPTIONS, size=IntegerField(db_column="size"))
+    books.deploy(options=OPTIONS, size=IntegerField(db_column="size"))
+    books.insert(title="a", size=1)
     write_around(books, renaming, [BACKFILL_TITLE], [REMOVE])
     migrate("--pre-deploy")
     assert applied() == ["0001"]

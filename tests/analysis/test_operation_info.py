@@ -21,7 +21,8 @@ MIXTURE = migrations.RunSQL([ADD_SQL, DROP_SQL], "", state_operations=[ADD, REMO
 
 @pytest.fixture(autouse=True)
 def _deploy(books: Books) -> None:
-    books.deploy("'a', 'abc'", code=char(null=True))
+    books.deploy(code=char(null=True))
+    books.insert(title="a", code="abc")
 
 
 def test_sql_that_adds_and_drops_is_refused_with_a_split_that_works(

@@ -95,7 +95,8 @@ def test_cast_that_misses_the_choices_is_neither_advised_nor_written(
 def test_cast_that_gives_a_choice_is_written(
     books: Books, old: models.Field, new: models.Field, value: object
 ) -> None:
-    books.deploy("'', '1'", a=old)
+    books.deploy(a=old)
+    books.insert(title="", a="1")
     change_type(new)
     roll_out()
     assert column("b") == [value]
@@ -106,7 +107,8 @@ def test_cast_that_gives_a_choice_is_written(
 def test_type_is_changed_in_another_rollout_than_unique(
     books: Books, is_unique: bool, db_column: str | None
 ) -> None:
-    books.deploy("'', 1", a=models.IntegerField(unique=is_unique))
+    books.deploy(a=models.IntegerField(unique=is_unique))
+    books.insert(title="", a=1)
     with pytest.raises(CommandError, match="the unique option in another"):
         change_type(char(unique=not is_unique), db_column)
     change_type(char(unique=is_unique))
@@ -117,7 +119,9 @@ def test_type_is_changed_in_another_rollout_than_unique(
 
 
 def test_flag_becomes_a_choice_by_the_advised_conversion(books: Books) -> None:
-    books.deploy("'', '1'", "'', '0'", a=models.BooleanField(default=False))
+    books.deploy(a=models.BooleanField(default=False))
+    books.insert(title="", a="1")
+    books.insert(title="", a="0")
     state = models.Case(
         models.When(a=True, then=models.Value("live")), default=models.Value("draft")
     )
@@ -157,7 +161,10 @@ def test_dropped_detail_is_named(
 @pytest.mark.parametrize("step", [1, -1], ids=["to-number", "to-flag"])
 def test_flag_and_number_are_converted(books: Books, step: int) -> None:
     old, new = [models.BooleanField, models.SmallIntegerField][::step]
-    books.deploy("'', '0'", "'', '1'", "'', NULL", a=old(null=True))
+    books.deploy(a=old(null=True))
+    books.insert(title="", a="0")
+    books.insert(title="", a="1")
+    books.insert(title="", a=None)
     change_type(new(null=True))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, b) VALUES ('', '1')")
@@ -209,7 +216,9 @@ def test_generated_cast_is_rolled_back_after_an_interrupted_backfill(
     books: Books, null: bool, is_rollback: bool
 ) -> None:
     """Unlike a conversion by hand, its file also alters and renames the old field."""
-    books.deploy("'', 7", "'', 8", a=models.IntegerField(null=null))
+    books.deploy(a=models.IntegerField(null=null))
+    books.insert(title="", a=7)
+    books.insert(title="", a=8)
     before = schema()
     change_type(char(null=null))
     arguments = ["--pre-deploy"]
@@ -248,7 +257,9 @@ def test_generated_cast_is_rolled_back_although_its_field_has_a_default(
     first_step: list[str],
 ) -> None:
     """In a one-step rollback, the old column returns with that default in each row."""
-    books.deploy("'', 7", "'', 8", a=old)
+    books.deploy(a=old)
+    books.insert(title="", a=7)
+    books.insert(title="", a=8)
     before = schema()
     change_type(new)
     roll_out()

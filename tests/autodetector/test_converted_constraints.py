@@ -45,7 +45,8 @@ def test_conversion_is_written_and_deployed(
     books: Books, settings: Any, options: dict[str, Any]
 ) -> None:
     settings.TIME_ZONE = "Asia/Tokyo"
-    books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
+    books.deploy(options=options, day=models.DateField())
+    books.insert(title="a", day="2020-05-05")
     change_day_to_moment()
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, day) VALUES ('a', '2020-05-06')")
@@ -61,7 +62,8 @@ def test_conversion_is_written_and_deployed(
 
 @each_kind
 def test_conversion_is_rolled_back(books: Books, options: dict[str, Any]) -> None:
-    books.deploy("'a', '2020-05-05'", options=options, day=models.DateField())
+    books.deploy(options=options, day=models.DateField())
+    books.insert(title="a", day="2020-05-05")
     change_day_to_moment()
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())

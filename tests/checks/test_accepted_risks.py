@@ -71,7 +71,8 @@ COPY_BY_SQL = (
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 7", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
     return books
 
 

@@ -31,7 +31,9 @@ POST = "stage = Stage.POST_DEPLOY"
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", "'a', NULL", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
     return books
 
 

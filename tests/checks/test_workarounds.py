@@ -36,7 +36,8 @@ ALLOW_NULL = 'm.AlterField("book", "pages", models.IntegerField(null=True))'
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     return books
 
 

@@ -72,7 +72,8 @@ def test_old_release_passes_its_tests_with_the_transitional_schema(
 
 
 def test_removing_syzygy_leaves_the_database_of_plain_django(books: Books) -> None:
-    books.deploy("'Emma', 'x'", shelf=char())
+    books.deploy(shelf=char())
+    books.insert(title="Emma", shelf="x")
     books.add(migrations.RemoveField("Book", "shelf"))
     books.add(*rename_by_conversion("title", "name", char(default="")))
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))

@@ -59,7 +59,8 @@ Checked 1 migration: 1 error, no warnings.
 
 @pytest.fixture
 def shop(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
-    books.deploy("'a', NULL", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
     monkeypatch.chdir(books.project.path("shop", "0001_step").parent)
     monkeypatch.setenv("COLUMNS", "80")
     return books

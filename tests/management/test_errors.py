@@ -48,7 +48,9 @@ def get_notes(error: BaseException) -> str:
 
 
 def test_caller_gets_the_error_of_the_database_with_notes(books: Books) -> None:
-    books.deploy("'a'", "'a'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="a")
     books.add(migrations.AlterField("Book", "title", char(unique=True)))
     with pytest.raises(IntegrityError) as caught:
         call_command("migrate", verbosity=0)
@@ -78,7 +80,8 @@ def create_with_invalid_key(apps: Any, editor: Any) -> None:
 def test_failed_data_migration_gives_its_first_error(
     books: Books, code: Any, error: type[Exception], message: str
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.RunPython(code))
     with pytest.raises(error, match=message):
         migrate("--pre-deploy")
@@ -97,7 +100,8 @@ def delete_books(apps: Any, editor: Any) -> None:
 def test_blocked_deletion_names_the_foreign_key(
     books: Books, on_delete: Any, is_reverse: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     key = ForeignKey("shop.Book", on_delete)
     books.add(
         migrations.CreateModel(
@@ -126,7 +130,9 @@ def test_error_of_the_server_is_printed_without_its_number(books: Books) -> None
 
 
 def test_caller_gets_the_error_of_a_row_in_a_backfill(books: Books) -> None:
-    books.deploy("'a', NULL", "'b', NULL", n=IntegerField(null=True, unique=True))
+    books.deploy(n=IntegerField(null=True, unique=True))
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=None)
     books.add(Backfill("Book", "n", Value(1)), atomic=False)
     with pytest.raises(IntegrityError) as caught:
         call_command("migrate", verbosity=0)
@@ -181,7 +187,10 @@ def test_backfill_with_wrong_sql_fails_without_blaming_a_row(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(batches, "STRETCH", 2)  # The first rows need no value.
-    books.deploy("'a', 1", "'b', 2", "'c', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.insert(title="c", n=None)
     books.add(
         Backfill("Book", "n", Func("id", function="no_such_function")), atomic=False
     )
@@ -198,7 +207,8 @@ def test_error_while_a_column_is_restored_is_not_blamed_on_the_rows(
             raise ProgrammingError("permission denied")
         return run(sql, *args)
 
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate("--pre-deploy")
     with (
@@ -228,7 +238,8 @@ def test_rows_that_keep_a_column_relaxed_are_reported_at_any_verbosity(
     ],
 )
 def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
-    books.deploy("'a', 'x'", code=char(null=True))
+    books.deploy(code=char(null=True))
+    books.insert(title="a", code="x")
     execute("CREATE VIEW report AS SELECT b.code FROM shop_book b")
     books.add(operation)
     migrate("--pre-deploy")
@@ -242,7 +253,8 @@ def test_view_stops_a_drop(books: Books, operation: Any, dropped: str) -> None:
 
 
 def test_view_of_other_columns_stops_nothing(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char(null=True))
+    books.deploy(code=char(null=True))
+    books.insert(title="a", code="x")
     execute("CREATE VIEW report AS SELECT title FROM shop_book")
     books.add(migrations.RemoveField("Book", "code"))
     migrate()
@@ -280,7 +292,8 @@ DESTRUCTIVE_SQL = [
 @pytest.mark.parametrize("is_nested", [False, True])
 @pytest.mark.parametrize("sql", DESTRUCTIVE_SQL)
 def test_destructive_sql_needs_a_stage(books: Books, sql: Any, is_nested: bool) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     operation = migrations.RunSQL(sql, "")
     books.add(
         migrations.SeparateDatabaseAndState([operation]) if is_nested else operation

@@ -26,7 +26,8 @@ UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', NULL", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
     return books
 
 

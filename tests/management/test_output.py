@@ -61,7 +61,8 @@ def run_next_command(text: str) -> str:
 
 
 def test_step_on_a_small_table_takes_one_line(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.add(*add_fields(6), REMOVE_CODE)
     books.add(migrations.RunPython(migrations.RunPython.noop))
     steps = json.loads(migrate("--plan", "--format", "json"))["steps"]
@@ -111,7 +112,8 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
 
 @only_postgresql
 def test_plan_has_everything_about_large_tables(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(
         *add_fields(6), migrations.RunSQL("CLUSTER shop_book USING shop_book_pkey")
@@ -142,7 +144,8 @@ def test_each_clause_of_a_running_step_is_in_progress() -> None:
 def test_log_keeps_the_lines_of_django(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(*add_fields(1))
     books.add(Backfill("book", "n0", 1), atomic=False)
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
@@ -285,7 +288,8 @@ def test_next_command_finishes_the_other_apps(books: Books) -> None:
 
 
 def test_backfill_names_the_next_command(books: Books) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
     books.add(Backfill("book", "n", 1), atomic=False)
     for command in ("migrate --pre-deploy", "migrate"):
         stdout = StringIO()

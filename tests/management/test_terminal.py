@@ -22,7 +22,8 @@ class Screen(StringIO):
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     return books
 
 

@@ -59,7 +59,8 @@ def test_rollout_keeps_its_limits(
     books.add(*[migrations.CreateModel(name, [ID]) for name in owners])
     books.add(migrations.CreateModel("Shelf", [ID, *keys]))
     shelf = ForeignKey("shop.Shelf", CASCADE, null=True)
-    books.deploy("'Emma', 'a'", code=char())
+    books.deploy(code=char())
+    books.insert(title="Emma", code="a")
     # This rollout creates the journal.
     books.add(migrations.AddField("Book", "shelf", shelf))
     migrate()

@@ -38,7 +38,8 @@ def get_target(by_release: bool) -> list[str]:
 def test_status_names_the_same_command_as_the_first_stage(
     books: Books, operations: list[Any], deployment: list[str], by_release: bool
 ) -> None:
-    books.deploy("'a', 1", pages=IntegerField(default=0))
+    books.deploy(pages=IntegerField(default=0))
+    books.insert(title="a", pages=1)
     for operation in operations:
         books.add(operation)
     migrate(*deployment)
@@ -67,7 +68,8 @@ def test_only_the_new_release_calls_off_the_rollback(books: Books) -> None:
 
 
 def fail_first_stage(books: Books, by_release: bool) -> None:
-    books.deploy("'a', 1", pages=IntegerField(default=0))
+    books.deploy(pages=IntegerField(default=0))
+    books.insert(title="a", pages=1)
     books.add(DROP)
     books.add(
         migrations.RunSQL("SELECT 1", "SELECT * FROM missing"), stage="post_deploy"
@@ -118,7 +120,8 @@ def test_release_without_the_files_does_not_finish_the_first_stage(
 def test_irreversible_release_is_announced_before_the_old_release_starts(
     books: Books, way_out: str
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("book", "total", IntegerField(default=1)))
     books.add(migrations.RunSQL("UPDATE shop_book SET title = 'b'"))
     migrate("--pre-deploy")

@@ -32,7 +32,8 @@ def connect(apps: Any, editor: Any) -> None:
 def _deployed(books: Books, settings: Any) -> Iterator[None]:
     # Django sends the signal only for apps that have a module of models.
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     yield
     post_migrate.disconnect(fill_titles)
 

@@ -17,7 +17,8 @@ ALTER = 'm.AlterField("book", "stars", models.IntegerField(null=True))'
 def test_second_attempt_at_a_field_names_the_withdrawn_migration(
     books: Books, is_rolled_back: bool
 ) -> None:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     write(books, 2, ADD)
     write(books, 3, 'm.RemoveField("book", "pages")')
     migrate("--pre-deploy")

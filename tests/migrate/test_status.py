@@ -155,7 +155,8 @@ STATES = [
 @pytest.fixture
 def shop(books: Books, settings: Any) -> Books:
     settings.MIGRATION_RELEASE = "v1"
-    books.deploy("'a', 'c', 'n'", code=char(5), note=char(default=""))
+    books.deploy(code=char(5), note=char(default=""))
+    books.insert(title="a", code="c", note="n")
     # Without a label, each checkout is named by its fingerprint.
     settings.MIGRATION_RELEASE = None
     for table in ("forwards", "backwards"):
@@ -276,7 +277,8 @@ def test_pending_release_is_not_deployed_to_abandon_a_newer_one(shop: Books) -> 
 
 
 def test_rollout_waits_until_migrate_succeeds(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     write(books, 2, FAILS_FORWARDS, "stage = Stage.POST_DEPLOY")
     migrate("--pre-deploy")
     with pytest.raises(CommandError):

@@ -79,7 +79,8 @@ def test_files_mail_and_tasks_are_not_real(
     if has_mailers:
         backend = "django.core.mail.backends.locmem.EmailBackend"
         settings.MAILERS = {"default": {"BACKEND": backend}}
-    books.deploy("'a', ''", scan=models.FileField(storage=storages["private"]))
+    books.deploy(scan=models.FileField(storage=storages["private"]))
+    books.insert(title="a", scan="")
     write(books, 2, RUN, head=USES_SERVICES)
 
     assert "No problems found.\n" in call_rehearse()
@@ -113,7 +114,8 @@ def test_callable_storage_and_location_are_not_real(
 ) -> None:
     folder = tmp_path / "private"
     folder.mkdir()
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     add = 'm.AddField("book", "scan", models.FileField(storage=get_storage, null=True))'
     head = CALLABLE_STORAGE.format(folder=str(folder))
     write(books, 2, f"{add}, {RUN}", head=head)

@@ -61,7 +61,8 @@ def assert_refused(match: str) -> None:
 def test_check_of_new_column_is_validated_online(
     books: Books, settings: Any, options: dict[str, Any]
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.execute_in_both(
         "ALTER TABLE shop_book ADD CONSTRAINT shop_book_taken_check CHECK (n > 0)"
     )
@@ -94,7 +95,8 @@ def validated(books: Books) -> Books:
     """The books, with pending migrations that add a check and validate it."""
     from django.contrib.postgres import operations  # It needs psycopg.
 
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     check = CheckConstraint(condition=Q(n__gt=0), name="positive")
     books.add(operations.AddConstraintNotValid("Book", check))
     books.add(operations.ValidateConstraint("Book", "positive"))
@@ -130,7 +132,8 @@ DROP_TAGS = "DROP TABLE shop_book_tags; DROP TABLE shop_tag"
 @pytest.fixture
 def forgotten(books: Books) -> Books:
     """The books, after a release has removed fields and a model from the state."""
-    books.deploy("'a', 1, 'abc'", n=IntegerField(null=True), code=char(null=True))
+    books.deploy(n=IntegerField(null=True), code=char(null=True))
+    books.insert(title="a", n=1, code="abc")
     removals = [
         migrations.RemoveField("Book", "code"),
         migrations.RemoveField("Book", "tags"),
@@ -232,7 +235,8 @@ REMOVE_OLD = migrations.RemoveConstraint("Book", "old")
 def test_weaker_unique_constraint_replaces_the_old_one_at_once(
     books: Books, operations: list[Any]
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
+    books.deploy(n=IntegerField(null=True), options=ONE_TITLE)
+    books.insert(title="a", n=1)
     books.add(*operations)
     assert not is_postponed(books)
     with pytest.raises(IntegrityError):
@@ -285,7 +289,8 @@ def test_old_constraint_implies_nothing_under_another_collation(books: Books) ->
     """For the old release, "a" and "A" may be different titles."""
     collations = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_unicode_ci"}
     title = char(db_collation=collations[VENDOR])
-    books.deploy("'a', 1", n=IntegerField(null=True), options=ONE_TITLE)
+    books.deploy(n=IntegerField(null=True), options=ONE_TITLE)
+    books.insert(title="a", n=1)
     books.add_pre_deploy(REMOVE_OLD, migrations.AlterField("Book", "title", title))
     books.add(ADD_WEAKER)
     books.project.accept_gaps()
@@ -314,7 +319,8 @@ def test_constraint_that_a_postponed_migration_has_lifted_implies_nothing(
 
 def test_weaker_unique_together_can_follow_a_postponed_migration(books: Books) -> None:
     options = {"unique_together": {("title",)}}
-    books.deploy("'a', 1", n=IntegerField(null=True), options=options)
+    books.deploy(n=IntegerField(null=True), options=options)
+    books.insert(title="a", n=1)
     books.add(migrations.RunSQL("UPDATE shop_book SET n = n", ""), stage="post_deploy")
     books.add(migrations.AlterUniqueTogether("Book", {("title", "n")}))
     books.project.accept_gaps()
@@ -450,7 +456,8 @@ UNIQUE_TITLE = "CREATE UNIQUE INDEX one ON shop_book (title)"
     ],
 )
 def test_unique_index_of_sql_is_postponed(books: Books, sql: Any) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.add(migrations.RunSQL(sql), atomic=False)
     books.add(migrations.AddField("Book", "note", char(null=True)))
     migrate("--pre-deploy")
@@ -533,7 +540,8 @@ with_omitted_constraint = pytest.mark.skipif(
 def test_split_is_demanded_only_if_the_server_creates_the_constraint(
     books: Books, constraint: UniqueConstraint
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.add(ADD_NOTE, migrations.AddConstraint("Book", constraint))
     is_created = VENDOR == "postgresql" or (VENDOR, constraint) == (
         "sqlite",
@@ -586,12 +594,8 @@ def test_split_is_demanded_if_the_server_may_get_other_sql(
 
 @with_omitted_constraint
 def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
-    books.deploy(
-        "'a', 'x', 1",
-        options={"constraints": [DEFERRED]},
-        code=char(),
-        n=IntegerField(),
-    )
+    books.deploy(options={"constraints": [DEFERRED]}, code=char(), n=IntegerField())
+    books.insert(title="a", code="x", n=1)
     books.add(
         migrations.RemoveConstraint("Book", "one"),
         migrations.RemoveField("Book", "code"),
@@ -604,7 +608,8 @@ def test_omitted_constraint_is_removed_along_with_a_field(books: Books) -> None:
 
 @with_omitted_constraint
 def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.add(migrations.AddConstraint("Book", DEFERRED))
     books.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)"))
     migrate("--pre-deploy")
@@ -613,7 +618,8 @@ def test_omitted_constraint_does_not_hold_back_a_later_migration(books: Books) -
 
 @with_omitted_constraint
 def test_omitted_constraint_that_the_rollout_removes_is_skipped(books: Books) -> None:
-    books.deploy("'a', 'x', 1", code=char(), n=IntegerField())
+    books.deploy(code=char(), n=IntegerField())
+    books.insert(title="a", code="x", n=1)
     books.add(
         migrations.AddConstraint("Book", DEFERRED),
         migrations.RemoveField("Book", "code"),
@@ -634,7 +640,8 @@ RECREATE_JOB = [
 
 def deploy_jobs(books: Books, field: Any, *between: Any) -> None:
     """Deploy books with a field, and write the migration that removes the field."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     relations = [("book", refer("shop.Book")), ("shelf", refer("shop.Shelf"))]
     books.add(
         migrations.CreateModel("Shelf", [ID]),

@@ -48,7 +48,8 @@ OTHER = "acme/other.py"
 def test_helper_is_a_possible_copy_unless_it_is_in_a_library(
     books: Books, checkout: list[str], distributions: list[list[str]], is_library: bool
 ) -> None:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     write(books, 2, "m.RunPython(code)", "stage = Stage.PRE_DEPLOY", HEAD)
     write(books, 3, 'm.RemoveField("book", "pages")')
     project = books.project

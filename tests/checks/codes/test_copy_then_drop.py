@@ -252,7 +252,8 @@ UNREADABLE = [
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     return books
 
 
@@ -565,7 +566,8 @@ def test_image_without_source_is_deployed_with_the_advised_setting(
 ) -> None:
     name = "MIGRATION_IGNORED_CHECKS"
     settings.MIGRATION_IGNORED_CHECKS = ignored
-    books.deploy("'a', 3", pages=IntegerField())
+    books.deploy(pages=IntegerField())
+    books.insert(title="a", pages=3)
     code = "lambda apps, _: apps.get_model('shop.Book').objects.update(title='b')"
     write(books, 2, f"m.RunPython({code})", PRE)
     write(books, 3, DROP)
@@ -753,7 +755,8 @@ TAKE_OVER = """m.SeparateDatabaseAndState([], [
 def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
     books: Books, files: list[str], is_third_party: bool
 ) -> None:
-    books.deploy("'a', 3", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=3)
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: is_third_party)
     drop = 'm.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")'
     for number, operations in enumerate([*files, drop], start=2):
@@ -766,7 +769,8 @@ def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
 
 
 def test_copy_of_a_relaxed_and_forgotten_column_can_be_accepted(books: Books) -> None:
-    books.deploy("'a', 3", pages=IntegerField())
+    books.deploy(pages=IntegerField())
+    books.insert(title="a", pages=3)
     write(books, 2, f"{ADD}, m.SeparateDatabaseAndState([{RELAX}], [{DROP}])")
     write(books, 3, COPY, PRE)
     comment = "# syzygy: ignore[copy-then-drop]"
@@ -791,7 +795,8 @@ def test_copy_of_a_relaxed_and_forgotten_column_can_be_accepted(books: Books) ->
 def test_other_code_may_follow_a_forgotten_column(
     books: Books, operations: str, stage: str
 ) -> None:
-    books.deploy("'a', 3", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=3)
     write(books, 2, f"{ADD}, {FORGET}")
     write(books, 3, operations, stage)
     migrate("--pre-deploy")

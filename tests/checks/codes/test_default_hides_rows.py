@@ -18,7 +18,8 @@ INSERT_AS_OLD_RELEASE = "INSERT INTO shop_book (title, n) VALUES ('b', 5)"
 
 
 def test_db_default_has_to_wait_for_a_later_rollout(books: Books) -> None:
-    books.deploy("'a', 2", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=2)
     books.add(ADD_TOTAL)
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
     books.add(GIVE_DB_DEFAULT)
@@ -45,7 +46,8 @@ def test_db_default_has_to_wait_for_a_later_rollout(books: Books) -> None:
 def test_backfill_that_misses_nothing_is_accepted(
     books: Books, options: dict[str, Any], totals: list[int]
 ) -> None:
-    books.deploy("'a', 2", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=2)
     books.add(ADD_TOTAL)
     books.add(Backfill("Book", "total", **options), atomic=False)
     books.add(GIVE_DB_DEFAULT)
@@ -56,7 +58,8 @@ def test_backfill_that_misses_nothing_is_accepted(
 
 
 def test_field_of_the_old_release_may_get_a_db_default(books: Books) -> None:
-    books.deploy("'a', 2, NULL", n=IntegerField(), total=IntegerField(null=True))
+    books.deploy(n=IntegerField(), total=IntegerField(null=True))
+    books.insert(title="a", n=2, total=None)
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
     books.add(
         migrations.AlterField("Book", "total", IntegerField(null=True, db_default=0))

@@ -34,7 +34,8 @@ Files = list[tuple[str, ...]]
 
 
 def write_rollout(books: Books, files: Files) -> None:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     for number, file in enumerate(files, start=2):
         write(books, number, *file)
 

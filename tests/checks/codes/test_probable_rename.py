@@ -134,7 +134,8 @@ def test_unlike_fields_get_no_warning(books: Books, old: Any, new: Any) -> None:
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     return books
 
 

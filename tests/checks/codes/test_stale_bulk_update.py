@@ -104,7 +104,9 @@ def rename() -> None:
 @only_servers
 @pytest.mark.parametrize("fix", ["none", "select_for_update", "Backfill"])
 def test_each_suggested_fix_keeps_a_concurrent_write(books: Books, fix: str) -> None:
-    books.deploy("' a'", "' b'")
+    books.deploy()
+    books.insert(title=" a")
+    books.insert(title=" b")
     stage = "stage = Stage.POST_DEPLOY"
     write(books, 2, RUN, stage, STRIP.format(loading="all"))
     warning = read_warnings(check_migrations(), "stale-save")

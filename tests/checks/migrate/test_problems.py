@@ -25,7 +25,8 @@ DROP_VIEW = 'm.RunSQL("DROP VIEW IF EXISTS one", "")'
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 1", pages=IntegerField(null=True))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
     return books
 
 

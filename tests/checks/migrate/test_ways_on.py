@@ -37,7 +37,8 @@ ALLOW_NULL = (
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', 3", pages=IntegerField())
+    books.deploy(pages=IntegerField())
+    books.insert(title="a", pages=3)
     return books
 
 

@@ -73,7 +73,8 @@ def test_rollout_does_not_read_the_catalog_of_other_schemas(books: Books) -> Non
             rows_by_query[sql] = max(count_rows(result["Plan"]), default=0)
         return run(sql, params, *args)
 
-    books.deploy("'a', 1, 2", n=IntegerField(), pages=IntegerField(null=True))
+    books.deploy(n=IntegerField(), pages=IntegerField(null=True))
+    books.insert(title="a", n=1, pages=2)
     books.count_as_large()
     books.add(migrations.AlterField("Book", "n", BigIntegerField(db_index=True)))
     books.add(*rename_by_conversion("pages", "length", IntegerField(null=True)))

@@ -29,7 +29,8 @@ each_drop = pytest.mark.parametrize(
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(create("Note", book=link_to("Book")))
     migrate()
     return books

@@ -83,7 +83,8 @@ COPY = "syzygy_probe_copy"
 @pytest.fixture
 def large(books: Books) -> Books:
     """Books whose table counts as large, and is below the limit for long locks."""
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.count_as_large()
     return books
 
@@ -264,7 +265,8 @@ def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(large: Books) -
 
 
 def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> None:
-    books.deploy("'a', ''", note=TextField())
+    books.deploy(note=TextField())
+    books.insert(title="a", note="")
     backend = get_backend(connection)
     assert not backend.catalog.is_large("shop_book")
     execute("UPDATE shop_book SET note = repeat('x', 2000000)")
@@ -331,7 +333,8 @@ def count_checks() -> int:
 
 @pytest.mark.parametrize("name", CHECKED_FIELDS)
 def test_converted_column_keeps_its_check(books: Books, name: str) -> None:
-    books.deploy("'a', '1'", n=CHECKED_FIELDS[name].clone())
+    books.deploy(n=CHECKED_FIELDS[name].clone())
+    books.insert(title="a", n="1")
     first_schema, checks = schema(), count_checks()
     books.add(*rename_by_conversion("n", "m", CHECKED_FIELDS[name].clone()))
     migrate("--pre-deploy")
@@ -373,7 +376,8 @@ def test_new_column_of_a_conversion_ends_with_its_check(
 def test_relaxed_column_keeps_a_check_from_sql(
     books: Books, field: Field, definition: str
 ) -> None:
-    books.deploy("'a', 1", n=field)
+    books.deploy(n=field)
+    books.insert(title="a", n=1)
     execute(f"ALTER TABLE shop_book MODIFY n {definition} CHECK (n NOT LIKE '%7')")
     first_schema = schema()
     books.add(migrations.RemoveField("Book", "n"))
@@ -390,7 +394,8 @@ def test_relaxed_column_keeps_a_check_from_sql(
 def test_column_keeps_its_check_without_a_long_lock(
     books: Books, settings: Any, can_probe: bool
 ) -> None:
-    books.deploy("'a', 1", n=PositiveIntegerField(unique=True))
+    books.deploy(n=PositiveIntegerField(unique=True))
+    books.insert(title="a", n=1)
     checks = count_checks()
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
@@ -403,7 +408,9 @@ def test_column_keeps_its_check_without_a_long_lock(
 
 
 def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
-    books.deploy("'a', 1", "'b', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=None)
     books.count_as_large()
     books.add(
         migrations.AlterField("Book", "n", IntegerField(default=7, db_column="m"))
@@ -417,7 +424,9 @@ def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
 ) -> None:
     check = CheckConstraint(condition=Q(n__lt=7), name="small")
     options = {"constraints": [check]}
-    books.deploy("'a', 1", "'b', NULL", options=options, n=IntegerField(null=True))
+    books.deploy(options=options, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=None)
     books.count_as_large()
     books.add(
         migrations.RemoveConstraint("Book", "small"),
@@ -714,7 +723,8 @@ def test_migration_that_allows_long_locks_is_resumed_without_the_option(
 def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
     books: Books,
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.AddField(
             "Book", "note", TextField(default="", null=True, db_comment="100% x")
@@ -748,7 +758,8 @@ def test_indexed_column_becomes_text_in_a_postponed_migration(
 ) -> None:
     indexes = [] if has_db_index else [Index(fields=["code"], name="by_code")]
     code = char(null=True, db_index=has_db_index)
-    books.deploy("'a', 'x'", options={"indexes": indexes}, code=code)
+    books.deploy(options={"indexes": indexes}, code=code)
+    books.insert(title="a", code="x")
     removals = [migrations.RemoveIndex("Book", index.name) for index in indexes]
     to_text = migrations.AlterField("Book", "code", TextField())
     books.add(ADD_STOCK)
@@ -771,7 +782,8 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
     if is_mariadb():
         pytest.skip("MariaDB indexes a prefix.")
     index = Index(fields=["title"], name="by_title")
-    books.deploy("'a'", options={"indexes": [index]})
+    books.deploy(options={"indexes": [index]})
+    books.insert(title="a")
     add = migrations.AddField("Book", "note", char(null=True))
     to_text = migrations.AlterField("Book", "title", TextField())
     removal = migrations.RemoveIndex("Book", "by_title")
@@ -805,7 +817,8 @@ class FullTextIndex(Index):
 
 def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
     index = FullTextIndex(fields=["code"], name="by_code")
-    books.deploy("'a', 'x'", options={"indexes": [index]}, code=char(null=True))
+    books.deploy(options={"indexes": [index]}, code=char(null=True))
+    books.insert(title="a", code="x")
     books.add(migrations.AlterField("Book", "code", TextField()))
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")

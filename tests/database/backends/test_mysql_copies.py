@@ -294,7 +294,8 @@ def test_text_with_an_empty_default_needs_the_recipe_only_on_mysql_9(
 def test_new_default_of_a_foreign_key_only_changes_the_state(
     books: Books, settings: Any
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(add_x(relation(null=True)))
     migrate()
     books.count_as_large()
@@ -369,7 +370,8 @@ def test_conversion_is_not_advised_for_a_field_that_an_index_uses(
     books: Books, settings: Any
 ) -> None:
     options = {"indexes": [models.Index(fields=["x"], name="by_x")]}
-    books.deploy("'a', 1", options=options, x=models.IntegerField())
+    books.deploy(options=options, x=models.IntegerField())
+    books.insert(title="a", x=1)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     books.add(alter_x(models.BigIntegerField()))
@@ -436,10 +438,9 @@ def test_example_with_pt_online_schema_change_ends_with_the_schema_of_django(
     source, session, copy_command, fake_command = read_example()
     plan_command, _, statement = session.splitlines()
     books.deploy(
-        "'a', 1",
-        id=models.AutoField(primary_key=True),
-        n=models.IntegerField(null=True),
+        id=models.AutoField(primary_key=True), n=models.IntegerField(null=True)
     )
+    books.insert(title="a", n=1)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     if adds_column:
@@ -474,7 +475,8 @@ def test_example_with_pt_online_schema_change_ends_with_the_schema_of_django(
 def test_fake_is_offered_only_if_it_records_nothing_else(
     books: Books, obstacle: str | None
 ) -> None:
-    books.deploy("'a', 1", n=models.IntegerField(null=True))
+    books.deploy(n=models.IntegerField(null=True))
+    books.insert(title="a", n=1)
     operations = [add_x(models.IntegerField(null=True))]
     if obstacle == "postponed":
         books.add(migrations.RemoveField("Book", "n"))

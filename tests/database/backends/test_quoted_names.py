@@ -42,11 +42,11 @@ CHANGES: dict[str, list[Any]] = {
 
 def deploy_quoted(books: Books) -> None:
     books.deploy(
-        "'a', 1, 1",
         options={"db_table": quote("shop_book")},
         pages=IntegerField(),
         code=IntegerField(null=True, unique=True),
     )
+    books.insert(title="a", pages=1, code=1)
 
 
 @pytest.mark.parametrize("change", CHANGES)

@@ -182,7 +182,9 @@ def item(database: None) -> Iterator[None]:
 
 @pytest.fixture
 def large(books: Books) -> Books:
-    books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
     books.count_as_large()
     return books
 
@@ -235,7 +237,8 @@ def test_key_with_a_leftover_sequence_reuses_no_value(books: Books) -> None:
 
 @only_postgresql
 def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
-    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.deploy(id=AutoField(primary_key=True))
+    books.insert(title="a")
     books.count_as_large()
     execute("ALTER TABLE shop_book REPLICA IDENTITY USING INDEX shop_book_pkey")
     books.add(WIDEN_KEY)
@@ -264,7 +267,8 @@ def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
 
 @only_postgresql
 def test_sequence_keeps_its_privileges(books: Books) -> None:
-    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.deploy(id=AutoField(primary_key=True))
+    books.insert(title="a")
     books.count_as_large()
     execute(f"GRANT SELECT ON shop_book_id_seq TO {ORDINARY_ROLE} WITH GRANT OPTION")
     execute(
@@ -484,7 +488,8 @@ def test_long_file_loses_nothing_and_its_lock_is_predicted(
     books: Books, operations: list[Any], is_online: bool
 ) -> None:
     options = {"unique_together": {("n", "row")}}
-    books.deploy("'a', 1, 1", options=options, n=IntegerField(), row=IntegerField())
+    books.deploy(options=options, n=IntegerField(), row=IntegerField())
+    books.insert(title="a", n=1, row=1)
     # Only "syzygy_ahead_" is the prefix of prebuilt objects.
     books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
     books.count_as_large()
@@ -501,7 +506,8 @@ def test_long_file_loses_nothing_and_its_lock_is_predicted(
 def test_keys_of_related_models_are_widened_online_unless_changed_first(
     books: Books, alters_foreign_key: bool
 ) -> None:
-    books.deploy("'a'", id=AutoField(primary_key=True))
+    books.deploy(id=AutoField(primary_key=True))
+    books.insert(title="a")
     books.add(
         migrations.CreateModel("Author", [("id", AutoField(primary_key=True))]),
         migrations.AddField("Book", "author", ForeignKey("Author", CASCADE, null=True)),
@@ -714,7 +720,8 @@ def test_type_change_leaves_string_literals_alone(books: Books) -> None:
     condition = Q(n__gt=0) & ~Q(title='"n"')
     old_check = CheckConstraint(condition=condition, name="old_check")
     options = {"constraints": [old_check]}
-    books.deploy("'a', 1", options=options, n=IntegerField(null=True))
+    books.deploy(options=options, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.count_as_large()
     new_check = CheckConstraint(condition=condition, name="new_check")
     new_index = UniqueConstraint(fields=["n"], condition=condition, name="new_index")

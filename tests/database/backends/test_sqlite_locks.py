@@ -102,7 +102,8 @@ def test_status_tells_a_held_lock_from_a_file_that_is_left(books: Books) -> None
 
 
 def test_lock_that_was_lost_does_not_come_back(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     path = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
     with migration_lock(connection, print):
         for source, target in permutations([path, path.with_suffix(".moved")]):

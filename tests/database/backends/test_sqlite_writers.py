@@ -56,7 +56,8 @@ def count_letters(book: Any) -> int:
 
 @pytest.mark.parametrize("atomic", [True, False])
 def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
-    books.deploy("'Emma', 'x', 'y'", shelf=char(default="x"), code=char())
+    books.deploy(shelf=char(default="x"), code=char())
+    books.insert(title="Emma", shelf="x", code="y")
     old = read_status()["release"]["name"]
     books.add(
         migrations.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic

@@ -51,7 +51,8 @@ both_atomicities = pytest.mark.parametrize("atomic", [True, False])
 @pytest.fixture(autouse=True)
 def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Deploy the books, and check that the test leaves no timeout in the session."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.execute_in_both("CREATE TABLE notes (n integer)")
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER_CODE", 60)
     timeout = query(SHOW_TIMEOUT)

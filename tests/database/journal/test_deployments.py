@@ -62,7 +62,8 @@ def has_journal() -> bool:
 @pytest.fixture
 def two_rollouts(books: Books) -> Books:
     """The first rollout has added a field; the second has only removed another."""
-    books.deploy("'a', '12'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="12")
     add_nullable(books, "size")
     roll_out()
     books.add(migrations.RemoveField("Book", "code"))
@@ -232,7 +233,8 @@ def test_rollback_leaves_a_migration_that_was_recorded_by_hand(
 
 
 def test_rollback_drops_nothing_that_was_faked_and_then_squashed(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     execute("ALTER TABLE shop_book ADD COLUMN size integer DEFAULT 7")
     add_nullable(books, "size")
     migrate("--fake")
@@ -248,7 +250,8 @@ def test_rollback_drops_nothing_that_was_faked_and_then_squashed(books: Books) -
 
 
 def test_rollback_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     add_nullable(books, "size")
     roll_out()
     books.add(migrations.RunSQL("UPDATE shop_book SET size = 7", ""))
@@ -260,7 +263,8 @@ def test_rollback_keeps_what_a_migration_of_no_rollout_depends_on(books: Books) 
 
 
 def test_finished_rollback_does_not_unapply_again(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     add_nullable(books, "size")
     roll_out()
     roll_back()
@@ -282,7 +286,8 @@ def test_older_release_does_not_complete_the_rollout_of_a_newer_one(
 
 
 def test_pruning_keeps_the_first_part_of_a_conversion(books: Books) -> None:
-    books.deploy("'a', '12'", code=char(null=True))
+    books.deploy(code=char(null=True))
+    books.insert(title="a", code="12")
     books.add(*CONVERSION)
     migrate("--pre-deploy")
     assert applied() == ["0001"]
@@ -314,7 +319,8 @@ def fail_before_the_rollout(books: Books) -> None:
 @pytest.mark.parametrize("commands", [[["--pre-deploy"], []], [[]]])
 def test_failed_migration_is_deleted(books: Books, commands: list[list[str]]) -> None:
     """Its rollout is complete without it, and so doesn't take in the next release."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     add_nullable(books, "size")
     fail_before_the_rollout(books)
     for arguments in commands:
@@ -327,7 +333,8 @@ def test_failed_migration_is_deleted(books: Books, commands: list[list[str]]) ->
 
 
 def test_failed_migration_is_replaced(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     fail_before_the_rollout(books)
     add_nullable(books, "size")
     roll_out()
@@ -335,7 +342,8 @@ def test_failed_migration_is_replaced(books: Books) -> None:
 
 
 def test_rollback_is_called_off(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
@@ -347,7 +355,8 @@ def test_rollback_is_called_off(books: Books) -> None:
 
 
 def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     create = migrations.CreateModel("Press", [("id", BigAutoField(primary_key=True))])
     books.project.add("press", "0001_step", [create])
@@ -361,7 +370,8 @@ def test_each_app_by_itself_completes_the_rollout(books: Books) -> None:
 @only_postgresql
 def test_journal_gets_the_grants_of_django_migrations(books: Books) -> None:
     """Otherwise pg_dump would fail for the role that makes the backups."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     execute("GRANT SELECT ON django_migrations, django_migrations_id_seq TO pg_monitor")
     add_nullable(books, "size")
     migrate("--pre-deploy")

@@ -95,13 +95,13 @@ def shop(books: Books) -> Books:
     """Provide a database with a journal, and with objects that no model has."""
     positive = models.CheckConstraint(condition=models.Q(isbn__gt=0), name="positive")
     books.deploy(
-        "'a', 1, NULL",
         options={"constraints": [positive], "unique_together": {("title", "isbn")}},
         isbn=models.IntegerField(unique=True, db_index=True),
         sequel=models.ForeignKey(
             "shop.Book", models.CASCADE, null=True, db_column="sequel"
         ),
     )
+    books.insert(title="a", isbn=1, sequel=None)
     next_isbn = models.GeneratedField(
         expression=models.F("isbn") + 1,
         output_field=models.IntegerField(),
@@ -408,7 +408,8 @@ def test_malformed_rollout_is_refused(shop: Books, assignment: str) -> None:
     ],
 )
 def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> None:
-    books.deploy("'a', 'long text'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="long text")
     books.add(ADD_SIZE)
     migrate()
     books.add(migrations.AlterField("Book", "code", char(null=True)))
@@ -433,7 +434,8 @@ def test_index_that_replaces_a_unique_constraint_stays(shop: Books) -> None:
 @only_servers
 def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> None:
     """The server would check all rows to add the key again."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     sequel = models.ForeignKey("shop.Book", models.CASCADE, default=1)
     books.add(migrations.AddField("Book", "sequel", sequel))
     migrate("--pre-deploy")
@@ -475,7 +477,8 @@ LIVE = get_fingerprint([FIRST, SECOND])
 @pytest.fixture
 def live(books: Books, settings: Any) -> Books:
     """Release v1 has added a field, and v2 is about to add another one."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(ADD_SIZE)
     settings.MIGRATION_RELEASE = "v1"
     roll_out()
@@ -605,7 +608,8 @@ def test_forged_row_cannot_take_migrations_away_from_a_label(live: Books) -> Non
 def test_prebuilt_column_is_safe_once_it_is_taken_over(
     books: Books, is_faked: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(ADD_PREQUEL)
     leave_prebuilt_objects()
@@ -630,7 +634,8 @@ def test_prebuilt_column_is_safe_once_it_is_taken_over(
 def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
     books: Books, is_faked: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(ADD_PREQUEL)
     leave_prebuilt_objects()
@@ -649,7 +654,8 @@ def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
 
 @only_postgresql
 def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(ADD_PREQUEL)
     leave_prebuilt_objects()
@@ -663,7 +669,8 @@ def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -
 
 @only_postgresql
 def test_column_is_not_dropped_to_make_room_for_a_new_field(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(ADD_SIZE)
     migrate()
     execute("ALTER TABLE shop_book ADD COLUMN prequel_id bigint DEFAULT 1")

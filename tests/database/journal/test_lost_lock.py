@@ -41,7 +41,9 @@ SHOW_LIMIT = "SHOW idle_in_transaction_session_timeout"
 
 @pytest.fixture(autouse=True)
 def _deployed(books: Books) -> Iterator[None]:
-    books.deploy("'a', NULL", "'b', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=None)
     yield
     connection.close()
 

@@ -13,7 +13,8 @@ from tests.support.books import Books, migrate, read_status, roll_out
 
 
 def test_only_djangos_own_records_send_signals(books: Books) -> None:
-    books.deploy("'Emma'")
+    books.deploy()
+    books.insert(title="Emma")
     old = read_status()["release"]["name"]
     books.add(migrations.AddField("Book", "is_new", BooleanField(default=True)))
     senders = set()

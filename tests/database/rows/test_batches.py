@@ -242,7 +242,8 @@ def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None
 
 @only_servers
 def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
     books.add(
         migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
@@ -348,7 +349,10 @@ def test_function_may_modify_the_value_of_an_earlier_row(books: Books) -> None:
 def test_slow_default_leaves_the_transaction_of_its_migration_usable(
     books: Books,
 ) -> None:
-    books.deploy("'a'", "'b'", "'c'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
+    books.insert(title="c")
     field = UUIDField(default=uuid4, unique=True, null=True)
     books.add(migrations.AddField("Book", "token", field))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
@@ -380,7 +384,9 @@ def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
 def test_client_may_change_a_row_after_its_batch_has_begun(
     books: Books, isolation: str
 ) -> None:
-    books.deploy("'a', NULL", "'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
     use_isolation_level(books.monkeypatch, isolation)
     with other_session() as client:
@@ -398,7 +404,8 @@ def test_client_may_change_a_row_after_its_batch_has_begun(
 def test_single_row_keeps_the_value_that_a_client_writes_before_its_lock(
     books: Books,
 ) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
     with (
         other_session() as client,
@@ -411,7 +418,8 @@ def test_single_row_keeps_the_value_that_a_client_writes_before_its_lock(
 def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
     books: Books,
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.AddField("Book", "token", UUIDField(default=uuid4, unique=True))
     )
@@ -422,7 +430,8 @@ def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
 
 
 def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", from_row=note_databases), atomic=False)
     READS.clear()
     migrate("--database", "other")
@@ -469,7 +478,9 @@ def test_computed_nulls_need_no_second_pass(books: Books) -> None:
 def test_null_after_the_backfill_is_filled_as_advised(
     books: Books, is_large: bool
 ) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     fill = Backfill("Book", "n", from_row=seven)
     books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
     books.add(fill, atomic=False)
@@ -499,7 +510,8 @@ def test_null_after_the_backfill_is_filled_as_advised(
 def test_backfill_of_a_field_without_a_column_is_refused(
     books: Books, where: Q | None
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "links", ManyToManyField("shop.Book")))
     books.add(Backfill("Book", "links", 1, where=where), atomic=False)
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
@@ -512,7 +524,8 @@ def test_backfill_of_a_field_without_a_column_is_refused(
 def test_backfill_that_can_select_no_row_is_refused(
     books: Books, model: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
     books.add(
         migrations.AddField(
@@ -543,7 +556,8 @@ def test_backfill_that_can_select_no_row_is_refused(
 def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
     books: Books,
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
     with pytest.raises(CommandError, match="get the new field's default"):
@@ -554,7 +568,8 @@ def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
 def test_files_between_a_default_and_its_backfill(
     books: Books, is_deployed: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(default=0, null=True)))
     books.add(migrations.RenameField("Book", "size", "n"))
     books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
@@ -587,7 +602,8 @@ def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -
 def test_plain_migrate_catches_up_on_a_later_backfill_of_a_default(
     books: Books, squashed: str | None
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
     migrate()
@@ -613,7 +629,8 @@ def test_plain_migrate_catches_up_on_a_later_backfill_of_a_default(
 def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
     books: Books, settings: Any
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
     with pytest.raises(CommandError, match="get the new field's default"):
@@ -624,7 +641,8 @@ def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
 
 
 def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "code", char(blank=True)))
     books.add(migrations.AlterField("Book", "code", char(null=True)))
     books.add(Backfill("Book", "code", "a"), atomic=False)

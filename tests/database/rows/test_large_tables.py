@@ -158,7 +158,8 @@ FIND_INDEX = """
 @only_postgresql
 @pytest.mark.parametrize("options", [{"default": timezone.now}, {"auto_now": True}])
 def test_index_of_a_new_timestamp_is_built_once(books: Books, options: Any) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(
         migrations.AddField("Book", "added", DateTimeField(db_index=True, **options))
@@ -190,7 +191,8 @@ def test_index_that_the_server_finishes_after_a_kill_is_kept(
 
 
 def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(ADD_TOKEN)
     count = "SELECT COUNT.*token"
     with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
@@ -205,7 +207,9 @@ def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> 
 def test_advice_for_an_optional_unique_field_avoids_the_lock(
     books: Books, settings: Any
 ) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     field = UUIDField(default=uuid.uuid4, unique=True, null=True)

@@ -115,7 +115,8 @@ def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> Non
 
 @only_postgresql
 def test_nulls_stay_if_a_check_names_the_column_of_a_foreign_key(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.AddField(
             "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
@@ -255,7 +256,8 @@ def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(
 
 
 def test_json_default_may_satisfy_a_check(books: Books) -> None:
-    books.deploy("'a', NULL", n=JSONField(null=True))
+    books.deploy(n=JSONField(null=True))
+    books.insert(title="a", n=None)
     books.count_as_large()
     empty = CheckConstraint(condition=Q(n={}), name="empty")
     books.add(

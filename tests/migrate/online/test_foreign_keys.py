@@ -39,7 +39,8 @@ def test_migration_changes_the_foreign_key_that_it_has_added(
     books: Books, case: str
 ) -> None:
     books.add(migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]))
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     addition = migrations.AddField("Book", "shelf", refer("shop.Shelf", null=True))
     books.add(addition, *LATER_OPERATIONS[case])

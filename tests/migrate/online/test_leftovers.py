@@ -87,12 +87,9 @@ def in_other_release(books: Books, *operations: Any) -> Iterator[None]:
 
 @pytest.fixture
 def large(books: Books) -> Books:
-    books.deploy(
-        "'a', 1, 5",
-        "'b', NULL, 6",
-        n=IntegerField(null=True),
-        k=IntegerField(null=True),
-    )
+    books.deploy(n=IntegerField(null=True), k=IntegerField(null=True))
+    books.insert(title="a", n=1, k=5)
+    books.insert(title="b", n=None, k=6)
     books.count_as_large()
     return books
 
@@ -258,7 +255,8 @@ def test_index_is_not_adopted_on_a_renamed_column(large: Books) -> None:
 @only_postgresql
 def test_copy_of_a_constraint_is_dropped_with_the_original(books: Books) -> None:
     options = {"constraints": [UNIQUE.constraint, POSITIVE.constraint]}
-    books.deploy("'a', 1", options=options, n=IntegerField(null=True))
+    books.deploy(options=options, n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.count_as_large()
     books.add(WIDER)
     leave_prebuilt_objects()
@@ -273,7 +271,8 @@ def test_copy_of_a_constraint_is_dropped_with_the_original(books: Books) -> None
 
 @only_postgresql
 def test_copy_of_an_index_is_dropped_if_sql_drops_the_original(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     execute("CREATE UNIQUE INDEX one_n ON shop_book (n)")
     books.count_as_large()
     books.add(WIDER)

@@ -17,7 +17,8 @@ pytestmark = only_postgresql
 @pytest.fixture
 def shop(books: Books) -> Iterator[Books]:
     """The search path has a second schema, as that of a tenant has."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(migrations.AddField("Book", "code", char(null=True, unique=True)))
     execute("CREATE SCHEMA shared; SET search_path = public, shared")

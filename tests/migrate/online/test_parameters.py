@@ -56,7 +56,8 @@ def test_altered_column_is_the_same_as_with_django(
 @only_postgresql
 def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) -> None:
     """The parameter is the current time, which differs each time."""
-    books.deploy("'a', '2020-01-01 12:00Z'", at=DateTimeField(null=True))
+    books.deploy(at=DateTimeField(null=True))
+    books.insert(title="a", at="2020-01-01 12:00Z")
     books.count_as_large()
     books.add(migrations.AlterField("Book", "at", DateTimeField(auto_now_add=True)))
     assert "Validating constraint at IS NOT NULL" in migrate()
@@ -65,7 +66,8 @@ def test_timestamp_becomes_required_without_a_scan_under_the_lock(books: Books) 
 
 @only_postgresql
 def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     unique = UniqueConstraint(fields=["title"], condition=HAS_PERCENT, name="one")
     books.add(
@@ -84,7 +86,8 @@ def test_percent_signs_stay_in_indexes_and_constraints(books: Books) -> None:
 
 @only_postgresql
 def test_prebuilt_column_is_not_reused_with_another_default(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(
         migrations.AddField("Book", "n", IntegerField(db_default=1, db_index=True))

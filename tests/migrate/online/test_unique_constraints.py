@@ -23,7 +23,8 @@ def test_new_unique_field_gets_its_tablespace(
     tablespace = {"db_tablespace": "pg_default"}
     if source == "setting":
         settings.DEFAULT_INDEX_TABLESPACE = "pg_default"
-    books.deploy("'a'", options=tablespace if source == "model" else {})
+    books.deploy(options=tablespace if source == "model" else {})
+    books.insert(title="a")
     books.count_as_large()
     options: dict[str, Any] = tablespace if source == "field" else {}
     books.add(
@@ -39,7 +40,9 @@ def test_new_unique_field_gets_its_tablespace(
 @pytest.mark.parametrize("deferrable", [None, Deferrable.DEFERRED])
 def test_build_says_that_it_defers_nothing(books: Books, deferrable: Any) -> None:
     exchange = "UPDATE shop_book SET n = 3 - n"
-    books.deploy("'a', 1", "'b', 2", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
     books.count_as_large()
     constraint = UniqueConstraint(fields=["n"], name="u", deferrable=deferrable)
     books.add(migrations.AddConstraint("Book", constraint))

@@ -159,7 +159,8 @@ def test_rollback_drops_the_journal_that_it_has_created(books: Books) -> None:
 
 
 def test_constraint_that_rows_violate_is_tried_once(books: Books) -> None:
-    books.deploy("'a', 1", n=models.IntegerField(unique=True))
+    books.deploy(n=models.IntegerField(unique=True))
+    books.insert(title="a", n=1)
     books.add(alter_n(models.IntegerField()))
     migrate()
     execute("INSERT INTO shop_book (title, n) VALUES ('b', 1)")
@@ -203,7 +204,8 @@ def clear_words(apps: Any, schema_editor: Any) -> None:
 
 @only_servers
 def test_reverse_code_prepares_the_rows_of_a_large_table(books: Books) -> None:
-    books.deploy("'a', 1", n=models.IntegerField(null=True))
+    books.deploy(n=models.IntegerField(null=True))
+    books.insert(title="a", n=1)
     books.add(
         alter_n(char(null=True)),
         migrations.RunPython(migrations.RunPython.noop, clear_words),
@@ -236,7 +238,8 @@ def test_new_release_inserts_between_two_reverted_migrations(
 
 @only_servers
 def test_column_is_not_made_required_just_before_it_is_dropped(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(add_n(REQUIRED))
     books.add(ALLOW_NULL)
     migrate()

@@ -38,7 +38,8 @@ FIELDS: dict[str, models.Field] = {
 
 
 def pre_deploy_fields(books: Books, names: list[str]) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     for name in names:
         books.add(migrations.AddField("Book", name, FIELDS[name]))
     migrate("--pre-deploy")

@@ -69,9 +69,9 @@ OVERTAKING = {
 
 @pytest.fixture(autouse=True)
 def _deploy(books: Books) -> None:
-    books.deploy(
-        "'a', 1, 0", "'b', 1, 0", n=IntegerField(), old=IntegerField(null=True)
-    )
+    books.deploy(n=IntegerField(), old=IntegerField(null=True))
+    books.insert(title="a", n=1, old=0)
+    books.insert(title="b", n=1, old=0)
 
 
 def fail_after_overtaking(books: Books, operations: str) -> None:

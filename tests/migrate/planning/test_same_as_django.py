@@ -95,7 +95,8 @@ def make_reference() -> str:
 def test_later_database_default_leaves_existing_rows_alone(
     books: Books, first_step: list[str]
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "plan", char(null=True)))
     books.add(migrations.RunPython(mark_as_legacy, NOOP))
     books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
@@ -106,7 +107,8 @@ def test_later_database_default_leaves_existing_rows_alone(
 
 
 def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> None:
-    books.deploy("'a', 'x'", a=char(5))
+    books.deploy(a=char(5))
+    books.insert(title="a", a="x")
     books.add(migrations.AlterField("Book", "a", char(200, unique=True)))
     books.add(migrations.RenameField("Book", "a", "b"))
     books.add(migrations.AddField("Book", "a", char(null=True)))
@@ -118,7 +120,8 @@ def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> Non
 def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
     books: Books,
 ) -> None:
-    books.deploy("'a', NULL", note=char(null=True))
+    books.deploy(note=char(null=True))
+    books.insert(title="a", note=None)
     books.add(migrations.AlterField("Book", "note", char(default="x")))
     books.add(migrations.AlterField("Book", "note", char(null=True)))
     migrate()
@@ -133,7 +136,8 @@ def test_loaded_migrations_are_not_modified(books: Books) -> None:
             MigrationWriter(each, include_header=False).as_string() for each in on_disk
         ]
 
-    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.deploy(n=IntegerField(), code=char())
+    books.insert(title="a", n=1, code="x")
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     books.add(migrations.AlterField("Book", "size", IntegerField()))
     books.add(migrations.AlterField("Book", "code", char(unique=True)))
@@ -148,7 +152,8 @@ def test_loaded_migrations_are_not_modified(books: Books) -> None:
 
 
 def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
-    books.deploy("'ada'")
+    books.deploy()
+    books.insert(title="ada")
     books.add(migrations.AddField("Book", "slug", char(null=True)))
     books.add(Backfill("Book", "slug", F("title")), atomic=False)
     books.add(migrations.AlterField("Book", "slug", char(default="")))
@@ -181,7 +186,8 @@ def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
 
 def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) -> None:
     """On a large table, NOT NULL is enforced before the migration's transaction."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(migrations.AlterField("Book", "size", IntegerField(default=3)))
@@ -198,7 +204,8 @@ def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) 
 
 def add_shelf(books: Books, on_delete: Any) -> None:
     """Deploy a book that stands on a shelf."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     shelf = ForeignKey("shop.Shelf", on_delete, null=True)
     key = ("id", BigAutoField(primary_key=True))
     books.add(
@@ -252,7 +259,8 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
 def test_data_migration_does_not_overtake_a_database_default_for_nulls(
     books: Books,
 ) -> None:
-    books.deploy("'a', NULL", plan=char(null=True))
+    books.deploy(plan=char(null=True))
+    books.insert(title="a", plan=None)
     books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
     books.add(migrations.RunPython(mark_as_legacy, NOOP))
     with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
@@ -265,7 +273,9 @@ def test_data_migration_does_not_overtake_a_database_default_for_nulls(
 def test_data_migration_finds_the_values_of_a_new_unique_field(
     books: Books, first_step: list[str], is_one_migration: bool
 ) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     add = migrations.AddField(
         "Book", "reference", char(unique=True, default=make_reference)
     )
@@ -283,7 +293,9 @@ def test_data_migration_finds_the_values_of_a_new_unique_field(
 def test_constraint_that_the_same_rollout_removes_is_skipped(
     books: Books, add: Any, remove: Any
 ) -> None:
-    books.deploy("'a', -1", "'a', -1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=-1)
+    books.insert(title="a", n=-1)
     before = schema()
     books.add(add)
     books.add(remove, migrations.AddField("Book", "note", char(null=True)))
@@ -298,7 +310,9 @@ def test_constraint_that_the_same_rollout_removes_is_skipped(
 
 @each_constraint
 def test_plain_migrate_skips_no_constraint(books: Books, add: Any, remove: Any) -> None:
-    books.deploy("'a', -1", "'a', -1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=-1)
+    books.insert(title="a", n=-1)
     books.add(add)
     books.add(remove)
     with pytest.raises(CommandError, match=r"shop\.0002_step"):
@@ -338,7 +352,8 @@ def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> N
 def test_field_is_renamed_in_python_and_then_removed(
     books: Books,
 ) -> None:
-    books.deploy("'a', 1", pages=IntegerField())
+    books.deploy(pages=IntegerField())
+    books.insert(title="a", pages=1)
     keep_column = migrations.AlterField(
         "Book", "pages", IntegerField(db_column="pages")
     )
@@ -353,7 +368,8 @@ def test_field_is_renamed_in_python_and_then_removed(
 def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
     books: Books,
 ) -> None:
-    books.deploy("'a', NULL", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
     keep_column = migrations.AlterField(
         "Book", "n", IntegerField(null=True, db_column="n")
@@ -392,7 +408,8 @@ def test_data_migration_does_not_overtake_a_changed_database_default(
 
 @pytest.mark.parametrize("kind", [models.TextField, models.JSONField])
 def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "note", kind(null=True, default="x")))
     migrate("--pre-deploy")
     migrate()
@@ -409,7 +426,8 @@ def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> N
     ],
 )
 def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.execute_in_both(sql)
     books.add(migrations.RemoveField("Book", "code"))
     migrate("--pre-deploy")
@@ -418,7 +436,8 @@ def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> No
 
 
 def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.execute_in_both(
         "ALTER TABLE shop_book ADD COLUMN extra decimal(4, 1) DEFAULT 5 NOT NULL"
     )
@@ -449,7 +468,8 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
 def test_sizes_may_be_text(
     books: Books, first_step: list[str], field_class: Any, old: Any, new: Any
 ) -> None:
-    books.deploy("'a', 1", n=field_class(null=True, **old))
+    books.deploy(n=field_class(null=True, **old))
+    books.insert(title="a", n=1)
     # NOT NULL is postponed, so a larger size is a temporary change.
     books.add(migrations.AlterField("Book", "n", field_class(**new)))
     books.count_as_large()

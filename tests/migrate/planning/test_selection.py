@@ -24,7 +24,8 @@ CREATE_INK = migrations.CreateModel("Ink", [("id", BigAutoField(primary_key=True
 
 @pytest.fixture(autouse=True)
 def _deploy(books: Books) -> None:
-    books.deploy("'a', 'abc'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="abc")
 
 
 def test_targets_in_both_directions_are_refused(books: Books) -> None:

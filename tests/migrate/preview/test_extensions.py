@@ -31,7 +31,8 @@ CHECK = """m.AddConstraint(
 
 @pytest.fixture(autouse=True)
 def _deployed(books: Books) -> Iterator[None]:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     yield
     books.execute_in_both("DROP EXTENSION IF EXISTS hstore CASCADE")

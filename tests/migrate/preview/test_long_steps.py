@@ -50,7 +50,9 @@ def get_locking_operation() -> Any:
 def huge(books: Books, settings: Any) -> Books:
     """The books, in a table that counts as larger than any limit."""
     sequel = refer("shop.Book", null=True, db_column="sequel", db_constraint=False)
-    books.deploy("'a', 1, 2", "'b', 2, NULL", n=IntegerField(null=True), sequel=sequel)
+    books.deploy(n=IntegerField(null=True), sequel=sequel)
+    books.insert(title="a", n=1, sequel=2)
+    books.insert(title="b", n=2, sequel=None)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     return books

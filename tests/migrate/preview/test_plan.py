@@ -53,7 +53,8 @@ def has_pending_changes(*arguments: str) -> bool:
 
 
 def test_each_stage_and_its_rollback_run_as_planned(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.add(ADD_STOCK)
     books.add(migrations.RemoveField("Book", "code"))
     assert describe_steps(migrate_as_planned("--pre-deploy", verbosity=0)) == [
@@ -79,7 +80,8 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
     books: Books, is_indexed: bool
 ) -> None:
     # SQLite copies the table to drop an indexed column, and again for the default.
-    books.deploy("'a', 'x', 'y'", code=char(db_index=is_indexed), note=char())
+    books.deploy(code=char(db_index=is_indexed), note=char())
+    books.insert(title="a", code="x", note="y")
     books.add(ADD_STOCK)
     books.add(migrations.RemoveField("Book", "code"))
     migrate("--pre-deploy")
@@ -90,7 +92,8 @@ def test_later_step_omits_the_columns_that_the_plan_drops_or_renames(
 
 
 def test_plan_and_check_see_steps_without_a_pending_migration(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.add(ADD_STOCK)
     assert has_pending_changes("--pre-deploy")
     migrate_as_planned("--pre-deploy", verbosity=0)
@@ -129,7 +132,8 @@ def as_reader(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_user_who_may_only_read_gets_the_same_answers(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    books.deploy("'a', 'x'", code=char())
+    books.deploy(code=char())
+    books.insert(title="a", code="x")
     books.count_as_large()
     books.add(ADD_STOCK)
     books.add(*rename_by_conversion("code", "isbn", char(default="")))
@@ -143,7 +147,8 @@ def test_user_who_may_only_read_gets_the_same_answers(
 
 
 def test_rows_of_the_old_release_do_not_close_the_start_gate(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.AddField("Book", "token", char(40, default=uuid.uuid4, unique=True))
     )
@@ -153,7 +158,8 @@ def test_rows_of_the_old_release_do_not_close_the_start_gate(books: Books) -> No
 
 
 def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.add(ADD_INDEX)
     before = schema()
     assert "CREATE INDEX" not in migrate("--plan")
@@ -163,7 +169,8 @@ def test_plan_shows_sql_only_at_verbosity_2_and_changes_nothing(books: Books) ->
 
 
 def test_plan_runs_no_code_and_says_what_it_cannot_know(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.SeparateDatabaseAndState([migrations.RunPython(delete_books)]))
     books.add(migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4)))
     *_, code, addition = read_plan()
@@ -182,7 +189,8 @@ def insert_book() -> int:
 
 
 def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "stock", IntegerField(default=insert_book)))
     assert "would run INSERT" in migrate("--pre-deploy", "--plan")
     books.add(migrations.RemoveField("Book", "stock"), migrations.DeleteModel("Book"))
@@ -194,7 +202,9 @@ def test_default_that_writes_is_not_run_by_the_plan(books: Books) -> None:
 
 @only_servers
 def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None:
-    books.deploy("'a', 1", "'b', 2", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
     execute(
         "ANALYZE shop_book"
         if connection.vendor == "postgresql"
@@ -211,7 +221,8 @@ def test_step_has_the_size_of_its_table_and_what_it_blocks(books: Books) -> None
 
 @only_postgresql
 def test_online_steps_are_planned_and_block_nothing_for_long(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.count_as_large()
     books.add(WIDEN, migrations.AlterField("Book", "title", char(30)), ADD_INDEX)
     steps = migrate_as_planned(verbosity=0)
@@ -224,7 +235,8 @@ def test_online_steps_are_planned_and_block_nothing_for_long(books: Books) -> No
 
 @only_postgresql
 def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.count_as_large()
     execute("GRANT SELECT (n) ON shop_book TO PUBLIC")
     books.add(WIDEN)
@@ -242,14 +254,17 @@ def test_long_lock_is_named_with_its_reason_by_all_commands(books: Books) -> Non
 
 @only_postgresql
 def test_lock_that_is_held_while_code_runs_is_a_long_lock(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(ADD_STOCK, migrations.RunPython(delete_books))
     assert "shop_book is locked" in read_warnings(migrate("--plan"))
 
 
 def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     books.add(
         migrations.AddField(
             "Book", "token", char(40, default=uuid.uuid4, unique=True, null=True)
@@ -265,7 +280,8 @@ def test_nullable_unique_field_gets_a_value_for_each_row(books: Books) -> None:
 
 @only_postgresql
 def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.RunSQL("ALTER TABLE shop_book ADD copied text DEFAULT lower('A')")
     )
@@ -282,7 +298,8 @@ def test_read_only_session_gets_a_plan_that_assumes_the_worst(books: Books) -> N
 def test_steps_are_printed_logged_and_signalled(
     books: Books, caplog: pytest.LogCaptureFixture
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(ADD_STOCK)
     migrate("--pre-deploy")
     events = []
@@ -314,7 +331,8 @@ def test_steps_are_printed_logged_and_signalled(
 def test_logs_have_only_statements_that_ran(
     books: Books, caplog: pytest.LogCaptureFixture
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.count_as_large()
     books.add(ADD_INDEX)
     with (
@@ -331,7 +349,8 @@ def test_logs_have_only_statements_that_ran(
 
 @only_postgresql
 def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     update = "UPDATE shop_book SET n = 7; COMMIT; SELECT 'done'"
     books.add(
         migrations.RunSQL(
@@ -345,7 +364,8 @@ def test_probe_never_runs_sql_on_the_real_table(books: Books) -> None:
 
 @only_postgresql
 def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     add_column = r"ALTER TABLE shop_book ADD x text DEFAULT lower('\'')"
     books.add(
         migrations.RunSQL([f"{add_column}; UPDATE shop_book SET n = 7; COMMIT; --')"])
@@ -358,7 +378,8 @@ def test_probe_runs_no_statement_that_a_backslash_may_hide(books: Books) -> None
 @only_postgresql
 def test_probe_runs_nothing_but_alter_table(books: Books) -> None:
     """Another statement may name the real table a second time."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     backend = get_backend(connection)
     statement = Statement("TRUNCATE shop_book, shop_book", vendor="postgresql")
     with probe.empty_copy(backend, "shop_book", Forecast()):
@@ -377,7 +398,8 @@ def insert_second_book(apps: Any, schema_editor: Any) -> None:
 
 @only_servers
 def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.count_as_large()
     books.add(migrations.RunPython(insert_second_book))
     books.add(
@@ -389,7 +411,8 @@ def test_default_that_needs_an_earlier_step_does_not_stop_migrate(books: Books) 
 
 @only_postgresql
 def test_prebuilt_column_of_a_faked_migration_is_never_dropped(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(migrations.AddField("Book", "n", IntegerField(null=True, db_index=True)))
 

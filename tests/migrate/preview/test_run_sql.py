@@ -32,7 +32,9 @@ ADD_AND_VALIDATE = (
 @pytest.fixture
 def huge(books: Books, settings: Any) -> Books:
     """The books, in a table that counts as larger than any limit."""
-    books.deploy("'a', 1", "'b', 2", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     return books
@@ -139,7 +141,9 @@ MERGE = "MERGE INTO shop_book USING (SELECT 2 AS k) s ON id = k WHEN MATCHED THE
 
 
 def assert_plan_tells_whether_rows_are_deleted(books: Books, sql: str) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     books.add(migrations.RunSQL([sql], ""), stage="post_deploy")
     [postponed] = read_document("--pre-deploy")["postponed"]
     has_destructive_step = any(step["destructive"] for step in read_plan())

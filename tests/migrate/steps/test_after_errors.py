@@ -66,7 +66,8 @@ def killed_before(statement: str) -> Iterator[None]:
 
 @only_mysql
 def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "sequel", refer("shop.Book", default=1)))
     migrate()
     books.add(migrations.RemoveField("Book", "sequel"))
@@ -94,7 +95,8 @@ def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) 
 def test_rollback_does_not_complete_a_drop(
     books: Books, stage: list[str], by_release: bool
 ) -> None:
-    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=7)
     books.add(REMOVE_N)
     migrate("--pre-deploy")
     with killed_before(DROP_N):
@@ -110,7 +112,8 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
     books: Books,
 ) -> None:
     # MySQL 9.6 rejects a new row that refers to its own generated key.
-    books.deploy("'a', NULL", sequel=refer("shop.Book", null=True, db_column="sequel"))
+    books.deploy(sequel=refer("shop.Book", null=True, db_column="sequel"))
+    books.insert(title="a", sequel=None)
     books.execute_in_both("UPDATE shop_book SET sequel = 1")
     books.add(migrations.RemoveField("Book", "sequel"))
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
@@ -137,7 +140,8 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
 def test_rollback_does_not_overlook_a_finished_drop(
     books: Books, operations: list[Any]
 ) -> None:
-    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=7)
     books.add(*operations)
     with pytest.raises(CommandError, match="missing"):
         migrate()
@@ -148,7 +152,8 @@ def test_rollback_does_not_overlook_a_finished_drop(
 
 @only_mysql
 def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     field = IntegerField(null=True)
     books.add(
         migrations.AddField("Book", "n", field), migrations.AddField("Book", "m", field)
@@ -166,7 +171,8 @@ def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> N
 def test_newer_release_does_not_complete_a_drop_before_its_rollout(
     books: Books,
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "sequel", refer("shop.Book", null=True)))
     migrate()
     execute("UPDATE shop_book SET sequel_id = 1")
@@ -180,7 +186,8 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
 
 @only_mysql
 def test_old_release_does_not_complete_a_drop(books: Books) -> None:
-    books.deploy("'a', 7, 8", n=IntegerField(null=True), m=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True), m=IntegerField(null=True))
+    books.insert(title="a", n=7, m=8)
     books.add(migrations.RemoveField("Book", "m"), REMOVE_N)
     with killed_before(DROP_N):
         migrate()
@@ -195,7 +202,8 @@ def test_old_release_does_not_complete_a_drop(books: Books) -> None:
 def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books: Books, statement: str
 ) -> None:
-    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=7)
     books.add(migrations.AddField("Book", "cents", IntegerField(null=True)))
     conversion = ConvertFields("Book", {"cents": F("n") * 100}, {"n": F("cents") / 100})
     books.add(conversion, REMOVE_N)
@@ -216,7 +224,8 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
-    books.deploy("'a', 7", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=7)
     books.add(REMOVE_N)
     migrate("--pre-deploy")
     with (
@@ -247,7 +256,8 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
 def test_foreign_key_is_checked_unless_its_column_is_empty(
     books: Books, operation: Any
 ) -> None:
-    books.deploy("'a', 99", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=99)
     execute("CREATE TABLE shop_shelf (id integer PRIMARY KEY)")
     books.add(operation)
     with pytest.raises(CommandError, match="foreign key constraint fails"):
@@ -257,7 +267,8 @@ def test_foreign_key_is_checked_unless_its_column_is_empty(
 @only_postgresql
 @pytest.mark.parametrize("code", ["program_limit_exceeded", "disk_full"])
 def test_failed_build_leaves_no_invalid_index(books: Books, code: str) -> None:
-    books.deploy("'a', ''", note=TextField())
+    books.deploy(note=TextField())
+    books.insert(title="a", note="")
     books.count_as_large()
     execute(
         "CREATE FUNCTION fail(text) RETURNS text IMMUTABLE LANGUAGE plpgsql "
@@ -282,7 +293,8 @@ def test_cleanup_does_not_wait_for_ever(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("syzygy.migrate.online.prebuilt.CLEANUP_SECONDS", 0.1)
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.count_as_large()
     books.add(migrations.AddIndex("Book", Index(fields=["title"], name="by_title")))
 
@@ -317,7 +329,8 @@ def test_cleanup_does_not_wait_for_ever(
 def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     books: Books, statement: str, failing_call: int
 ) -> None:
-    books.deploy("'a', 1", n=PositiveIntegerField())
+    books.deploy(n=PositiveIntegerField())
+    books.insert(title="a", n=1)
     books.count_as_large()
     books.add(migrations.AlterField("Book", "n", BigIntegerField()))
     file_of_table = "SELECT pg_relation_filenode('shop_book')"

@@ -69,7 +69,8 @@ OWN_APPLY = """
 
 @pytest.fixture(autouse=True)
 def _deployed(books: Books, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER_CODE", 60)
     yield
     runs.clear()

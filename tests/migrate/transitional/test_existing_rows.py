@@ -64,7 +64,8 @@ def assert_insert_gets_server_time(*names: str) -> None:
 @both_sizes
 @pytest.mark.usefixtures("_in_auckland")
 def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     if size == "large":
         books.count_as_large()
     one_off = DateField(auto_now_add=True, default=DAY)
@@ -87,7 +88,9 @@ def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
 @both_sizes
 @pytest.mark.usefixtures("_in_auckland")
 def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
-    books.deploy("'before'", "'earlier'")
+    books.deploy()
+    books.insert(title="before")
+    books.insert(title="earlier")
     if size == "large":
         books.count_as_large()
     books.add(
@@ -129,7 +132,8 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
 
 @only_mysql
 def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     books.add(migrations.AddField("Book", "made", DateTimeField(default=timezone.now)))
     with (
         before_statement("ALTER TABLE `shop_book` ALTER COLUMN", press_ctrl_c),
@@ -145,7 +149,8 @@ def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> No
 
 def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
     """On SQLite, Django adds such a column without copying the table."""
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     books.execute_in_both("CREATE INDEX by_hand ON shop_book (title)")
     unknown = DateTimeField(auto_now_add=True, null=True, default=None)
     books.add(migrations.AddField("Book", "sold", unknown))
@@ -159,7 +164,9 @@ def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
 
 @both_sizes
 def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
-    books.deploy("'first'", "'second'")
+    books.deploy()
+    books.insert(title="first")
+    books.insert(title="second")
     if size == "large":
         books.count_as_large()
     nullable = models.ForeignKey("shop.Book", models.CASCADE, null=True)
@@ -186,7 +193,8 @@ def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
 def test_new_field_gets_another_kind_of_type(
     books: Books, size: str, first: Field, second: Field
 ) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     if size == "large":
         books.count_as_large()
     books.add(migrations.AddField("Book", "state", first))
@@ -201,7 +209,8 @@ def test_new_field_gets_another_kind_of_type(
 
 @both_sizes
 def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     if size == "large":
         books.count_as_large()
     text = models.CharField(max_length=5, default="none")
@@ -219,7 +228,8 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
 
 @only_mysql
 def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     books.add(migrations.AddField("Book", "length", models.BigIntegerField(default=1)))
     duration = models.DurationField(default=dt.timedelta(microseconds=2))
     books.add(migrations.AlterField("Book", "length", duration))
@@ -232,7 +242,8 @@ def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
 
 
 def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) -> None:
-    books.deploy("'before', 5", size=models.IntegerField(null=True))
+    books.deploy(size=models.IntegerField(null=True))
+    books.insert(title="before", size=5)
     successor = models.BigIntegerField(default=1)
     books.add(
         migrations.RemoveField("Book", "size"),

@@ -299,7 +299,8 @@ def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
 
 
 def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
-    books.deploy("'before'")
+    books.deploy()
+    books.insert(title="before")
     key = {"to": "shop.Book", "related_name": "+", "on_delete": models.CASCADE}
     keys = [FieldSample(each.field_class, models.F("id"), key) for each in FOREIGN_KEYS]
     samples = [*VALUES, *keys]
@@ -315,7 +316,8 @@ def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
 
 
 def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     fields = [
         *(sample.make(null=True) for sample in TIMESTAMPS),
         *(sample.make(null=True, default=sample.value) for sample in VALUES),

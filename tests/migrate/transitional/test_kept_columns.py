@@ -72,7 +72,8 @@ def rename_and_deploy(books: Books, field: Field) -> None:
 def test_other_options_may_change_with_the_name(
     books: Books, old: dict[str, Any], new: dict[str, Any]
 ) -> None:
-    books.deploy("'a', 'attic'", place=CharField(max_length=20, **old))
+    books.deploy(place=CharField(max_length=20, **old))
+    books.insert(title="a", place="attic")
     rename_and_deploy(books, shelf(**new))
     assert column("place") == ["attic"]
 
@@ -88,7 +89,8 @@ def test_foreign_key_may_get_another_related_name(books: Books) -> None:
 
 
 def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
-    books.deploy("'a', '7'", place=CharField(max_length=20))
+    books.deploy(place=CharField(max_length=20))
+    books.insert(title="a", place="7")
     with pytest.raises(CommandError, match="Deploy the rename first") as error:
         rename_and_deploy(books, IntegerField(db_column="place"))
     assert "adding db_column" not in str(error.value)
@@ -104,7 +106,8 @@ def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
 def test_advice_on_a_removal_and_an_addition_keeps_the_values(
     books: Books, files: list[str]
 ) -> None:
-    books.deploy("'a', 'attic'", place=CharField(max_length=20))
+    books.deploy(place=CharField(max_length=20))
+    books.insert(title="a", place="attic")
     for number, operations in enumerate(files, start=2):
         write(books, number, operations)
     message = refusal()
@@ -119,7 +122,8 @@ def test_advice_on_a_removal_and_an_addition_keeps_the_values(
 
 
 def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
-    books.deploy("'a', 'attic'", place=CharField(max_length=20))
+    books.deploy(place=CharField(max_length=20))
+    books.insert(title="a", place="attic")
     write(books, 2, 'm.RenameField("book", "place", "shelf")')
     with pytest.raises(CommandError) as error:
         call_command("check", tags=["syzygy"])

@@ -53,7 +53,8 @@ def assert_no_temporary_changes() -> None:
 def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
     books: Books,
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     before = schema()
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     assert OLD_FAILS in migrate("--pre-deploy", "--plan")
@@ -74,7 +75,8 @@ def test_pre_deploy_rename_runs_before_the_rollout_and_is_reverted_last(
 def test_post_deploy_rename_runs_after_the_rollout_and_is_reverted_first(
     books: Books,
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     before = schema()
     books.add(RenameField("Book", "n", "size", Stage.POST_DEPLOY))
     assert NEW_FAILS in migrate("--pre-deploy")
@@ -100,7 +102,8 @@ def test_old_release_is_told_how_to_revert_a_rename(books: Books) -> None:
 
 @pytest.mark.usefixtures("third_party")
 def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.add(migrations.RenameField("Book", "n", "size"))
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
     with pytest.raises(CommandError, match="no stage is safe"):
@@ -117,7 +120,8 @@ def test_third_party_rename_runs_by_the_fallback(books: Books, settings: Any) ->
 
 @pytest.mark.usefixtures("third_party")
 def test_third_party_rename_does_not_advance_a_removal(books: Books) -> None:
-    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.deploy(n=IntegerField(), code=char())
+    books.insert(title="a", n=1, code="x")
     books.add(
         migrations.RenameField("Book", "n", "size"),
         migrations.RemoveField("Book", "code"),
@@ -172,7 +176,8 @@ def test_warning_names_the_renamed_tables(
 def test_temporary_default_follows_a_rename(
     books: Books, rename: Any, table: str, name: str
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate("--pre-deploy")
     books.add(rename)
@@ -210,7 +215,8 @@ def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
     options = {}
     if isinstance(later, migrations.AlterUniqueTogether):
         options = {"unique_together": {("n", "title")}}
-    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char(), options=options)
+    books.deploy(n=IntegerField(), code=char(), options=options)
+    books.insert(title="a", n=1, code="x")
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))
     books.add(later)
     books.project.accept_gaps()
@@ -226,7 +232,8 @@ def test_rollback_ends_the_temporary_changes_of_a_renamed_column(
 def test_killed_rename_of_a_column_with_a_temporary_default_resumes(
     books: Books,
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=3)))
     migrate("--pre-deploy")
     books.add(RenameField("Book", "n", "size", Stage.PRE_DEPLOY))

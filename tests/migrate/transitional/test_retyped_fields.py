@@ -59,7 +59,9 @@ from tests.support.sources import refusal
 
 
 def add_and_retype(books: Books, field: Field) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(migrations.AddField("book", "a", IntegerField(default=3)))
     change_type(field)
 
@@ -93,7 +95,8 @@ def test_later_conversion_leaves_the_added_field_alone(
 def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
     books: Books,
 ) -> None:
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     books.add(migrations.AddField("book", "a", char(40, unique=True, default=uuid4)))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('y')")
@@ -115,7 +118,8 @@ def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
 def test_pending_conversion_has_no_part_in_reverting_an_earlier_one(
     books: Books, first_step: list[str]
 ) -> None:
-    books.deploy("'x', 500", a=IntegerField())
+    books.deploy(a=IntegerField())
+    books.insert(title="x", a=500)
     before = schema()
     books.add(
         migrations.AlterField("book", "a", IntegerField(db_column="a")),
@@ -159,7 +163,8 @@ def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
 
 
 def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     books.add(
         migrations.AddField(
             "book", "a", IntegerField(default=3), preserve_default=False
@@ -177,7 +182,8 @@ def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
 def test_new_field_gets_its_final_column_before_it_loses_its_default(
     books: Books,
 ) -> None:
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
     final = migrations.AlterField("book", "a", IntegerField(db_column="b"))
     books.add(final)
@@ -199,7 +205,8 @@ def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> 
         books.add(Backfill("book", "a", value=3), atomic=False)
         books.add(migrations.AlterField("book", "a", FloatField()))
 
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(null=True)))
     backfill_and_require()
     assert "Add a copy of this AlterField" in refusal()
@@ -215,7 +222,8 @@ def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> 
 
 
 def test_new_field_with_a_default_gets_its_final_type_at_once(books: Books) -> None:
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
     books.add(migrations.AlterField("book", "a", FloatField(default=3)))
     migrate("--pre-deploy")
@@ -227,7 +235,8 @@ def test_new_field_with_a_default_gets_its_final_type_at_once(books: Books) -> N
 
 @pytest.mark.skipif(connection.vendor != "sqlite", reason="Only SQLite copies tables.")
 def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> None:
-    books.deploy("'x'")
+    books.deploy()
+    books.insert(title="x")
     first = schema()
     added = IntegerField(default=3, db_column="b")
     books.add(migrations.AddField("book", "a", added, preserve_default=False))
@@ -250,7 +259,9 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
 def test_plain_command_reverts_a_required_field(
     books: Books, options: dict[str, Any], by_release: bool
 ) -> None:
-    books.deploy("'x', 7", "'y', 8", a=IntegerField(**options))
+    books.deploy(a=IntegerField(**options))
+    books.insert(title="x", a=7)
+    books.insert(title="y", a=8)
     before = schema()
     change_type(money(8, 2, null=True, unique="unique" in options))
     migrate()
@@ -264,7 +275,8 @@ def test_plain_command_reverts_a_required_field(
 def test_converted_field_that_was_removed_returns_with_its_default(
     books: Books, first_step: list[str]
 ) -> None:
-    books.deploy("'x', 7", a=IntegerField())
+    books.deploy(a=IntegerField())
+    books.insert(title="x", a=7)
     before = schema()
     change_type(char(default="5"))
     removal = migrations.RemoveField("book", "a")
@@ -280,7 +292,8 @@ def test_converted_field_that_was_removed_returns_with_its_default(
 def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     books: Books,
 ) -> None:
-    books.deploy("'x', 7", a=IntegerField())
+    books.deploy(a=IntegerField())
+    books.insert(title="x", a=7)
     before = schema()
     change_type(FloatField(null=True))
     books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
@@ -295,7 +308,8 @@ def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
 
 
 def test_plain_command_converts_no_empty_text_of_a_removed_field(books: Books) -> None:
-    books.deploy("'x', 7", a=IntegerField(default=2))
+    books.deploy(a=IntegerField(default=2))
+    books.insert(title="x", a=7)
     before = schema()
     change_type(TextField(blank=True))
     books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
@@ -308,7 +322,10 @@ def test_plain_command_converts_no_empty_text_of_a_removed_field(books: Books) -
 def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     books: Books,
 ) -> None:
-    books.deploy("'x', 5", "'y', 7", "'z', 9", a=IntegerField(null=True))
+    books.deploy(a=IntegerField(null=True))
+    books.insert(title="x", a=5)
+    books.insert(title="y", a=7)
+    books.insert(title="z", a=9)
     change_type(char(null=True))
     migrate("--pre-deploy")
     [path] = books.project.path("shop", "").parent.glob("0002_*.py")
@@ -334,7 +351,9 @@ def interrupted_backfill() -> Iterator[None]:
 
 
 def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -> None:
-    books.deploy("'x', 'draft'", "'y', 'live'", code=char(default="draft"))
+    books.deploy(code=char(default="draft"))
+    books.insert(title="x", code="draft")
+    books.insert(title="y", code="live")
     number = Case(When(code="live", then=1), default=0)
     text = Case(When(state=1, then=Value("live")), default=Value("draft"))
     books.add(
@@ -354,7 +373,8 @@ def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -
 def test_pre_deploy_passes_a_conversion_that_was_killed_before_its_drop(
     books: Books,
 ) -> None:
-    books.deploy("'x', 5", a=IntegerField())
+    books.deploy(a=IntegerField())
+    books.insert(title="x", a=5)
     change_type(char(default="1"))
     migrate("--pre-deploy")
     with before(".*DROP COLUMN", sys.exit), pytest.raises(SystemExit):
@@ -373,7 +393,9 @@ NEW_KEY = [
 
 
 def test_new_primary_key_is_refused(books: Books) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(*NEW_KEY)
     assert "error[primary-key]" in refusal()
 
@@ -390,7 +412,9 @@ def test_plain_command_adds_a_primary_key_as_django_does(books: Books) -> None:
 def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
     books: Books, renamed: str
 ) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)))
     if renamed == "field":
         model_name, name = "book", "b"
@@ -414,7 +438,9 @@ def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
 
 @only_mysql
 def test_text_becomes_a_flag_as_advised(books: Books) -> None:
-    books.deploy("'x', 'yes'", "'y', 'no'", a=char())
+    books.deploy(a=char())
+    books.insert(title="x", a="yes")
+    books.insert(title="y", a="no")
     books.add(migrations.AlterField("book", "a", BooleanField()))
     assert "Give the new field a different name and use ConvertFields" in refusal()
 
@@ -446,7 +472,9 @@ def assert_distinct_values_in_djangos_schema(name: str) -> None:
 def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
     books: Books, files: int
 ) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     addition = migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True))
     removal = migrations.RemoveField("book", "id")
     key = migrations.AlterField("book", "a", UUIDField(default=uuid4, primary_key=True))
@@ -464,7 +492,9 @@ def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
 def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
     books: Books, renamed: str, first_step: list[str]
 ) -> None:
-    books.deploy("'x'", "'y'", options={"db_table": "shop_book"})
+    books.deploy(options={"db_table": "shop_book"})
+    books.insert(title="x")
+    books.insert(title="y")
     rename: migrations.RenameField | migrations.RenameModel
     if renamed == "field":
         model_name, name, rename = "book", "b", migrations.RenameField("book", "a", "b")
@@ -483,7 +513,8 @@ def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
 
 @only_postgresql
 def test_unchanged_database_default_is_converted_with_its_column(books: Books) -> None:
-    books.deploy("'x', 'b'", a=BinaryField(db_default=b"a"))
+    books.deploy(a=BinaryField(db_default=b"a"))
+    books.insert(title="x", a="b")
     books.add(migrations.AlterField("book", "a", TextField(db_default=b"a")))
     migrate()
     migrate_with_django()
@@ -495,7 +526,9 @@ def test_unchanged_database_default_is_converted_with_its_column(books: Books) -
 def test_new_unique_field_gets_its_values_while_another_field_becomes_the_key(
     books: Books,
 ) -> None:
-    books.deploy("'x', 'x'", "'y', 'y'", code=char(unique=True))
+    books.deploy(code=char(unique=True))
+    books.insert(title="x", code="x")
+    books.insert(title="y", code="y")
     # This is the order in which makemigrations writes them.
     books.add(
         migrations.RemoveField("book", "id"),
@@ -509,7 +542,9 @@ def test_new_unique_field_gets_its_values_while_another_field_becomes_the_key(
 def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
     books: Books,
 ) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(
         migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
         migrations.RenameField("book", "id", "number"),
@@ -524,7 +559,9 @@ def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
 def test_successor_of_a_new_unique_field_keeps_its_nulls(
     books: Books, first_step: list[str]
 ) -> None:
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(
         migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
         migrations.RenameField("book", "a", "b"),
@@ -538,7 +575,9 @@ def test_successor_of_a_new_unique_field_keeps_its_nulls(
 
 def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -> None:
     """Two backfills inside the migration would leave pending triggers on PostgreSQL."""
-    books.deploy("'x'", "'y'")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
     books.add(
         migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1))
     )
@@ -557,7 +596,9 @@ def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -
 def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
     books: Books, first_step: list[str]
 ) -> None:
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     books.add(
         migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1))
     )
@@ -579,7 +620,9 @@ def test_two_unique_fields_precede_another_field_and_code_beside_a_foreign_key(
     books: Books,
 ) -> None:
     """PostgreSQL checks the keys of a row that one transaction updates twice."""
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     books.add(
         migrations.CreateModel("Shelf", [("id", BigAutoField(primary_key=True))]),
         migrations.AddField("book", "c", ForeignKey("shop.Book", CASCADE, default=1)),

@@ -77,14 +77,16 @@ def test_state_operations_never_change_the_table(books: Books, files: Any) -> No
 
 
 def test_database_operation_is_not_taken_back(books: Books) -> None:
-    books.deploy("'a', 3", size=IntegerField(unique=True))
+    books.deploy(size=IntegerField(unique=True))
+    books.insert(title="a", size=3)
     books.add(migrations.SeparateDatabaseAndState([NULLABLE_SIZE]), stage="post_deploy")
     roll_out()
     books.assert_same_as_django()
 
 
 def test_forgotten_column_is_altered_as_its_author_says(books: Books) -> None:
-    books.deploy("'a', 3", size=IntegerField())
+    books.deploy(size=IntegerField())
+    books.insert(title="a", size=3)
     halves = migrations.SeparateDatabaseAndState([NULLABLE_SIZE], [REMOVE_SIZE])
     books.add(halves, stage="post_deploy")
     migrate("--pre-deploy")
@@ -107,7 +109,8 @@ def test_forgotten_key_may_be_omitted_and_keeps_its_constraint(books: Books) -> 
 def test_forgotten_column_may_be_omitted_despite_its_constraint(
     books: Books, is_dropped: bool
 ) -> None:
-    books.deploy("'a', 3", options={"constraints": [ONCE]}, size=IntegerField())
+    books.deploy(options={"constraints": [ONCE]}, size=IntegerField())
+    books.insert(title="a", size=3)
     books.add(in_state(migrations.RemoveConstraint("book", "once"), REMOVE_SIZE))
     if is_dropped:
         books.add(migrations.RunSQL(DROP_SIZE))
@@ -133,7 +136,8 @@ def test_column_of_a_renamed_model_may_be_omitted(books: Books, sql: str) -> Non
     ids=["addition", "removal"],
 )
 def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
-    books.deploy("'a', 3", size=IntegerField())
+    books.deploy(size=IntegerField())
+    books.insert(title="a", size=3)
     before = schema()
     books.add(migrations.SeparateDatabaseAndState([operation]), in_state(operation))
     roll_out()
@@ -165,7 +169,8 @@ def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
 def test_redefined_new_field_loses_its_temporary_default(
     books: Books, operation: Any
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("book", "code", char(default="x")))
     books.add_pre_deploy(operation)
     migrate("--pre-deploy")
@@ -179,7 +184,8 @@ def test_redefined_new_field_loses_its_temporary_default(
 
 @pytest.mark.skipif(VENDOR == "sqlite", reason="SQLite can't alter a default.")
 def test_default_that_nested_sql_sets_stays(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("book", "code", char(default="x")))
     sql = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN code SET DEFAULT 'y'")
     books.add_pre_deploy(migrations.SeparateDatabaseAndState([sql]))

@@ -175,7 +175,8 @@ def count_restrictions(alias: str) -> list[int]:
 def test_withdrawn_conversion_loses_its_triggers(
     books: Books, by_release: bool
 ) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     books.add(*CONVERSION)
     migrate("--pre-deploy")
@@ -195,7 +196,8 @@ def test_withdrawn_conversion_loses_its_triggers(
 def test_withdrawn_code_keeps_the_column_of_a_later_release(
     books: Books, by_release: bool
 ) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True, unique=True)))
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_book ADD COLUMN pages integer")
@@ -293,7 +295,8 @@ def test_change_that_has_ended_before_an_interruption_is_forgotten(
 
 def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
     """SQLite has to copy the table."""
-    books.deploy("'a', 1, 'x'", n=IntegerField(), code=char())
+    books.deploy(n=IntegerField(), code=char())
+    books.insert(title="a", n=1, code="x")
     execute(FREEZING_TRIGGER)
     books.add(migrations.RemoveField("Book", "code"))
     migrate("--pre-deploy")
@@ -303,7 +306,8 @@ def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
 
 def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> None:
     kept = ("title", "n")
-    books.deploy("'a', 1", n=IntegerField(), options={"unique_together": {kept}})
+    books.deploy(n=IntegerField(), options={"unique_together": {kept}})
+    books.insert(title="a", n=1)
     books.add(migrations.AlterUniqueTogether("Book", {kept, ("n",)}))
     migrate("--pre-deploy")
     with pytest.raises(IntegrityError):
@@ -396,7 +400,8 @@ def test_format_needs_status(books: Books) -> None:
 def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
     books: Books,
 ) -> None:
-    books.deploy("'a', 1", n=price(6, 2))
+    books.deploy(n=price(6, 2))
+    books.insert(title="a", n=1)
     books.add(migrations.AlterField("Book", "n", price(6, 3)))
     migrate("--pre-deploy")
     books.add(migrations.RemoveField("Book", "n"))
@@ -407,7 +412,8 @@ def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
 
 
 def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     migrate("--pre-deploy")
     withdraw(books, 2)
@@ -418,7 +424,8 @@ def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> Non
 
 
 def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     size = IntegerField(default=3)
     books.add(migrations.AddField("Book", "size", size))
     books.add_pre_deploy(
@@ -445,7 +452,8 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
 @only_servers
 @pytest.mark.parametrize("action", ["SET DEFAULT 3", "SET DEFAULT 5", "DROP DEFAULT"])
 def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add_pre_deploy(
         migrations.AddField("Book", "size", IntegerField(default=3)),
         migrations.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
@@ -456,7 +464,8 @@ def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
 
 
 def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
-    books.deploy("'a', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
     books.add(*CONVERSION)
     migrate("--pre-deploy")
     books.project.add(
@@ -475,7 +484,8 @@ def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) 
 
 def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:
     settings.USE_TZ = False
-    books.deploy("'a', '2020-01-01 00:00:00'", n=DateTimeField())
+    books.deploy(n=DateTimeField())
+    books.insert(title="a", n="2020-01-01 00:00:00")
     books.add(migrations.RemoveField("Book", "n"))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
@@ -491,7 +501,8 @@ def test_default_outlasts_a_later_alteration(
     books: Books, kind: Any, options: dict[str, Any], default: str
 ) -> None:
     """SQLite and MySQL have to repeat the default that an earlier command has set."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "note", kind(default=default, **options)))
     migrate("--pre-deploy")
     books.add(
@@ -506,7 +517,8 @@ def test_default_outlasts_a_later_alteration(
 
 
 def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
-    books.deploy("'a', 'x'", code=char(default="5 %"))
+    books.deploy(code=char(default="5 %"))
+    books.insert(title="a", code="x")
     books.add(migrations.AlterField("Book", "code", TextField(default="5 %")))
     books.add(migrations.RemoveField("Book", "code"))
     migrate("--pre-deploy")
@@ -515,7 +527,8 @@ def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
 
 
 def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(migrations.AddField("Book", "isbn", char(null=True, db_column="code")))
     migrate()
     books.add(migrations.RemoveField("Book", "isbn"))

@@ -13,7 +13,9 @@ CONVERT = (
 
 
 def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
-    books.deploy("'Emma'", "'Dune'")
+    books.deploy()
+    books.insert(title="Emma")
+    books.insert(title="Dune")
     write(books, 2, ADD)
     write(books, 3, CONVERT)
     advice = "--explain derive"
@@ -24,7 +26,8 @@ def test_conversion_of_a_kept_field_is_refused(books: Books) -> None:
 
 
 def test_later_migration_may_remove_the_old_field(books: Books) -> None:
-    books.deploy("'Emma'")
+    books.deploy()
+    books.insert(title="Emma")
     write(books, 2, f"{ADD}, {CONVERT}")
     write(books, 3, 'm.RemoveField("book", "title")')
     assert "no errors" in check_migrations("--all")

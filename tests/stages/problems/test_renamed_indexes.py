@@ -18,7 +18,8 @@ IN_STATE = migrations.RenameIndex("book", "titles", "by_title")
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a'", options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="a")
     return books
 
 

@@ -57,7 +57,8 @@ ADD_PAIR = migrations.AddConstraint("book", unique("title", "ref"))
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'a', NULL", note=IntegerField(null=True))
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
     return books
 
 
@@ -240,7 +241,9 @@ def add_to_press(books: Books, code: str) -> None:
 @pytest.fixture
 def related(books: Books) -> Books:
     """Two books, to which the models of another app lead. Its authors have a ref."""
-    books.deploy("'a'", "'b'")
+    books.deploy()
+    books.insert(title="a")
+    books.insert(title="b")
     operations = [
         migrations.CreateModel("Author", [ID, ("ref", OPTIONAL)]),
         migrations.CreateModel("Review", [ID, ("subject", refer("shop.Book"))]),
@@ -487,9 +490,11 @@ def test_old_release_loses_no_replaced_index_without_a_warning(
     books: Books, options: dict[str, Any], index: str, runs: str
 ) -> None:
     if index == "meta":
-        books.deploy("'a'", options={"indexes": [Index(fields=["title"], name="old")]})
+        books.deploy(options={"indexes": [Index(fields=["title"], name="old")]})
+        books.insert(title="a")
     else:
-        books.deploy("'a'", title=char(db_index=True))
+        books.deploy(title=char(db_index=True))
+        books.insert(title="a")
     before = schema()
     addition = {"Book.ref": OPTIONAL}
     replacement = {"Book.title": char(), "Book": {"indexes": [], **options}}

@@ -17,7 +17,8 @@ from tests.support.diagnostics import refused_with
 def test_unrecorded_table_keeps_its_column(books: Books, has_other_app: bool) -> None:
     if has_other_app:
         books.project.add("press", "0001_step", [])
-    books.deploy("'a', 1", n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
     execute("DELETE FROM django_migrations WHERE app = 'shop'")
     books.add(migrations.RemoveField("Book", "n"))
     with pytest.raises(CommandError, match='"migrate APP NAME --fake"'):

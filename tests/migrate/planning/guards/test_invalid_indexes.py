@@ -45,7 +45,8 @@ def run_sql(*statements: str) -> str:
 
 @pytest.fixture
 def shop(books: Books) -> Books:
-    books.deploy("'1'")
+    books.deploy()
+    books.insert(title="1")
     execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
     return books
 

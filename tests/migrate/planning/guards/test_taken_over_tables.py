@@ -19,7 +19,8 @@ REFUSAL = 'Nothing was changed.\n.* Run "migrate shop 0003_step" first'
 @pytest.fixture
 def original(books: Books) -> list[str]:
     """The schema in which books have tags, with a join table that Django creates."""
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     books.add(
         migrations.CreateModel("Tag", [("id", BigAutoField(primary_key=True))]),
         migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
@@ -120,7 +121,8 @@ def move_books(books: Books) -> None:
 
 
 def test_rollback_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     original = schema()
     move_books(books)
     books.add(migrations.AlterModelOptions("Volume", {"ordering": ["id"]}))
@@ -153,7 +155,8 @@ def test_join_table_that_is_dropped_needs_no_keys(
 
 
 def test_moved_table_that_is_dropped_needs_no_restoring(books: Books) -> None:
-    books.deploy("'a'")
+    books.deploy()
+    books.insert(title="a")
     move_books(books)
     books.add(migrations.RemoveField("Volume", "title"))
     migrate()

@@ -32,7 +32,9 @@ HAS_RUN = "Finished: Create constraint one_title"
 
 
 def stop_halfway(books: Books) -> None:
-    books.deploy("'a', 1", "'b', 1", n=IntegerField())
+    books.deploy(n=IntegerField())
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=1)
     books.add(*OPERATIONS)
     migrate("--pre-deploy")
     with pytest.raises(CommandError, match="Duplicate"):
