@@ -69,24 +69,20 @@ COPY_BY_SQL = (
 )
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-    return books
-
-
 @pytest.mark.parametrize(
     ("operations", "code"), [(f"{ADD}, {DROP}", "wrong-stage"), (RETYPE, "alter-type")]
 )
-def test_declared_stage_decides(shop: Books, operations: str, code: str) -> None:
+def test_declared_stage_decides(books: Books, operations: str, code: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     comment = f"# syzygy: ignore[{code}]"
-    write(shop, 2, operations, f"stage = Stage.PRE_DEPLOY  {comment}")
+    write(books, 2, operations, f"stage = Stage.PRE_DEPLOY  {comment}")
     assert "no issues" in check()
     assert "no errors" in check_migrations()
     assert code not in migrate("--pre-deploy", "--plan")
 
-    write(shop, 2, operations, "stage = Stage.PRE_DEPLOY")
+    write(books, 2, operations, "stage = Stage.PRE_DEPLOY")
     assert "syzygy.W014" in check()
     assert comment in check()
     assert find_diagnostics(check_migrations(), "error", code)
@@ -97,11 +93,14 @@ def test_declared_stage_decides(shop: Books, operations: str, code: str) -> None
 
 @pytest.mark.parametrize("operation", [RETYPE, 'm.RenameField("book", "pages", "n")'])
 def test_unsafe_migration_of_a_dependency_is_announced(
-    shop: Books, monkeypatch: pytest.MonkeyPatch, operation: str
+    books: Books, monkeypatch: pytest.MonkeyPatch, operation: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    write(shop, 2, ADD)
-    write(shop, 3, operation)
+    write(books, 2, ADD)
+    write(books, 3, operation)
     report = check_migrations()
     assert "0003_step" in read_warnings(report, "third-party")
     assert "no errors, 1 warning." in report
@@ -114,11 +113,14 @@ def test_unsafe_migration_of_a_dependency_is_announced(
     [("empty", False), ("empty_by_pages", True), ("unreadable", True)],
 )
 def test_new_release_keeps_its_rows_until_the_rollback_is_over(
-    shop: Books, reverse: str, is_doubtful: bool
+    books: Books, reverse: str, is_doubtful: bool
 ) -> None:
-    write(shop, 2, CREATE)
-    write(shop, 3, f"m.RunPython(seed, {reverse})", head=FUNCTIONS)
-    write(shop, 4, DROP)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, CREATE)
+    write(books, 3, f"m.RunPython(seed, {reverse})", head=FUNCTIONS)
+    write(books, 4, DROP)
     migrate("--pre-deploy")
     migrate()
     output = migrate("--pre-deploy", "--rollback-to", old_release())
@@ -131,11 +133,14 @@ def test_new_release_keeps_its_rows_until_the_rollback_is_over(
 
 @pytest.mark.parametrize("copy", ["m.RunPython(copy, refill)", COPY_BY_SQL])
 def test_restored_column_is_refilled_before_the_old_release_starts(
-    shop: Books, copy: str
+    books: Books, copy: str
 ) -> None:
-    write(shop, 2, ADD)
-    write(shop, 3, copy, head=FUNCTIONS)
-    write(shop, 4, DROP, ACCEPTED)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, ADD)
+    write(books, 3, copy, head=FUNCTIONS)
+    write(books, 4, DROP, ACCEPTED)
     migrate("--pre-deploy")
     migrate()
     assert "It refills shop.book.pages" in migrate(
@@ -145,25 +150,31 @@ def test_restored_column_is_refilled_before_the_old_release_starts(
 
 
 def test_restored_model_is_refilled_although_its_relation_was_removed_first(
-    shop: Books,
+    books: Books,
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     key = "models.ForeignKey('shop.book', models.CASCADE, related_name='places')"
-    write(shop, 2, f"{CREATE}, m.AddField('shelf', 'book', {key})")
+    write(books, 2, f"{CREATE}, m.AddField('shelf', 'book', {key})")
     migrate()
     places = "apps.get_model('shop.Book').objects.get().places"
     refill = f"m.RunPython(m.RunPython.noop, lambda apps, _: {places}.create())"
-    write(shop, 3, refill, "stage = Stage.PRE_DEPLOY")
-    write(shop, 4, "m.RemoveField('shelf', 'book'), m.DeleteModel('Shelf')")
+    write(books, 3, refill, "stage = Stage.PRE_DEPLOY")
+    write(books, 4, "m.RemoveField('shelf', 'book'), m.DeleteModel('Shelf')")
     migrate("--pre-deploy")
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())
     assert query("SELECT book_id FROM shop_shelf") == [(1,)]
 
 
-def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None:
-    write(shop, 2, ADD)
-    write(shop, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")
-    write(shop, 4, DROP, ACCEPTED)
+def test_declared_refill_does_not_overwrite_the_old_release(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, ADD)
+    write(books, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")
+    write(books, 4, DROP, ACCEPTED)
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())
     execute("UPDATE shop_book SET pages = pages + 1")
@@ -185,10 +196,13 @@ def test_declared_refill_does_not_overwrite_the_old_release(shop: Books) -> None
     ],
 )
 def test_only_a_copy_into_a_kept_column_is_reverted_first(
-    shop: Books, operation: str, is_copy: bool
+    books: Books, operation: str, is_copy: bool
 ) -> None:
-    write(shop, 2, f"{ADD}, {CREATE}")
-    write(shop, 3, operation, head=FUNCTIONS)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, f"{ADD}, {CREATE}")
+    write(books, 3, operation, head=FUNCTIONS)
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET total = 1")
     when = "in this command" if is_copy else "after the rollback"
@@ -215,11 +229,14 @@ def test_only_a_copy_into_a_kept_column_is_reverted_first(
     ],
 )
 def test_reverse_is_skipped_as_advised(
-    shop: Books, by_release: bool, has_stages: bool, forwards: str, reverse: str
+    books: Books, by_release: bool, has_stages: bool, forwards: str, reverse: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     head = f"from django.db import migrations\n{FUNCTIONS}"
-    write(shop, 2, f"{ADD}, {forwards}, {reverse})", head=head)
-    write(shop, 3, DROP, ACCEPTED)
+    write(books, 2, f"{ADD}, {forwards}, {reverse})", head=head)
+    write(books, 3, DROP, ACCEPTED)
     migrate("--pre-deploy")
     assert "may overwrite" not in migrate("shop", "0001", "--fake", "--plan")
     target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
@@ -227,7 +244,7 @@ def test_reverse_is_skipped_as_advised(
     execute("UPDATE shop_book SET pages = 9")
     keyword, _, _ = reverse.partition("=")
     [advised] = re.findall(rf"{keyword}=\S+", output)
-    write(shop, 2, f"{ADD}, {forwards}, {advised})", head=head)
+    write(books, 2, f"{ADD}, {forwards}, {advised})", head=head)
     assert not find_warnings(migrate(*target))
     assert (applied(), column("pages")) == (["0001"], [9])
 
@@ -241,11 +258,14 @@ def test_reverse_is_skipped_as_advised(
     ],
 )
 def test_help_keeps_the_values_that_a_reverse_copies_back(
-    shop: Books, operation: str, offers_skipping: bool
+    books: Books, operation: str, offers_skipping: bool
 ) -> None:
-    write(shop, 2, ADD)
-    write(shop, 3, operation, "stage = Stage.POST_DEPLOY", head=FUNCTIONS)
-    write(shop, 4, DROP, ACCEPTED)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, ADD)
+    write(books, 3, operation, "stage = Stage.POST_DEPLOY", head=FUNCTIONS)
+    write(books, 4, DROP, ACCEPTED)
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET total = 7")
     migrate()
@@ -260,8 +280,11 @@ def test_help_keeps_the_values_that_a_reverse_copies_back(
     assert column("pages") == [7]
 
 
-def test_old_release_gets_a_late_copy_if_the_rollback_is_finished(shop: Books) -> None:
-    write(shop, 2, f"{ADD}, {COPY_BY_SQL}")
+def test_old_release_gets_a_late_copy_if_the_rollback_is_finished(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, f"{ADD}, {COPY_BY_SQL}")
     migrate("--pre-deploy")
     assert "finish the rollback before" in migrate(
         "--pre-deploy", "--rollback-to", old_release()
@@ -279,19 +302,25 @@ def test_old_release_gets_a_late_copy_if_the_rollback_is_finished(shop: Books) -
     ],
 )
 def test_indirect_writes_of_a_reverse_are_announced(
-    shop: Books, operation: str, table: str
+    books: Books, operation: str, table: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     key = 'models.ForeignKey("shop.Shelf", models.CASCADE, null=True)'
-    write(shop, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
-    write(shop, 3, operation, head=FUNCTIONS)
+    write(books, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
+    write(books, 3, operation, head=FUNCTIONS)
     migrate()
     assert f"to {table} by then." in migrate("--rollback-to", old_release(), "--plan")
 
 
-def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
-    write(shop, 2, CREATE)
-    write(shop, 3, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
-    write(shop, 4, "m.RunPython(seed, empty)", head=FUNCTIONS)
+def test_data_migration_is_no_reason_to_refuse_a_rollback(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, CREATE)
+    write(books, 3, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
+    write(books, 4, "m.RunPython(seed, empty)", head=FUNCTIONS)
     migrate()
     assert "shop.0004_step" in read_warnings(
         migrate("--pre-deploy", "--rollback-to", old_release())
@@ -301,12 +330,15 @@ def test_data_migration_is_no_reason_to_refuse_a_rollback(shop: Books) -> None:
 
 @pytest.mark.parametrize("comment", ["", "# syzygy: ignore[wrong-stage]"])
 def test_declared_stage_does_not_end_a_conversion_early(
-    shop: Books, comment: str
+    books: Books, comment: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     sides = '{"total": models.F("pages")}, {"pages": models.F("total")}'
     stage = f"stage = Stage.PRE_DEPLOY  {comment}"
-    write(shop, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
-    write(shop, 3, DROP)
+    write(books, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
+    write(books, 3, DROP)
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
@@ -319,9 +351,12 @@ def test_declared_stage_does_not_end_a_conversion_early(
     ],
 )
 def test_rollback_warns_of_a_wrong_stage(
-    shop: Books, operation: str, stage: str, failure: str
+    books: Books, operation: str, stage: str, failure: str
 ) -> None:
-    write(shop, 2, operation, f"stage = Stage.{stage}_DEPLOY")
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, operation, f"stage = Stage.{stage}_DEPLOY")
     migrate()
     output = migrate("--pre-deploy", "--rollback-to", old_release())
     assert failure in output
@@ -355,20 +390,26 @@ def test_declared_stage_does_not_round_values(
     migrate("--pre-deploy")
 
 
-def test_only_the_operation_vouches_for_texts_in_a_number_column(shop: Books) -> None:
-    write(shop, 2, RETYPE, "stage = Stage.POST_DEPLOY")
+def test_only_the_operation_vouches_for_texts_in_a_number_column(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
+    write(books, 2, RETYPE, "stage = Stage.POST_DEPLOY")
     assert "may silently round" in refusal()
     field = "models.TextField(null=True)"
     head = "from syzygy.operations import AlterField"
     write(
-        shop, 2, f'AlterField("book", "pages", {field}, Stage.POST_DEPLOY)', head=head
+        books, 2, f'AlterField("book", "pages", {field}, Stage.POST_DEPLOY)', head=head
     )
     migrate("--pre-deploy")
 
 
-def test_override_that_rounds_values_is_announced(shop: Books, settings: Any) -> None:
+def test_override_that_rounds_values_is_announced(books: Books, settings: Any) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=7)
+
     settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
-    write(shop, 2, f'm.AlterField("book", "pages", {CENTS})')
+    write(books, 2, f'm.AlterField("book", "pages", {CENTS})')
     assert "may silently round" in migrate("--pre-deploy")
     migrate()
     assert "may silently round" in migrate(

@@ -29,14 +29,6 @@ CHECK = 'models.CheckConstraint(condition=models.Q(pages__gt=1), name="valid")'
 POST = "stage = Stage.POST_DEPLOY"
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-    books.insert(title="a", pages=None)
-    return books
-
-
 def plan_and_run(*arguments: str) -> list[str]:
     return [
         migrate("--pre-deploy", "--plan", *arguments),
@@ -44,10 +36,14 @@ def plan_and_run(*arguments: str) -> list[str]:
     ]
 
 
-def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
-    write(shop, 2, FILL)
-    write(shop, 3, CREATE)
-    write(shop, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
+def test_data_migrations_without_a_stage_share_one_warning(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
+    write(books, 2, FILL)
+    write(books, 3, CREATE)
+    write(books, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
     assert "will see uncorrected rows" in check_migrations()
     for output in plan_and_run():
         assert output.count(CODE) == 1
@@ -68,14 +64,22 @@ def test_data_migrations_without_a_stage_share_one_warning(shop: Books) -> None:
     ids=["declared", "ignored", "schema", "new-table", "backfill"],
 )
 def test_other_migration_gets_no_warning(
-    shop: Books, operations: str, attributes: str
+    books: Books, operations: str, attributes: str
 ) -> None:
-    write(shop, 2, CREATE)
-    write(shop, 3, operations, attributes)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
+    write(books, 2, CREATE)
+    write(books, 3, operations, attributes)
     assert CODE not in migrate("--pre-deploy")
 
 
-def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
+def test_renamed_model_is_warned_of(books: Books, settings: Any) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
     migrate()
     state = MigrationLoader(None).project_state()
@@ -92,17 +96,21 @@ def test_renamed_model_is_warned_of(shop: Books, settings: Any) -> None:
 @pytest.mark.parametrize("is_dropped", [True, False])
 @pytest.mark.parametrize("reverse", ["", "UPDATE shop_book SET pages = total"])
 def test_rollback_warns_if_it_would_drop_the_only_copy(
-    shop: Books, reverse: str, is_dropped: bool
+    books: Books, reverse: str, is_dropped: bool
 ) -> None:
-    write(shop, 2, ADD)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
+    write(books, 2, ADD)
     accepted = "stage = Stage.PRE_DEPLOY  # syzygy: ignore[copy-then-drop]"
     write(
-        shop,
+        books,
         3,
         f'm.RunSQL("UPDATE shop_book SET total = pages", "{reverse}")',
         accepted,
     )
-    write(shop, 4, 'm.RemoveField("book", "pages")')
+    write(books, 4, 'm.RemoveField("book", "pages")')
     migrate("--pre-deploy")
     if is_dropped:
         migrate()
@@ -115,11 +123,15 @@ def test_rollback_warns_if_it_would_drop_the_only_copy(
 
 @pytest.mark.parametrize("restriction", [REQUIRE, UNIQUE])
 def test_rows_that_will_stop_migrate_are_announced(
-    shop: Books, restriction: str
+    books: Books, restriction: str
 ) -> None:
-    write(shop, 2, ADD)
-    write(shop, 3, 'Backfill("book", "total", 1)', "atomic = False")
-    write(shop, 4, restriction)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
+    write(books, 2, ADD)
+    write(books, 3, 'Backfill("book", "total", 1)', "atomic = False")
+    write(books, 4, restriction)
     for output in plan_and_run():
         assert f"{WILL_FAIL}\n  --> shop.0004_step" in read_warnings(output)
         [sql] = find_queries(output)
@@ -138,10 +150,14 @@ def test_rows_that_will_stop_migrate_are_announced(
     ids=["backfill", "data-migration", "default"],
 )
 def test_rows_that_are_corrected_first_get_no_warning(
-    shop: Books, correction: str, attributes: str, notes: list[str]
+    books: Books, correction: str, attributes: str, notes: list[str]
 ) -> None:
-    write(shop, 2, correction, attributes)
-    write(shop, 3, REQUIRE, POST)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
+    write(books, 2, correction, attributes)
+    write(books, 3, REQUIRE, POST)
     for output in plan_and_run():
         assert re.findall(r"(\w+): .* will fail", output) == notes
         assert ("NULL in pages" in output) == bool(notes)
@@ -149,11 +165,15 @@ def test_rows_that_are_corrected_first_get_no_warning(
 
 
 def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
-    shop: Books,
+    books: Books,
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
     execute("INSERT INTO shop_book (title, pages) VALUES ('b', 1)")
-    write(shop, 2, 'Backfill("book", "pages", models.F("id"))', "atomic = False")
-    write(shop, 3, REQUIRE.replace("()", "(unique=True)"), POST)
+    write(books, 2, 'Backfill("book", "pages", models.F("id"))', "atomic = False")
+    write(books, 3, REQUIRE.replace("()", "(unique=True)"), POST)
     for output in plan_and_run():
         assert re.search(r"will fail.*\n  --> shop.0003_step", output)
         assert (
@@ -164,12 +184,16 @@ def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
         migrate()
 
 
-def test_backfill_of_a_foreign_key_counts_for_its_column(shop: Books) -> None:
+def test_backfill_of_a_foreign_key_counts_for_its_column(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
     key = 'models.ForeignKey("shop.Book", models.CASCADE, null=True)'
-    write(shop, 2, f'm.AddField("book", "first", {key})')
-    write(shop, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
+    write(books, 2, f'm.AddField("book", "first", {key})')
+    write(books, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
     check = CHECK.replace("pages__gt=1", "first_id__isnull=False")
-    write(shop, 4, f'm.AddConstraint("book", {check})')
+    write(books, 4, f'm.AddConstraint("book", {check})')
     assert "To find" not in migrate("--pre-deploy")
     migrate()
 
@@ -183,10 +207,14 @@ def test_backfill_of_a_foreign_key_counts_for_its_column(shop: Books) -> None:
     ids=["state", "not-valid"],
 )
 def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
-    shop: Books, template: str
+    books: Books, template: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+
     head = "from django.contrib.postgres.operations import AddConstraintNotValid"
-    write(shop, 2, template.format(CHECK), POST, head if "Valid" in template else "")
+    write(books, 2, template.format(CHECK), POST, head if "Valid" in template else "")
     for output in plan_and_run():
         assert "note: Existing rows may violate" in output
         assert "stop" not in output

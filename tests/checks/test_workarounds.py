@@ -34,13 +34,6 @@ RENAME_REQUIRED = 'm.RenameField("book", "pages", "size")'
 ALLOW_NULL = 'm.AlterField("book", "pages", models.IntegerField(null=True))'
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-    return books
-
-
 @pytest.mark.parametrize(
     "migrations",
     [
@@ -54,21 +47,24 @@ def shop(books: Books) -> Books:
     ids=["rename", "mixed", "copy", "dependencies", "lifted", "sql"],
 )
 def test_one_message_has_all_that_accepts_the_break(
-    shop: Books, migrations: list[str]
+    books: Books, migrations: list[str]
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     files = dict(enumerate(migrations, start=2))
     for number, operations in files.items():
-        write(shop, number, operations)
+        write(books, number, operations)
     price, edits = read_offer(refusal())
     assert (price, edits) == read_offer(check_migrations())
 
     for number, lines in edits.items():
-        write(shop, number, files[number], lines)
+        write(books, number, files[number], lines)
     check()
     assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @pytest.mark.parametrize(
@@ -80,9 +76,12 @@ def test_one_message_has_all_that_accepts_the_break(
     ],
 )
 def test_override_accepts_the_break_only_if_it_names_the_migration(
-    shop: Books, settings: Any, operations: str, stage: str, warning: str
+    books: Books, settings: Any, operations: str, stage: str, warning: str
 ) -> None:
-    write(shop, 2, operations)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, operations)
     settings.MIGRATION_STAGES_OVERRIDE = {"shop": stage}
     assert "no errors" not in check_migrations()
     assert warning in migrate("--pre-deploy", "--plan")
@@ -90,45 +89,54 @@ def test_override_accepts_the_break_only_if_it_names_the_migration(
     assert "no errors" in check_migrations()
     assert warning in migrate("--pre-deploy")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_comment_for_a_copy_is_offered_once(shop: Books) -> None:
-    write(shop, 2, f"{ADD}, {COPY}")
-    write(shop, 3, DROP)
+def test_comment_for_a_copy_is_offered_once(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{ADD}, {COPY}")
+    write(books, 3, DROP)
     pattern = r"# syzygy: ignore\[copy-then-drop.*"
     [comment] = re.findall(pattern, refusal())
     assert re.findall(pattern, check_migrations()) == [comment]
-    write(shop, 3, f"\n{comment}\n{DROP}\n")
+    write(books, 3, f"\n{comment}\n{DROP}\n")
     check()
     assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 def test_third_party_app_is_accepted_in_the_settings(
-    shop: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-    write(shop, 2, REQUIRE)
-    write(shop, 3, RENAME_REQUIRED)
+    write(books, 2, REQUIRE)
+    write(books, 3, RENAME_REQUIRED)
     names = re.findall(r'"(shop\.\w+)": Stage.PRE_DEPLOY,', refusal())
     settings.MIGRATION_STAGES_OVERRIDE = dict.fromkeys(names, "pre_deploy")
     assert len(find_warnings(migrate("--pre-deploy"))) == 2
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_check_passes_after_a_maintenance_window(shop: Books) -> None:
-    write(shop, 2, RENAME)
+def test_check_passes_after_a_maintenance_window(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, RENAME)
     migrate()
     with pytest.raises(SystemCheckError) as error:
         check()
     assert '"check_migrations --all"' in str(error.value)
     _, edits = read_offer(check_migrations("--all"))
-    write(shop, 2, RENAME, edits[2])
+    write(books, 2, RENAME, edits[2])
     check()
     assert "no errors" in check_migrations("--all")
 
@@ -151,21 +159,30 @@ POST_DEPLOY = "stage = Stage.POST_DEPLOY"
     ids=["backfill", "no other effect", "sql", "mixed"],
 )
 def test_post_deploy_data_migration_is_not_offered_before_the_rollout(
-    shop: Books, file: tuple[str, str], later: str
+    books: Books, file: tuple[str, str], later: str
 ) -> None:
-    write(shop, 2, *file)
-    write(shop, 3, later)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, *file)
+    write(books, 3, later)
     assert "To accept" not in refusal() + check_migrations()
 
 
-def test_offer_for_a_file_with_data_and_schema_names_the_rows(shop: Books) -> None:
-    write(shop, 2, f"{CLEAN_UP}, {REQUIRE}", POST_DEPLOY)
-    write(shop, 3, SEED)
+def test_offer_for_a_file_with_data_and_schema_names_the_rows(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CLEAN_UP}, {REQUIRE}", POST_DEPLOY)
+    write(books, 3, SEED)
     assert "Those rows stay NULL or stale" in refusal()
 
 
-def test_warning_about_an_early_backfill_names_the_rows(shop: Books) -> None:
-    write(shop, 2, BACKFILL, "atomic = False; stage = Stage.PRE_DEPLOY")
+def test_warning_about_an_early_backfill_names_the_rows(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, BACKFILL, "atomic = False; stage = Stage.PRE_DEPLOY")
     assert "Those rows stay NULL or stale." in migrate("--pre-deploy")
 
 
@@ -173,15 +190,18 @@ UPDATE = "m.RunSQL(\"UPDATE shop_book SET title = 'b' WHERE title = 'a'\", '')"
 ONE_STAGE = "Declaring one stage"
 
 
-def write_all(shop: Books, *files: str | tuple[str, str]) -> None:
+def write_all(books: Books, *files: str | tuple[str, str]) -> None:
     """Write migrations, each from its operations, and any attributes."""
     for number, file in enumerate(files, start=2):
         operations, attributes = (file, "") if isinstance(file, str) else file
-        write(shop, number, operations, attributes)
+        write(books, number, operations, attributes)
 
 
-def test_stage_that_resolves_several_errors_is_offered_once(shop: Books) -> None:
-    write_all(shop, REQUIRE, UPDATE, UPDATE, UPDATE)
+def test_stage_that_resolves_several_errors_is_offered_once(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write_all(books, REQUIRE, UPDATE, UPDATE, UPDATE)
     [offer] = find_diagnostics(refusal(), "note")
     assert offer in check_migrations()
     assert "between 3 migrations and shop.0002_step" in offer
@@ -189,24 +209,27 @@ def test_stage_that_resolves_several_errors_is_offered_once(shop: Books) -> None
     assert "The old release may still write NULL." in price
     assert "make those writes fail" in price
 
-    write(shop, 2, REQUIRE, code.strip())
+    write(books, 2, REQUIRE, code.strip())
     check()
     assert "no errors" in check_migrations()
     migrate("--pre-deploy")
     assert column("title") == ["b"]
-    shop.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
+    books.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
     with pytest.raises(IntegrityError):
         execute("UPDATE shop_book SET pages = NULL")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_stage_is_offered_beside_an_error_that_has_no_offer(shop: Books) -> None:
+def test_stage_is_offered_beside_an_error_that_has_no_offer(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     retype = 'm.AlterField("book", "title", models.IntegerField())'
-    write_all(shop, REQUIRE, UPDATE, UPDATE, retype)
+    write_all(books, REQUIRE, UPDATE, UPDATE, retype)
     for text in (refusal(), check_migrations()):
         assert text.count(ONE_STAGE) == text.count("Stage.PRE_DEPLOY  #") == 1
-    write(shop, 2, REQUIRE, "stage = Stage.PRE_DEPLOY")
+    write(books, 2, REQUIRE, "stage = Stage.PRE_DEPLOY")
     assert find_codes(refusal(), "error") == ["alter-type"]
 
 
@@ -222,10 +245,13 @@ def test_stage_is_offered_beside_an_error_that_has_no_offer(shop: Books) -> None
     ids=["stop", "after a backfill", "with rows", "declared", "with a drop"],
 )
 def test_stage_is_not_offered_if_it_costs_more_than_rejected_writes(
-    shop: Books, files: list[Any]
+    books: Books, files: list[Any]
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     views = [f'm.RunSQL("CREATE VIEW v{n} AS SELECT 1 AS n", "")' for n in (1, 2)]
-    write_all(shop, *files, *views)
+    write_all(books, *files, *views)
     for text in (refusal(), check_migrations()):
         assert len(find_places(text, "error", "ambiguous-plan")) >= 2
         assert ONE_STAGE not in text

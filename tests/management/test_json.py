@@ -24,18 +24,14 @@ REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
 UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
-    return books
-
-
 @pytest.mark.parametrize("operation", [ADD, DROP, RENAME, REQUIRE, UPDATE])
 def test_plan_and_review_have_the_diagnostics_of_their_text(
-    shop: Books, operation: str
+    books: Books, operation: str
 ) -> None:
-    write(shop, 2, operation)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
+    write(books, 2, operation)
     text, error, status = run_plan("--pre-deploy")
     document, json_error, json_status = run_plan("--pre-deploy", "--format=json")
     assert (json_error, json_status) == (error, status)
@@ -44,17 +40,23 @@ def test_plan_and_review_have_the_diagnostics_of_their_text(
     assert_same_diagnostics(check_migrations(), check_migrations("--format=json"))
 
 
-def test_review_has_a_third_party_app(shop: Books) -> None:
-    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: True)
-    write(shop, 2, RENAME)
+def test_review_has_a_third_party_app(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: True)
+    write(books, 2, RENAME)
     document = check_migrations("--format=json")
     assert '"code": "third-party"' in document
     assert_same_diagnostics(check_migrations(), document)
 
 
-def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
+def test_plan_after_the_rollout_has_the_missed_rows(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
     addition = 'm.AddField("book", "total", models.IntegerField(default=0))'
-    write(shop, 2, f'{addition}, m.RunSQL("UPDATE shop_book SET total = 1", "")')
+    write(books, 2, f'{addition}, m.RunSQL("UPDATE shop_book SET total = 1", "")')
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     [warning] = read_document()["diagnostics"]
@@ -64,10 +66,13 @@ def test_plan_after_the_rollout_has_the_missed_rows(shop: Books) -> None:
 
 @only_servers
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
-def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None:
-    shop.count_as_large()
+def test_plan_has_the_long_locks_of_both_stages(books: Books, stage: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
+    books.count_as_large()
     check = "ALTER TABLE shop_book ADD CONSTRAINT small CHECK (pages < 9)"
-    write(shop, 2, f'm.RunSQL("{check}", "")', f"stage = Stage.{stage}")
+    write(books, 2, f'm.RunSQL("{check}", "")', f"stage = Stage.{stage}")
     diagnostics = read_document("--pre-deploy")["diagnostics"]
     [lock] = [each for each in diagnostics if each["code"] == "long-lock"]
     assert lock["location"] == "shop.0002_step"
@@ -76,10 +81,13 @@ def test_plan_has_the_long_locks_of_both_stages(shop: Books, stage: str) -> None
     )
 
 
-def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
-    write(shop, 2, REQUIRE)
-    write(shop, 3, 'm.RemoveField("book", "title")')
-    write(shop, 4, "m.RunPython(print, print)", "stage = Stage.POST_DEPLOY")
+def test_plan_says_which_postponed_migrations_destroy_data(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
+    write(books, 2, REQUIRE)
+    write(books, 3, 'm.RemoveField("book", "title")')
+    write(books, 4, "m.RunPython(print, print)", "stage = Stage.POST_DEPLOY")
     assert [
         tuple(each.values()) for each in read_document("--pre-deploy")["postponed"]
     ] == [
@@ -90,9 +98,12 @@ def test_plan_says_which_postponed_migrations_destroy_data(shop: Books) -> None:
     assert "unknown for Python code, which" in migrate("--pre-deploy", "--plan")
 
 
-def test_review_that_fails_is_json(shop: Books) -> None:
-    write(shop, 2, "(")
-    result = shop.project.run("check_migrations", "--format=json")
+def test_review_that_fails_is_json(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
+    write(books, 2, "(")
+    result = books.project.run("check_migrations", "--format=json")
     [error] = json.loads(result.stdout)["diagnostics"]
     assert "SyntaxError" in error["message"]
     assert result.returncode == 1
@@ -108,12 +119,15 @@ def test_review_that_fails_is_json(shop: Books) -> None:
     ids=["guard", "unknown release", "Django's error"],
 )
 def test_refusal_without_a_code_is_json(
-    shop: Books, settings: Any, arguments: list[str], status: int
+    books: Books, settings: Any, arguments: list[str], status: int
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
     settings.MIGRATION_RELEASE = "v1"
     migrate()
     settings.MIGRATION_RELEASE = "v2"
-    write(shop, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
+    write(books, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
     roll_out()
     output, error, actual_status = run_plan(*arguments, "--format=json")
     document = json.loads(output)
@@ -128,12 +142,15 @@ def test_refusal_without_a_code_is_json(
     [(ADD, False), (DROP, True), (UPDATE, True), (RENAME, True)],
     ids=["harmless", "postponed drop", "warning", "refused"],
 )
-def test_gate_of_the_manual(shop: Books, operation: str, needs_approval: bool) -> None:
+def test_gate_of_the_manual(books: Books, operation: str, needs_approval: bool) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+
     page = (ROOT / "docs" / "plan.rst").read_text()
     [gate] = [code for _, name, code in find_blocks(page) if name == "gate.py"]
-    write(shop, 2, operation)
+    write(books, 2, operation)
     arguments = "migrate", "--pre-deploy", "--plan", "--format", "json"
-    planning = shop.project.run(*arguments, SYZYGY_TEST_APPS="syzygy tests.shop")
+    planning = books.project.run(*arguments, SYZYGY_TEST_APPS="syzygy tests.shop")
     result = subprocess.run(
         [sys.executable, "-c", gate],
         input=planning.stdout,

@@ -20,17 +20,13 @@ class Screen(StringIO):
         return True
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
+def test_only_the_first_line_and_the_labels_have_colors(
+    books: Books, monkeypatch: pytest.MonkeyPatch
+) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-    return books
 
-
-def test_only_the_first_line_and_the_labels_have_colors(
-    shop: Books, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    write(shop, 2, RENAME)
+    write(books, 2, RENAME)
     screen = Screen()
     monkeypatch.setattr("sys.stderr", screen)
     monkeypatch.setattr("django.core.management.color.supports_color", lambda: True)
@@ -46,11 +42,14 @@ def test_only_the_first_line_and_the_labels_have_colors(
 
 
 @pytest.mark.parametrize("command", ["check_migrations", "migrate"])
-def test_character_that_the_stream_lacks_is_escaped(shop: Books, command: str) -> None:
-    write(shop, 2, 'm.AlterField("book", "pages", models.IntegerField(null=True))')
-    path = shop.project.path("shop", "0002_step")
+def test_character_that_the_stream_lacks_is_escaped(books: Books, command: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, 'm.AlterField("book", "pages", models.IntegerField(null=True))')
+    path = books.project.path("shop", "0002_step")
     source = path.read_text().replace("operations = [", 'operations = [m.RunSQL(""), ')
-    shop.project.write("shop", "0002_gr\xf6\xdfe", source)
+    books.project.write("shop", "0002_gr\xf6\xdfe", source)
     path.unlink()
     buffer = BytesIO()
     stream = TextIOWrapper(buffer, encoding="ascii", write_through=True)

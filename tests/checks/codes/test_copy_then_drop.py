@@ -250,13 +250,6 @@ UNREADABLE = [
 ]
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-    return books
-
-
 @pytest.mark.parametrize(
     ("copy", "drop"),
     [
@@ -282,9 +275,12 @@ def shop(books: Books) -> Books:
         (COPY, f"m.SeparateDatabaseAndState(state_operations=[{DROP}])"),
     ],
 )
-def test_drop_after_a_copy_is_refused(shop: Books, copy: str, drop: str) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {copy}", PRE, FUNCTIONS)
-    write(shop, 3, drop)
+def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {copy}", PRE, FUNCTIONS)
+    write(books, 3, drop)
     for message in (check_migrations(), refusal()):
         assert find_diagnostics(message, "error", "copy-then-drop")
         for way_out in ("ConvertFields", "three-releases", "ignore[copy-then-drop]"):
@@ -327,12 +323,15 @@ READ = "m.RunPython(lambda apps, _: apps.get_model('shop.{}').objects.values('{}
     ],
 )
 def test_drop_after_a_copy_through_a_relation_is_refused(
-    shop: Books, copy: str, drop: str
+    books: Books, copy: str, drop: str
 ) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {RELATIONS}")
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {RELATIONS}")
     migrate()
-    write(shop, 3, copy, PRE)
-    write(shop, 4, drop)
+    write(books, 3, copy, PRE)
+    write(books, 4, drop)
     assert "shop.0003_step mentions and may copy shop." in refusal()
 
 
@@ -374,13 +373,16 @@ DROP_SIZE = "m.RemoveField('label', 'size')"
     ],
 )
 def test_copy_is_found_on_each_path_from_the_named_model(
-    shop: Books, path: str, drop: str, names: str, options: dict[str, str]
+    books: Books, path: str, drop: str, names: str, options: dict[str, str]
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     create_label = CREATE_LABEL.format(key=KEY, names=names, options=options)
-    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}")
+    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}")
     migrate()
-    write(shop, 3, READ.format("Tag", path), PRE)
-    write(shop, 4, drop)
+    write(books, 3, READ.format("Tag", path), PRE)
+    write(books, 4, drop)
     assert "shop.0003_step mentions and may copy shop." in refusal()
     migrate()  # Django accepts the path.
 
@@ -410,13 +412,16 @@ PROXY = """
     ids=["through", "through-backwards", "proxy", "attname", "only-in-the-state"],
 )
 def test_copy_is_found_behind_other_names(
-    shop: Books, model: str, path: str, drop: str
+    books: Books, model: str, path: str, drop: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     create_label = CREATE_LABEL.format(key=KEY, names="", options={})
-    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}, {THROUGH}, {PROXY}")
+    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}, {THROUGH}, {PROXY}")
     migrate()
-    write(shop, 3, READ.format(model, path), PRE)
-    write(shop, 4, drop, POST)
+    write(books, 3, READ.format(model, path), PRE)
+    write(books, 4, drop, POST)
     assert "shop.0003_step mentions and may copy shop." in refusal()
     migrate()  # Django accepts the path.
 
@@ -444,30 +449,36 @@ def write_in_press(
 @pytest.mark.parametrize("name", ["'pages'", "'pag%s' % editor.ending"])
 @pytest.mark.parametrize("source", ["press", "shop"])
 def test_copy_from_another_app_is_refused_without_a_dependency(
-    shop: Books, source: str, name: str
+    books: Books, source: str, name: str
 ) -> None:
     """Django orders such migrations by the names of their apps."""
-    write_in_press(shop, 1, CREATE_NOTE.replace("size", "pages"))
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write_in_press(books, 1, CREATE_NOTE.replace("size", "pages"))
     migrate()
     model = "Note" if source == "press" else "Book"
     rows = f"apps.get_model('{source}.{model}').objects.values({name})"
     copy = f"m.RunPython(lambda apps, editor: {rows})"
     drop = f"m.RemoveField('{model}', 'pages')"
     if source == "press":
-        write(shop, 2, copy, PRE)
-        write_in_press(shop, 2, drop, "POST_DEPLOY")
+        write(books, 2, copy, PRE)
+        write_in_press(books, 2, drop, "POST_DEPLOY")
     else:
-        write_in_press(shop, 2, copy)
-        write(shop, 2, drop)
+        write_in_press(books, 2, copy)
+        write(books, 2, drop)
     for message in (check_migrations(), refusal()):
         assert find_diagnostics(message, "error", "copy-then-drop")
 
 
-def test_model_that_moves_to_another_app_is_not_dropped(shop: Books) -> None:
-    write(shop, 2, READ.format("Book", "pages"), PRE)
-    write(shop, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
+def test_model_that_moves_to_another_app_is_not_dropped(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, READ.format("Book", "pages"), PRE)
+    write(books, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
     create = f"m.CreateModel('Book', [{KEY}], {{'db_table': 'shop_book'}})"
-    write_in_press(shop, 1, f"m.SeparateDatabaseAndState([], [{create}])")
+    write_in_press(books, 1, f"m.SeparateDatabaseAndState([], [{create}])")
     assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
@@ -482,13 +493,16 @@ class Manager(models.Manager):
 
 @pytest.mark.parametrize(("method", "may_copy"), [("move", True), ("count", False)])
 def test_method_of_a_manager_is_unreadable(
-    shop: Books, method: str, may_copy: bool
+    books: Books, method: str, may_copy: bool
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     alter = "m.AlterModelManagers('book', [('objects', Manager())])"
-    write(shop, 2, f"{ADD}, {alter}", head=MANAGER)
+    write(books, 2, f"{ADD}, {alter}", head=MANAGER)
     call = f"apps.get_model('shop.Book').objects.{method}()"
-    write(shop, 3, f"m.RunPython(lambda apps, _: {call})", PRE)
-    write(shop, 4, DROP)
+    write(books, 3, f"m.RunPython(lambda apps, _: {call})", PRE)
+    write(books, 4, DROP)
     assert ("it uses Manager.move" in check_migrations()) == may_copy
 
 
@@ -501,13 +515,16 @@ def test_method_of_a_manager_is_unreadable(
         "apps.get_model('shop.Book').objects.values(settings.SOURCE_FIELD)",
     ],
 )
-def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> None:
+def test_setting_does_not_hide_a_copy(books: Books, settings: Any, rows: str) -> None:
     """The usual one is ``AUTH_USER_MODEL``."""
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     settings.BOOK_MODEL = "shop.Book"
     settings.SOURCE_FIELD = "pages"
     head = "from django.conf import settings"
-    write(shop, 2, f"m.RunPython(lambda apps, _: {rows})", PRE, head)
-    write(shop, 3, DROP)
+    write(books, 2, f"m.RunPython(lambda apps, _: {rows})", PRE, head)
+    write(books, 3, DROP)
     assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
 
@@ -529,29 +546,38 @@ def test_setting_does_not_hide_a_copy(shop: Books, settings: Any, rows: str) -> 
 )
 @pytest.mark.parametrize("stage", ["", PRE])
 def test_unrelated_data_migration_is_not_refused(
-    shop: Books, operation: str, stage: str
+    books: Books, operation: str, stage: str
 ) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
-    write(shop, 3, DROP)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
+    write(books, 3, DROP)
     assert "no errors" in check_migrations()
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
 @pytest.mark.parametrize("operation", UNREADABLE)
-def test_drop_after_unreadable_code_is_refused(shop: Books, operation: str) -> None:
+def test_drop_after_unreadable_code_is_refused(books: Books, operation: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     addition = ADD.replace("total", "blurb_en")
-    write(shop, 2, addition)
-    write(shop, 3, operation, f"{PRE}; atomic = False", FUNCTIONS)
-    write(shop, 4, DROP)
+    write(books, 2, addition)
+    write(books, 3, operation, f"{PRE}; atomic = False", FUNCTIONS)
+    write(books, 4, DROP)
     message = refusal()
     assert find_diagnostics(message, "error", "copy-then-drop")
     assert "can't tell whether shop.0003_step copies shop.book.pages" in message
 
 
-def test_compiled_migration_is_unreadable(shop: Books, settings: Any) -> None:
-    write(shop, 2, "m.RunPython(other_field)", PRE, FUNCTIONS)
-    write(shop, 3, DROP)
-    path = shop.project.path("shop", "0002_step")
+def test_compiled_migration_is_unreadable(books: Books, settings: Any) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, "m.RunPython(other_field)", PRE, FUNCTIONS)
+    write(books, 3, DROP)
+    path = books.project.path("shop", "0002_step")
     py_compile.compile(str(path), f"{path}c")
     path.unlink()
     assert "because the source code of other_field is missing" in refusal()
@@ -585,47 +611,62 @@ def test_image_without_source_is_deployed_with_the_advised_setting(
     assert (column("title"), column("pages")) == (["b"], [3])
 
 
-def test_edited_function_is_read_again(shop: Books) -> None:
+def test_edited_function_is_read_again(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     code = "m.RunPython(lambda apps, _: apps.get_model('shop.Book').objects.{}())"
-    write(shop, 2, code.format("values_list"), PRE)
-    write(shop, 3, DROP)
+    write(books, 2, code.format("values_list"), PRE)
+    write(books, 3, DROP)
     assert "it selects whole rows" in refusal()
 
-    write(shop, 2, code.format("count"), PRE)
+    write(books, 2, code.format("count"), PRE)
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
-def test_comment_accepts_only_its_own_unreadable_code(shop: Books) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
-    write(shop, 4, DROP)
+def test_comment_accepts_only_its_own_unreadable_code(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
+    write(books, 4, DROP)
     comment = "# syzygy: ignore[copy-then-drop]"
-    write(shop, 3, "m.RunPython(imports)", f"{PRE}  {comment}", FUNCTIONS)
+    write(books, 3, "m.RunPython(imports)", f"{PRE}  {comment}", FUNCTIONS)
     assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
-    write(shop, 2, CREATE_NOTE)
+    write(books, 2, CREATE_NOTE)
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
-def test_plain_do_block_is_read(shop: Books) -> None:
+def test_plain_do_block_is_read(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     block = "DO $$ BEGIN UPDATE shop_book SET title = title; END $$"
-    write(shop, 2, f"m.RunSQL({block!r}, '')", PRE)
-    write(shop, 3, DROP)
+    write(books, 2, f"m.RunSQL({block!r}, '')", PRE)
+    write(books, 3, DROP)
     assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
-def test_unreadable_code_of_another_app_is_not_refused(shop: Books) -> None:
-    shop.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
-    write(shop, 2, DROP)
+def test_unreadable_code_of_another_app_is_not_refused(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    books.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
+    write(books, 2, DROP)
     assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
 
 
 @pytest.mark.parametrize("app_label", ["shop", "press"])
 def test_unreadable_code_counts_in_the_app_of_the_table_and_in_that_of_the_drop(
-    shop: Books, app_label: str
+    books: Books, app_label: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     call = RunSQL("CALL move()", "")
     drop = RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")
-    add = shop.project.add
+    add = books.project.add
     add(app_label, "0002_call", [call], dependencies=[("shop", "0001_step")])
     add("press", "0003_drop", [drop], dependencies=[(app_label, "0002_call")])
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
@@ -648,9 +689,12 @@ CONVERT = (
         "ALTER TABLE shop_book DROP COLUMN pages')",
     ],
 )
-def test_copy_after_the_rollout_is_refused(shop: Books, operations: str) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {ADD}")
-    write(shop, 3, operations, f"{POST}; atomic = False", FUNCTIONS)
+def test_copy_after_the_rollout_is_refused(books: Books, operations: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {ADD}")
+    write(books, 3, operations, f"{POST}; atomic = False", FUNCTIONS)
     for message in (check_migrations(), refusal()):
         assert message.count("error[") == message.count("error[copy-then-drop]") == 1
     migrate()
@@ -659,9 +703,12 @@ def test_copy_after_the_rollout_is_refused(shop: Books, operations: str) -> None
 @pytest.mark.parametrize(
     "later", [COPY.replace("pages", "pages WHERE total IS NULL"), CONVERT]
 )
-def test_later_work_does_not_lift_the_refusal(shop: Books, later: str) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
-    write(shop, 3, f"{later}, {DROP}", POST)
+def test_later_work_does_not_lift_the_refusal(books: Books, later: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
+    write(books, 3, f"{later}, {DROP}", POST)
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
@@ -679,32 +726,41 @@ def test_later_work_does_not_lift_the_refusal(shop: Books, later: str) -> None:
         ),
     ],
 )
-def test_rename_does_not_hide_a_copy(shop: Books, rename: str, drop: str) -> None:
-    write(shop, 2, READ.format("Book", "pages"), PRE)
-    write(shop, 3, rename)
-    write(shop, 4, drop)
+def test_rename_does_not_hide_a_copy(books: Books, rename: str, drop: str) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, READ.format("Book", "pages"), PRE)
+    write(books, 3, rename)
+    write(books, 4, drop)
     assert "shop.0002_step mentions and may copy shop." in refusal()
 
 
-def test_undeclared_copy_has_one_error(shop: Books) -> None:
-    write(shop, 2, f"{ADD}, {COPY}")
-    write(shop, 3, DROP)
+def test_undeclared_copy_has_one_error(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{ADD}, {COPY}")
+    write(books, 3, DROP)
     assert refusal().count("error[") == 1
 
 
 @pytest.mark.parametrize("place", [2, 3])
 def test_only_a_comment_accepts_the_loss(
-    shop: Books, settings: Any, place: int
+    books: Books, settings: Any, place: int
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     settings.MIGRATION_STAGES_OVERRIDE = {
         "shop.0002_step": "pre_deploy",
         "shop.0003_step": "post_deploy",
     }
     operations = {2: f"{ADD}, {COPY}", 3: DROP}
     for number, text in operations.items():
-        write(shop, number, text)
+        write(books, number, text)
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
-    write(shop, place, operations[place], "# syzygy: ignore[copy-then-drop]")
+    write(books, place, operations[place], "# syzygy: ignore[copy-then-drop]")
     assert not find_warnings(migrate("--pre-deploy"))
 
 
@@ -720,11 +776,14 @@ def seed(apps, editor, name="Tag"):
     [("'Tag'", False), ("'Book'", True), ("'Note'", True), ("name", True)],
 )
 def test_computed_names_count_only_for_the_models_in_reach(
-    shop: Books, model: str, reaches_books: bool
+    books: Books, model: str, reaches_books: bool
 ) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {CREATE_TAG}")
-    write(shop, 3, "m.RunPython(seed)", PRE, SEED.format(model))
-    write(shop, 4, DROP)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}")
+    write(books, 3, "m.RunPython(seed)", PRE, SEED.format(model))
+    write(books, 4, DROP)
     assert ("error[copy-then-drop]" in check_migrations()) == reaches_books
 
 
@@ -733,11 +792,14 @@ def test_computed_names_count_only_for_the_models_in_reach(
     [("'Book', 'total'", True), ("'book', 'pages'", False), ("'note', 'total'", False)],
 )
 def test_only_a_backfill_of_the_same_field_fills_its_nulls(
-    shop: Books, target: str, is_filled: bool
+    books: Books, target: str, is_filled: bool
 ) -> None:
-    write(shop, 2, f"{CREATE_NOTE}, {ADD}, {ADD.replace('book', 'note')}")
-    write(shop, 3, f"Backfill({target}, 1)", f"{POST}; atomic = False")
-    write(shop, 4, 'm.AlterField("book", "total", models.IntegerField())')
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{CREATE_NOTE}, {ADD}, {ADD.replace('book', 'note')}")
+    write(books, 3, f"Backfill({target}, 1)", f"{POST}; atomic = False")
+    write(books, 4, 'm.AlterField("book", "total", models.IntegerField())')
     assert ("nulls-not-filled" not in check_migrations()) == is_filled
 
 

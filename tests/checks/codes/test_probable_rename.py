@@ -132,13 +132,6 @@ def test_unlike_fields_get_no_warning(books: Books, old: Any, new: Any) -> None:
     assert not find_warnings(output + check_migrations(), CODE)
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-    return books
-
-
 ROLLOUTS = {
     "removal first": ([DROP, ADD], True),
     "other data migration": (
@@ -170,11 +163,14 @@ ROLLOUTS = {
 
 @pytest.mark.parametrize("name", ROLLOUTS)
 def test_only_dropped_values_without_a_copy_get_a_warning(
-    shop: Books, name: str
+    books: Books, name: str
 ) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     files, is_reported = ROLLOUTS[name]
     for number, operations in enumerate(files, start=2):
-        write(shop, number, operations)
+        write(books, number, operations)
     assert len(find_warnings(check_migrations(), CODE)) == is_reported
 
 
@@ -187,8 +183,11 @@ def test_several_fields_get_one_warning(books: Books) -> None:
     assert 'total or width: db_column="size"' in warning
 
 
-def test_third_party_app_gets_no_warning(shop: Books) -> None:
-    shop.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
-    write(shop, 2, ADD)
-    write(shop, 3, DROP)
+def test_third_party_app_gets_no_warning(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    write(books, 2, ADD)
+    write(books, 3, DROP)
     assert not find_warnings(check_migrations() + migrate("--pre-deploy"), CODE)

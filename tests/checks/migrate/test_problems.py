@@ -23,13 +23,6 @@ VIEW = 'm.RunSQL("CREATE VIEW one AS SELECT 1 AS n", "")'
 DROP_VIEW = 'm.RunSQL("DROP VIEW IF EXISTS one", "")'
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-    return books
-
-
 def find_errors(message: str) -> list[tuple[str, str]]:
     return [
         (place[:4], code)
@@ -38,11 +31,14 @@ def find_errors(message: str) -> list[tuple[str, str]]:
     ]
 
 
-def test_all_problems_are_reported_by_cause(shop: Books) -> None:
-    write(shop, 2, DROP_VIEW)
-    write(shop, 3, f"{ADD}, {DROP}")
-    write(shop, 4, VIEW)
-    write(shop, 5, f"{RENAME}, {RENAME_TABLE}")
+def test_all_problems_are_reported_by_cause(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, DROP_VIEW)
+    write(books, 3, f"{ADD}, {DROP}")
+    write(books, 4, VIEW)
+    write(books, 5, f"{RENAME}, {RENAME_TABLE}")
     for message in (check_migrations(), refusal()):
         assert find_errors(message) == [
             ("0002", "ambiguous-stage"),
@@ -54,8 +50,11 @@ def test_all_problems_are_reported_by_cause(shop: Books) -> None:
         ]
 
 
-def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
-    write(shop, 2, f"{ADD}, {DROP}, {RENAME}, {RENAME_TABLE}")
+def test_system_check_reports_all_problems_of_a_migration(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, f"{ADD}, {DROP}, {RENAME}, {RENAME_TABLE}")
     with pytest.raises(SystemCheckError) as error:
         call_command("check", tags=["syzygy"])
     assert str(error.value).count("shop.0002_step: (syzygy.E001)") == 3
@@ -69,63 +68,77 @@ def test_system_check_reports_all_problems_of_a_migration(shop: Books) -> None:
     ],
 )
 def test_migration_deploys_once_it_is_split_as_advised(
-    shop: Books, operations: list[str]
+    books: Books, operations: list[str]
 ) -> None:
-    write(shop, 2, ", ".join(operations))
-    split_as_advised(shop, refusal(), operations)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
+    write(books, 2, ", ".join(operations))
+    split_as_advised(books, refusal(), operations)
     migrate("--pre-deploy")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_new_field_takes_the_name_of_a_dropped_one_as_advised(shop: Books) -> None:
+def test_new_field_takes_the_name_of_a_dropped_one_as_advised(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     rename = 'm.RenameField("book", "total", "pages")'
     operations = [ADD, DROP, rename]
-    write(shop, 2, ", ".join(operations))
+    write(books, 2, ", ".join(operations))
     message = refusal()
     assert "keep the database name with db_column" in message
     assert re.search(r"operation 3 .* may depend on operation 2", message)
     assert "(operation 1)" not in message
-    write(shop, 2, f"{ADD}, {DROP}")
-    split_as_advised(shop, refusal(), operations)
+    write(books, 2, f"{ADD}, {DROP}")
+    split_as_advised(books, refusal(), operations)
     migrate("--pre-deploy")
     migrate()
 
     field = 'models.IntegerField(null=True, db_column="total")'
-    write(shop, 4, f'm.AlterField("book", "total", {field}), {rename}')
+    write(books, 4, f'm.AlterField("book", "total", {field}), {rename}')
     migrate("--pre-deploy")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_unique_field_deploys_as_advised(shop: Books) -> None:
+def test_unique_field_deploys_as_advised(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     add = 'm.AddField("book", "slug", models.SlugField({}))'
     unique = 'm.AlterField("book", "slug", models.SlugField(unique=True))'
-    write(shop, 2, add.format("default=''"))
-    write(shop, 3, unique)
+    write(books, 2, add.format("default=''"))
+    write(books, 3, unique)
     message = refusal()
     assert "Give slug null=True and no default in its AddField" in message
     assert "with atomic = False" in message
     assert 'Backfill("book", "slug", value=...)' in message
 
-    write(shop, 2, add.format("null=True"))
+    write(books, 2, add.format("null=True"))
     write(
-        shop, 3, 'Backfill("book", "slug", value=models.F("title"))', "atomic = False"
+        books, 3, 'Backfill("book", "slug", value=models.F("title"))', "atomic = False"
     )
-    write(shop, 4, unique)
+    write(books, 4, unique)
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
     migrate()
     assert column("slug") == ["a", "b", "c"]
 
 
-def test_unique_field_with_a_callable_default_deploys_as_advised(shop: Books) -> None:
+def test_unique_field_with_a_callable_default_deploys_as_advised(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+
     field = "models.UUIDField(default=uuid.uuid4{})"
     unique = field.format(", unique=True")
-    write(shop, 2, f'm.AddField("book", "key", {field.format("")})', head="import uuid")
-    write(shop, 3, f'm.AlterField("book", "key", {unique})', head="import uuid")
+    write(
+        books, 2, f'm.AddField("book", "key", {field.format("")})', head="import uuid"
+    )
+    write(books, 3, f'm.AlterField("book", "key", {unique})', head="import uuid")
     assert "Set unique=True in the AddField itself" in refusal()
-    write(shop, 2, f'm.AddField("book", "key", {unique})', head="import uuid")
+    write(books, 2, f'm.AddField("book", "key", {unique})', head="import uuid")
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
     migrate()

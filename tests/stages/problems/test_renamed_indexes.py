@@ -16,13 +16,6 @@ REVERSE = "ALTER INDEX titles RENAME TO by_title"
 IN_STATE = migrations.RenameIndex("book", "titles", "by_title")
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
-    books.insert(title="a")
-    return books
-
-
 @pytest.mark.parametrize(
     "operation",
     [
@@ -35,11 +28,14 @@ def shop(books: Books) -> Books:
         ),
     ],
 )
-def test_rename_is_deployed_and_rolled_back(shop: Books, operation: object) -> None:
+def test_rename_is_deployed_and_rolled_back(books: Books, operation: object) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="a")
+
     before = schema()
-    shop.add(operation)
+    books.add(operation)
     roll_out()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
@@ -53,30 +49,39 @@ def test_rename_is_deployed_and_rolled_back(shop: Books, operation: object) -> N
         "ALTER SEQUENCE shop_book_id_seq RENAME TO numbers",
     ],
 )
-def test_other_statement_still_needs_a_stage(shop: Books, other: str) -> None:
-    shop.add(migrations.RunSQL(f"{RENAME}; {other}", "", [IN_STATE]))
+def test_other_statement_still_needs_a_stage(books: Books, other: str) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="a")
+
+    books.add(migrations.RunSQL(f"{RENAME}; {other}", "", [IN_STATE]))
     assert "Its SQL contains" in refusal()
     assert column("title") == ["a"]
 
 
-def test_rename_waits_for_the_removal_that_frees_its_name(shop: Books) -> None:
-    shop.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="titles")))
+def test_rename_waits_for_the_removal_that_frees_its_name(books: Books) -> None:
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="a")
+
+    books.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="titles")))
     migrate()
     before = schema()
-    shop.add(migrations.RemoveIndex("book", "titles"))
-    shop.add(migrations.RunSQL(RENAME, REVERSE, [IN_STATE]))
+    books.add(migrations.RemoveIndex("book", "titles"))
+    books.add(migrations.RunSQL(RENAME, REVERSE, [IN_STATE]))
     migrate("--pre-deploy")
     assert schema() == before
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @pytest.mark.parametrize("state_operations", [[], [IN_STATE]])
 @pytest.mark.parametrize("files", ["one", "two"])
 def test_rename_takes_no_other_index_from_the_old_release(
-    shop: Books, files: str, state_operations: list[migrations.RenameIndex]
+    books: Books, files: str, state_operations: list[migrations.RenameIndex]
 ) -> None:
-    shop.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="pairs")))
+    books.deploy(options={"indexes": [Index(fields=["title"], name="by_title")]})
+    books.insert(title="a")
+
+    books.add(migrations.AddIndex("book", Index(fields=["title", "id"], name="pairs")))
     migrate()
     before = schema()
     operations = [
@@ -84,13 +89,13 @@ def test_rename_takes_no_other_index_from_the_old_release(
         migrations.RunSQL(RENAME, REVERSE, state_operations),
     ]
     if files == "two":
-        shop.add(operations.pop(0))
-    shop.add(*operations)
+        books.add(operations.pop(0))
+    books.add(*operations)
     _, error, _ = run_plan("--pre-deploy")
     if error:
         assert "add stage = Stage.POST_DEPLOY" in error
-        shop.correct(*operations, stage="post_deploy")
+        books.correct(*operations, stage="post_deploy")
     migrate("--pre-deploy")
     assert schema() == before
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()

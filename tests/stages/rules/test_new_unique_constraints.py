@@ -55,13 +55,6 @@ def unique(*keys: Any, **options: Any) -> UniqueConstraint:
 ADD_PAIR = migrations.AddConstraint("book", unique("title", "ref"))
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(note=IntegerField(null=True))
-    books.insert(title="a", note=None)
-    return books
-
-
 def assert_only_new_duplicates_are_rejected() -> None:
     execute(OLD_ROW)
     execute(OLD_ROW)
@@ -83,22 +76,25 @@ def assert_only_new_duplicates_are_rejected() -> None:
     ],
 )
 def test_generated_constraint_holds_during_the_rollout(
-    shop: Books, field: Field, constraint: UniqueConstraint | None
+    books: Books, field: Field, constraint: UniqueConstraint | None
 ) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     before = schema()
     options: dict[str, Any] = {"unique_together": {("title", "ref")}}
     if constraint:
         options = {"constraints": [constraint]}
     changes = {"Book.ref": field, "Book.note": None, "Book": options}
     state = MigrationLoader(None).project_state()
-    develop(shop.project, state, changes, disable_syzygy=False)
+    develop(books.project, state, changes, disable_syzygy=False)
     assert "no issues" in check()
     assert not find_warnings(migrate("--pre-deploy"))
     if not is_unsupported(constraint, connection):
         assert_only_new_duplicates_are_rejected()
         execute("DELETE FROM shop_book WHERE id > 1")
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
@@ -118,20 +114,26 @@ def test_generated_constraint_holds_during_the_rollout(
     ],
 )
 def test_constraint_that_the_old_release_can_violate_is_postponed(
-    shop: Books, field: Field, constraint: UniqueConstraint
+    books: Books, field: Field, constraint: UniqueConstraint
 ) -> None:
-    shop.add(migrations.AddField("book", "ref", field))
-    shop.add(migrations.AddConstraint("book", constraint))
-    shop.project.ignore("shared-key")
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add(migrations.AddField("book", "ref", field))
+    books.add(migrations.AddConstraint("book", constraint))
+    books.project.ignore("shared-key")
     migrate("--pre-deploy")
     execute(OLD_ROW)
     execute(OLD_ROW)
 
 
-def test_later_default_postpones_the_constraint(shop: Books) -> None:
-    shop.add(ADD_REF)
-    shop.add(ADD_PAIR)
-    shop.add(migrations.AlterField("book", "ref", char(null=True, db_default="x")))
+def test_later_default_postpones_the_constraint(books: Books) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add(ADD_REF)
+    books.add(ADD_PAIR)
+    books.add(migrations.AlterField("book", "ref", char(null=True, db_default="x")))
     migrate("--pre-deploy")
     assert "0003" not in applied()
 
@@ -148,20 +150,26 @@ def fill_refs(apps: Any, editor: Any) -> None:
     ],
 )
 def test_old_release_can_update_the_rows_that_are_filled_before_the_rollout(
-    shop: Books, fill: Any
+    books: Books, fill: Any
 ) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    shop.add(ADD_REF)
-    shop.add_pre_deploy(fill)
-    shop.add(ADD_PAIR)
+    books.add(ADD_REF)
+    books.add_pre_deploy(fill)
+    books.add(ADD_PAIR)
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
 
 
-def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
-    shop.add(ADD_REF)
-    shop.add_pre_deploy(migrations.RunSQL("SELECT id FROM missing", ""))
-    shop.add(ADD_PAIR)
+def test_repeated_command_still_adds_the_constraint(books: Books) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add(ADD_REF)
+    books.add_pre_deploy(migrations.RunSQL("SELECT id FROM missing", ""))
+    books.add(ADD_PAIR)
     with pytest.raises(CommandError, match="missing"):
         migrate("--pre-deploy")
     execute("CREATE TABLE missing (id integer)")
@@ -170,18 +178,21 @@ def test_repeated_command_still_adds_the_constraint(shop: Books) -> None:
 
 
 def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
-    shop: Books,
+    books: Books,
 ) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     unique = 'm.AlterUniqueTogether("book", {("title", "ref")})'
-    shop.add(ADD_REF)
+    books.add(ADD_REF)
     fills = [
         migrations.RunSQL(f"UPDATE shop_book SET ref = {value}") for value in (1, "id")
     ]
-    shop.add(*fills, stage="post_deploy")
-    write(shop, 4, unique)
+    books.add(*fills, stage="post_deploy")
+    write(books, 4, unique)
     [warning] = find_warnings(check_migrations(), "constraint-gap")
     assert 'current order and add "# syzygy: ignore[constraint-gap]"' in warning
-    write(shop, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
+    write(books, 4, f"\n# syzygy: ignore[constraint-gap]\n{unique}")
     assert not find_warnings(
         check_migrations() + migrate("--pre-deploy"), "constraint-gap"
     )
@@ -190,25 +201,28 @@ def test_constraint_stays_behind_the_removal_of_duplicates_as_advised(
 
 
 @pytest.mark.parametrize("cause", ["drop", "backfill"])
-def test_postponed_constraint_is_moved_as_advised(shop: Books, cause: str) -> None:
+def test_postponed_constraint_is_moved_as_advised(books: Books, cause: str) -> None:
     """Earlier versions of ``makemigrations`` have put it into the file of a drop."""
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     fill = Backfill("book", "ref", Lower("title"), where=Q(id__lt=0))
-    shop.add(ADD_REF)
+    books.add(ADD_REF)
     if cause == "drop":
-        shop.add(DROP_NOTE, ADD_PAIR)
+        books.add(DROP_NOTE, ADD_PAIR)
     else:
-        shop.add(fill, atomic=False)
-        shop.add(ADD_PAIR)
+        books.add(fill, atomic=False)
+        books.add(ADD_PAIR)
     assert "no issues" in check()
     for output in (check_migrations(), migrate("--pre-deploy", "--plan")):
         [warning] = find_warnings(output, "constraint-gap")
         assert "its own migration, right after" in warning
-    for number in range(3, shop.count + 1):
-        shop.project.path("shop", f"{number:04}_step").unlink()
-        shop.project.forget("shop", f"{number:04}_step")
-    shop.count = 2
-    shop.add(ADD_PAIR)
-    shop.add(DROP_NOTE if cause == "drop" else fill, atomic=cause == "drop")
+    for number in range(3, books.count + 1):
+        books.project.path("shop", f"{number:04}_step").unlink()
+        books.project.forget("shop", f"{number:04}_step")
+    books.count = 2
+    books.add(ADD_PAIR)
+    books.add(DROP_NOTE if cause == "drop" else fill, atomic=cause == "drop")
     assert not find_warnings(migrate("--pre-deploy"), "constraint-gap")
     assert_only_new_duplicates_are_rejected()
     migrate()
@@ -352,17 +366,20 @@ def test_fill_of_an_imported_model_postpones_the_constraint(related: Books) -> N
 
 @pytest.mark.parametrize("base", ["shop.book", "shop.Book"])
 def test_fill_of_a_proxy_in_another_app_postpones_the_constraint(
-    shop: Books, base: str
+    books: Books, base: str
 ) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     proxy = migrations.CreateModel("Novel", [], {"proxy": True}, bases=(base,))
-    shop.project.add(
+    books.project.add(
         "press", "0001_initial", [proxy], dependencies=[("shop", "0001_step")]
     )
-    shop.add()
-    shop.add(ADD_REF)
-    shop.add(ADD_PAIR)
-    add_to_press(shop, "apps.get_model('press.Novel').objects.update(ref='1')")
+    books.add()
+    books.add(ADD_REF)
+    books.add(ADD_PAIR)
+    add_to_press(books, "apps.get_model('press.Novel').objects.update(ref='1')")
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET title = 'a'")
     assert column("ref") == ["1", "1"]
@@ -420,11 +437,14 @@ CREATE_PARTIAL = migrations.RunSQL(
     ids=["described", "undescribed", "partial", "attached", "attached-later"],
 )
 def test_no_advice_postpones_the_sql_of_the_constraint(
-    shop: Books, files: list[Any]
+    books: Books, files: list[Any]
 ) -> None:
-    shop.add(ADD_REF)
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add(ADD_REF)
     for operation in files:
-        shop.add(operation, atomic=False)
+        books.add(operation, atomic=False)
     assert not find_warnings(
         check_migrations() + migrate("--pre-deploy"), "wrong-stage"
     )
@@ -442,9 +462,14 @@ def test_no_advice_postpones_the_sql_of_the_constraint(
     ],
     ids=["second-index", "exclusion", "check", "nulls", "expression"],
 )
-def test_sql_that_is_stricter_than_the_state_is_reported(shop: Books, sql: str) -> None:
-    shop.add(ADD_REF)
-    shop.add(migrations.RunSQL(sql, "", [ADD_PAIR]))
+def test_sql_that_is_stricter_than_the_state_is_reported(
+    books: Books, sql: str
+) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add(ADD_REF)
+    books.add(migrations.RunSQL(sql, "", [ADD_PAIR]))
     assert find_warnings(check_migrations(), "wrong-stage")
 
 
@@ -457,10 +482,13 @@ def test_sql_that_is_stricter_than_the_state_is_reported(shop: Books, sql: str) 
     ids=["filled", "db_default"],
 )
 def test_early_index_on_a_field_with_values_is_reported(
-    shop: Books, operations: list[Any]
+    books: Books, operations: list[Any]
 ) -> None:
-    shop.add_pre_deploy(*operations)
-    shop.add_pre_deploy(migrations.RunSQL(CREATE_PAIR))
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
+    books.add_pre_deploy(*operations)
+    books.add_pre_deploy(migrations.RunSQL(CREATE_PAIR))
     assert find_warnings(check_migrations(), "wrong-stage")
 
 
@@ -529,9 +557,12 @@ def test_index_stays_beside_a_pair_of_old_fields_and_a_longer_field(
     books.assert_same_as_django()
 
 
-def test_constraint_holds_beside_a_shorter_field(shop: Books) -> None:
+def test_constraint_holds_beside_a_shorter_field(books: Books) -> None:
+    books.deploy(note=IntegerField(null=True))
+    books.insert(title="a", note=None)
+
     options = {"constraints": [unique("title", "ref")]}
-    generate(shop, {"Book.title": char(5), "Book.ref": OPTIONAL, "Book": options})
+    generate(books, {"Book.title": char(5), "Book.ref": OPTIONAL, "Book": options})
     migrate("--pre-deploy")
     assert_only_new_duplicates_are_rejected()
 
