@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import transcripts
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.databases import empty_database
 from tests.support.sources import write
 

@@ -12,10 +12,12 @@ import pytest
 from django.db import IntegrityError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, applied, column, execute, migrate, roll_out
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal, roll_out
 from tests.support.diagnostics import find_codes
 from tests.support.rollbacks import old_release
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import applied, column, execute
 
 OPTIONS = {"db_table": "shop_book"}
 RENAME_MODEL = 'm.RenameModel("Book", "Tome")'

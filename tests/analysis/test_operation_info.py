@@ -9,8 +9,11 @@ from django.db import migrations
 from django.db.models import IntegerField
 
 from syzygy import Stage
-from tests.support.books import Books, applied, column, execute, migrate, only_mysql
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
+from tests.support.marks import only_mysql
+from tests.support.sql import applied, column, execute
 
 ADD_SQL = "ALTER TABLE shop_book ADD COLUMN pages integer NULL"
 DROP_SQL = "ALTER TABLE shop_book DROP COLUMN code"

@@ -14,19 +14,14 @@ from django.db.migrations.state import ProjectState
 
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    both_pipelines,
-    column,
-    execute,
-    find_sync_triggers,
-    migrate,
-    roll_out,
-)
+from tests.support.books import Books
 from tests.support.casts import change_type
+from tests.support.commands import migrate, roll_out
 from tests.support.fields import char, money
+from tests.support.marks import both_pipelines
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute, find_sync_triggers
 
 # A field whose cast to text isn't the text that Django reads.
 SPELLED_OTHERWISE = (

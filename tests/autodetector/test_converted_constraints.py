@@ -13,9 +13,11 @@ from django.db import models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute
 
 FIELDS = ["title", "day"]
 RECENT = models.Q(day__gt=date(2000, 1, 1))

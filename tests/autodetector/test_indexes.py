@@ -7,8 +7,9 @@ from django.db import connection
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import Index, TextField
 
-from tests.support.books import Books, migrate
+from tests.support.books import Books
 from tests.support.changes import develop
+from tests.support.commands import migrate
 from tests.support.fields import char
 
 

@@ -15,12 +15,13 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Abs, Cast
 
 from syzygy.operations import ConvertFields
-from tests.support.books import Books, column, execute, migrate, roll_out
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.interference import after_each_statement
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute
 
 
 def make_migrations(name: str, field: models.Field, *, status: int = 0) -> str:

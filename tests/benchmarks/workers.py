@@ -58,7 +58,7 @@ def start(folder: Path, command: str) -> subprocess.Popen[bytes]:
 
 def time_backfill(folder: Path, command: str) -> float:
     """Empty the field, run a command, and return the seconds of the backfill."""
-    from tests.support.books import execute, query
+    from tests.support.sql import execute, query
 
     execute("UPDATE shop_book SET n = NULL")
     beginning = time.monotonic()
@@ -72,7 +72,7 @@ def time_backfill(folder: Path, command: str) -> float:
 
 
 def measure_workers(folder: Path) -> None:
-    from tests.support.books import execute
+    from tests.support.sql import execute
 
     history = folder / "history"
     history.mkdir()

@@ -9,11 +9,13 @@ import pytest
 from django.db.models import DateField, Field, IntegerField
 
 from syzygy import Stage
-from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.books import Books
+from tests.support.commands import check, check_migrations, migrate, refusal
 from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
 from tests.support.fields import money
 from tests.support.rollbacks import old_release
-from tests.support.sources import check, check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import applied, column, execute, query
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'

@@ -12,11 +12,14 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate, only_postgresql, query
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.diagnostics import find_queries, read_warnings
 from tests.support.fields import money
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
-from tests.support.sources import check_migrations, write
+from tests.support.sources import write
+from tests.support.sql import column, execute, query
 
 CODE = "[undeclared-stage]"
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'

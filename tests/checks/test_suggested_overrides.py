@@ -12,10 +12,11 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.models import IntegerField
 
 from syzygy.checks.workarounds import OFFERED_CODES
-from tests.support.books import Books, migrate, migrate_with_django
+from tests.support.books import Books, migrate_with_django
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import find_diagnostics, read_offer
 from tests.support.schema import schema
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
 
 PRE_DEPLOY = "stage = Stage.PRE_DEPLOY"
 POST_DEPLOY = "stage = Stage.POST_DEPLOY"

@@ -10,7 +10,8 @@ from django.core.management.base import SystemCheckError
 from django.db import IntegrityError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import check, check_migrations, migrate, refusal
 from tests.support.diagnostics import (
     find_codes,
     find_diagnostics,
@@ -18,7 +19,8 @@ from tests.support.diagnostics import (
     find_warnings,
     read_offer,
 )
-from tests.support.sources import check, check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import column, execute
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'

@@ -12,18 +12,12 @@ from django.db.models import IntegerField
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.books import (
-    Books,
-    applied,
-    execute,
-    find_sync_triggers,
-    migrate,
-    read_status,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate, read_status
 from tests.support.example_shop import Shop, find_blocks, succeed
 from tests.support.fields import char
 from tests.support.processes import ForkServer
+from tests.support.sql import applied, execute, find_sync_triggers
 
 NEW_MODELS = """\
 class Product(models.Model):

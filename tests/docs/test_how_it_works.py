@@ -10,8 +10,11 @@ from django.db.models import BigAutoField, CharField
 
 from syzygy.database.journal.records import Status
 from tests.support import ROOT
-from tests.support.books import Books, migrate, only_postgresql, query
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.example_shop import find_blocks
+from tests.support.marks import only_postgresql
+from tests.support.sql import query
 
 PAGE = (ROOT / "docs" / "how-it-works.rst").read_text()
 

@@ -13,15 +13,11 @@ from django.db.models import IntegerField, Q
 
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
+from tests.support.marks import only_postgresql, only_servers
+from tests.support.sql import column, execute
 
 
 @pytest.mark.parametrize(("is_unique", "distinct_tokens"), [(False, 1), (True, 3)])

@@ -6,16 +6,10 @@ import pytest
 from django.db import DatabaseError, IntegrityError, migrations, models
 
 from syzygy.operations import Backfill, RequiredStop
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    read_status,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, run
 from tests.support.diagnostics import refused_with
+from tests.support.sql import applied, column, execute
 
 OLD_RELEASES_INSERT = "INSERT INTO shop_book (title, pages) VALUES ('Old', 7)"
 NEW_RELEASES_INSERT = "INSERT INTO shop_book (title, blurb) VALUES ('New', 'Good')"

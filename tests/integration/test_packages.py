@@ -12,10 +12,11 @@ from pathlib import Path
 from django.conf import settings
 
 from tests.support import ROOT
-from tests.support.books import only_postgresql, query
 from tests.support.example_shop import Shop, follow_page, succeed
+from tests.support.marks import only_postgresql
 from tests.support.plugin import require_module
 from tests.support.processes import ForkServer
+from tests.support.sql import query
 
 # Most of the packages know no other database.
 pytestmark = only_postgresql

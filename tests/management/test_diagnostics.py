@@ -12,7 +12,8 @@ from django.db.models import IntegerField
 
 from syzygy.diagnostics import Layout
 from tests.management.test_terminal import RENAME, Screen
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import (
     find_codes,
     find_diagnostics,
@@ -20,7 +21,7 @@ from tests.support.diagnostics import (
     find_queries,
     find_warnings,
 )
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
 
 REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
 UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'

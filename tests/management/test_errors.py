@@ -26,21 +26,13 @@ from django.db.models import (
 
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    create_without_title,
-    execute,
-    migrate,
-    only_mysql,
-    only_servers,
-    query,
-    rename_by_conversion,
-)
+from tests.support.books import Books, create_without_title, rename_by_conversion
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
+from tests.support.marks import only_mysql, only_servers
 from tests.support.project import Project
+from tests.support.sql import applied, column, execute, query
 
 
 def get_notes(error: BaseException) -> str:

@@ -44,25 +44,14 @@ from syzygy.database.backends.postgresql import advisory_locks
 from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import AlterField, Backfill, ConvertFields
 from tests.settings import DATABASES, VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    find_sync_triggers,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    only_servers,
-    query,
-    read_status,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
 from tests.support.clusters import Clusters, pgbouncer
+from tests.support.commands import migrate, read_status
 from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.fields import char
+from tests.support.interference import before, client
 from tests.support.logins import as_role, as_user, connecting_with, get_user
-from tests.support.moments import before, client
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.plugin import leave_out
 from tests.support.processes import wait_until
 from tests.support.project import Project
@@ -77,6 +66,7 @@ from tests.support.servers import (
     mariadb_server,
     mysql_server,
 )
+from tests.support.sql import applied, column, execute, find_sync_triggers, query
 
 only_sqlite = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 

@@ -11,11 +11,14 @@ import pytest
 from django.db.models import IntegerField
 
 from tests.support import ROOT
-from tests.support.books import Books, applied, execute, migrate, only_servers, roll_out
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, roll_out, run_plan
 from tests.support.diagnostics import assert_same_diagnostics
 from tests.support.example_shop import find_blocks
+from tests.support.marks import only_servers
 from tests.support.planned import read_document
-from tests.support.sources import check_migrations, run_plan, write
+from tests.support.sources import write
+from tests.support.sql import applied, execute
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'

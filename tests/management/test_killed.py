@@ -25,12 +25,12 @@ from django.db.models import (
 
 from tests.settings import VENDOR
 from tests.support.changes import BASE, Step, develop, part
+from tests.support.commands import migrate_quietly
 from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.resuming import ResumeRefusal
 from tests.support.rollbacks import old_release
-from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
 pytestmark = [pytest.mark.usefixtures("without_auth"), pytest.mark.slow]

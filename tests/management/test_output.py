@@ -17,21 +17,14 @@ from syzygy.management.commands.migrate import Command as MigrateCommand
 from syzygy.migrate import reporting
 from syzygy.operations import Backfill
 from syzygy.utils import output
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    is_undeployed,
-    migrate,
-    migrate_with_django,
-    only_postgresql,
-    read_status,
-)
+from tests.support.books import Books, migrate_with_django
+from tests.support.commands import is_undeployed, migrate, read_status
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
+from tests.support.sql import applied, column, execute
 
 ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
 REMOVE_CODE = migrations.RemoveField("Book", "code")

@@ -8,7 +8,8 @@ import pytest
 from django.db import migrations
 from django.db.models import CheckConstraint, Index, IntegerField, Q
 
-from tests.support.books import Books, migrate, rename_by_conversion
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate
 
 ADD = migrations.AddField("Book", "new", IntegerField(null=True))
 REMOVE = migrations.RemoveField("Book", "old")

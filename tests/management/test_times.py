@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.db import migrations, models
 
-from tests.support.books import Books, migrate, read_status
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, run
 
 pytestmark = pytest.mark.parametrize("use_tz", [True, False])
 

@@ -7,18 +7,11 @@ from django.db import migrations, models
 from django.test import override_settings
 
 from syzygy import Stage
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    read_status,
-    roll_out,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out, run
 from tests.support.diagnostics import read_warnings, refused_with
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute
 
 CANCELED = "warning: This command has canceled an unfinished rollback."
 both_kinds_of_rollback = pytest.mark.parametrize(

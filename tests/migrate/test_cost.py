@@ -12,8 +12,10 @@ import pytest
 from django.db import migrations
 from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
 
-from tests.support.books import Books, migrate, only_postgresql
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
+from tests.support.marks import only_postgresql
 
 pytestmark = only_postgresql
 

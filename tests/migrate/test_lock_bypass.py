@@ -13,11 +13,13 @@ from django.db.models import IntegerField, UUIDField
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support import ROOT
-from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.books import Books
 from tests.support.clusters import Clusters, Migrate
+from tests.support.commands import migrate
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.processes import MANAGE, wait_until
 from tests.support.rollbacks import old_release
+from tests.support.sql import applied, column, execute, query
 
 PASSES = "No need to keep waiting"
 # A command that looks at the journal at once, and exits with 9 if it keeps waiting.

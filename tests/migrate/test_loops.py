@@ -8,10 +8,11 @@ from django.db import migrations, models, transaction
 from syzygy import Stage
 from syzygy.database.rows import loops
 from syzygy.operations import for_each_batch
-from tests.support.books import Books, applied, column, execute, migrate, query
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 from tests.support.interference import Killed, before_statement
+from tests.support.sql import applied, column, execute, query
 
 committed_titles: list[str] = []
 

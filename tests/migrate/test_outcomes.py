@@ -15,18 +15,11 @@ from django.db import (
 
 from syzygy import Stage
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    query,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_queries
+from tests.support.marks import only_mysql, only_postgresql
+from tests.support.sql import applied, column, execute, query
 
 only_transactional_ddl = pytest.mark.skipif(
     VENDOR == "mysql", reason="MySQL can't roll back schema changes."

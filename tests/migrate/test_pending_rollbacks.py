@@ -11,18 +11,12 @@ from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import IntegerField
 
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    is_undeployed,
-    migrate,
-    read_status,
-)
+from tests.support.books import Books
+from tests.support.commands import is_undeployed, migrate, read_status
 from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.rollbacks import old_release, read_next_command
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute
 
 ADD = migrations.AddField("book", "total", IntegerField(null=True))
 DROP = migrations.RemoveField("book", "pages")

@@ -11,8 +11,10 @@ from django.db import connection, migrations
 from django.db.models import IntegerField
 from django.db.models.signals import post_migrate
 
-from tests.support.books import Books, column, execute, migrate
-from tests.support.moments import before
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.interference import before
+from tests.support.sql import column, execute
 
 NEEDS_TABLE = migrations.RunSQL(
     "UPDATE shop_book SET title = title WHERE id IN (SELECT n FROM t)"

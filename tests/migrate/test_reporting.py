@@ -4,9 +4,11 @@ import pytest
 from django.core.management import CommandError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, migrate, roll_out
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out
 from tests.support.rollbacks import old_release
 from tests.support.sources import remove, write
+from tests.support.sql import column
 
 ADD = 'm.AddField("book", "stars", models.IntegerField(default=1))'
 ADD_AGAIN = 'm.AddField("book", "stars", models.IntegerField(null=True))'

@@ -9,18 +9,13 @@ from django.db.models import CASCADE, BigIntegerField, IntegerField, OneToOneFie
 
 from syzygy import Stage
 from syzygy.operations import AlterField
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    query,
-    roll_out,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out
 from tests.support.diagnostics import find_queries, find_warnings
 from tests.support.relations import create, link_to
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute, query
 
 REMOVE = migrations.RemoveField("Book", "shelf")
 REFILL = migrations.RunSQL("", "UPDATE shop_book SET shelf_id = 1")

@@ -16,21 +16,13 @@ import pytest
 from django.core.management import CommandError
 from django.db.migrations import RemoveField
 
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    is_undeployed,
-    migrate,
-    query,
-    read_status,
-    roll_out,
-)
+from tests.support.books import Books
+from tests.support.commands import is_undeployed, migrate, read_status, roll_out
 from tests.support.fields import char
 from tests.support.rollbacks import read_next_command
 from tests.support.schema import schema
 from tests.support.sources import write
+from tests.support.sql import applied, column, execute, query
 
 TARGET = ["shop", "0001"]
 # Each of these fails until its table exists.

@@ -5,8 +5,8 @@ from __future__ import annotations
 from django.db import migrations, models
 from django.test import override_settings
 
-from tests.support.books import Books, migrate, read_status, roll_out
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out, run
 from tests.support.rollbacks import old_release
 
 CREATE_POST = migrations.CreateModel(

@@ -11,8 +11,8 @@ from django.db import migrations, models
 from syzygy import Stage
 from syzygy.exceptions import QuorumDissolved
 from syzygy.quorum.membership import Party
-from tests.support.books import Books, migrate
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 
 

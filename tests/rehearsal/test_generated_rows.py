@@ -17,7 +17,8 @@ from django.core.management import call_command
 from django.db import migrations, models
 
 from syzygy.rehearsal import values
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.fields import char
 from tests.support.sources import write

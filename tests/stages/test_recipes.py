@@ -22,19 +22,14 @@ from django.db.models import (
 
 from syzygy.operations import ConvertFields
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-)
+from tests.support.books import Books
 from tests.support.changes import develop
+from tests.support.commands import migrate
 from tests.support.fields import char, refer
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
+from tests.support.sql import applied, column, execute
 
 ID = "id", BigAutoField(primary_key=True)
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))

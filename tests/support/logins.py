@@ -7,7 +7,8 @@ from contextlib import closing, contextmanager
 
 from django.db import connection
 
-from tests.support.books import Books, execute
+from tests.support.books import Books
+from tests.support.sql import execute
 
 
 @contextmanager

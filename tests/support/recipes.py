@@ -18,10 +18,10 @@ from django.db.models import Model
 
 from syzygy.database.journal.releases import get_fingerprint
 from tests.support import ROOT
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.example_shop import find_blocks
 from tests.support.sampling import Examples
-from tests.support.sources import check_migrations
 
 PAGE = (ROOT / "docs" / "data-migrations.rst").read_text()
 [IMPORTS] = [code for _, _, code in find_blocks(PAGE) if "import Stage" in code]

@@ -10,9 +10,10 @@ import pytest
 from django.core.management import CommandError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, migrate, read_status
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, read_status, refusal
 from tests.support.diagnostics import find_diagnostics, find_places, read_offer
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
 
 NAMES = ["a", "b", "c", "d"]
 

@@ -5,8 +5,9 @@ import os
 import pytest
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column
+from tests.support.books import Books
 from tests.support.sources import write
+from tests.support.sql import column
 
 # Syzygy doesn't read cached functions, so it can't tell which fields this one uses.
 HELPER = "import functools\n@functools.cache\ndef shout(text): return text.upper()"

@@ -10,9 +10,11 @@ import pytest
 from django.db.migrations import RunSQL
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import find_diagnostics, find_places, find_warnings
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import column, execute
 
 PRE = "stage = Stage.PRE_DEPLOY"
 POST = "stage = Stage.POST_DEPLOY"

@@ -10,7 +10,9 @@ from django.db import migrations
 from django.db.models import F, IntegerField, Q
 
 from syzygy.operations import Backfill
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.sql import applied, column, execute
 
 ADD_TOTAL = migrations.AddField("Book", "total", IntegerField(null=True))
 GIVE_DB_DEFAULT = migrations.AlterField("Book", "total", IntegerField(db_default=0))

@@ -24,10 +24,12 @@ from django.utils import timezone
 from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
-from tests.support.books import Books, execute, is_mysql_9, migrate, only_servers
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.fields import char
+from tests.support.marks import is_mysql_9, only_servers
 from tests.support.planned import Step, read_document
-from tests.support.sources import check_migrations
+from tests.support.sql import execute
 
 pytestmark = only_servers
 

@@ -12,18 +12,13 @@ from django.db.models.functions import Abs, Cast
 
 from syzygy import Stage
 from syzygy.operations import ConvertFields
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    migrate,
-    only_postgresql,
-    roll_out,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_codes, refused_with
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, column
 
 INDEX_ON_SIZE = models.Index(fields=["title", "size"], name="by_size")
 

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import find_diagnostics, find_warnings
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import column, execute
 
 LINE = "This deployment has both a data migration"
 PRE_DEPLOY = "stage = Stage.PRE_DEPLOY"

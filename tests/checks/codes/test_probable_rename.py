@@ -17,11 +17,13 @@ from django.db.models import (
 )
 
 from tests.autodetector.test_advice import make
-from tests.support.books import Books, column, execute, migrate, query, roll_out
+from tests.support.books import Books
 from tests.support.changes import changed
+from tests.support.commands import check_migrations, migrate, roll_out
 from tests.support.diagnostics import find_warnings
 from tests.support.rollbacks import old_release
-from tests.support.sources import check_migrations, write
+from tests.support.sources import write
+from tests.support.sql import column, execute, query
 
 CODE = "probable-rename"
 # The class of a field, its options, and those that change together with its name.

@@ -5,9 +5,10 @@ from typing import Any
 import pytest
 from django.db import migrations, models
 
-from tests.support.books import Books, migrate, query
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_warnings
+from tests.support.sql import query
 
 CREATE_SECRET = migrations.CreateModel(
     "Secret",

@@ -5,10 +5,11 @@ from textwrap import indent
 import pytest
 from django.db import models
 
-from tests.support.books import Books, column, roll_out
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import roll_out, run
 from tests.support.diagnostics import read_warnings
 from tests.support.sources import write
+from tests.support.sql import column
 
 SOURCE = """
 from syzygy import operations

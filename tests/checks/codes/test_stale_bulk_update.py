@@ -7,9 +7,12 @@ import pytest
 from django.db import connection
 from django.db.models import CASCADE, ForeignKey
 
-from tests.support.books import Books, column, execute, migrate, only_servers
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.diagnostics import read_warnings
-from tests.support.sources import check_migrations, write
+from tests.support.marks import only_servers
+from tests.support.sources import write
+from tests.support.sql import column, execute
 
 ADD = 'm.AddField("book", "slug", models.TextField(default=""))'
 RUN = "m.RunPython(code, m.RunPython.noop)"

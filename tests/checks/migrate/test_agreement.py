@@ -9,9 +9,10 @@ from django.db.models import IntegerField
 
 from tests.checks.check_migrations.test_check_migrations import commit, git
 from tests.support import ROOT
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.plugin import require_program
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
 
 # Each guard of the package, by what it needs besides the files of the rollout.
 GUARDS = {

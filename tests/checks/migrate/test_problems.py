@@ -9,9 +9,11 @@ from django.core.management import call_command
 from django.core.management.base import SystemCheckError
 from django.db.models import IntegerField
 
-from tests.support.books import Books, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import find_codes, find_places
-from tests.support.sources import check_migrations, refusal, split_as_advised, write
+from tests.support.sources import split_as_advised, write
+from tests.support.sql import column, execute
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'

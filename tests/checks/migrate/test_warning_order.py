@@ -7,7 +7,8 @@ import pytest
 from django.db import migrations, models
 
 from syzygy import Stage
-from tests.support.books import Books, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import find_diagnostics
 
 

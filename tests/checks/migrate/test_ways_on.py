@@ -12,21 +12,14 @@ from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
 
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    both_pipelines,
-    column,
-    execute,
-    migrate,
-    only_servers,
-    query,
-    read_status,
-)
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, read_status, refusal
 from tests.support.diagnostics import find_diagnostics
+from tests.support.marks import both_pipelines, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import check_migrations, refusal, remove, write
+from tests.support.sources import remove, write
+from tests.support.sql import applied, column, execute, query
 
 ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
 DROP = 'm.RemoveField("book", "pages")'

@@ -14,13 +14,10 @@ from django.db import connection, migrations
 from django.db.models import BigIntegerField, IntegerField
 
 from syzygy.database.backends.base import OwnQuery
-from tests.support.books import (
-    Books,
-    execute,
-    migrate,
-    only_postgresql,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate
+from tests.support.marks import only_postgresql
+from tests.support.sql import execute
 
 pytestmark = only_postgresql
 

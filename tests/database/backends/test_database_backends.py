@@ -12,13 +12,14 @@ import django
 import pytest
 from django.db import connection
 
-from tests.support.books import column, execute, only_postgresql, query
 from tests.support.diagnostics import find_warnings
+from tests.support.marks import only_postgresql
 from tests.support.plugin import leave_out, require_module
 from tests.support.processes import Process, wait_until
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute, query
 
 pytestmark = only_postgresql
 

@@ -7,8 +7,10 @@ from django.core.management import CommandError
 from django.db import connection, migrations
 from django.test.utils import CaptureQueriesContext
 
-from tests.support.books import Books, migrate, only_postgresql
-from tests.support.moments import before, client
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.interference import before, client
+from tests.support.marks import only_postgresql
 from tests.support.planned import read_plan
 from tests.support.relations import create, link_to
 

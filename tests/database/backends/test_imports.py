@@ -6,7 +6,7 @@ import sys
 import pytest
 from django.db import connection, migrations, models
 
-from tests.support.books import migrate
+from tests.support.commands import migrate
 from tests.support.project import Project
 
 MIGRATE_AND_LIST_MODULES = """

@@ -42,26 +42,19 @@ from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql.probe import Prober
 from syzygy.database.backends.mysql.probe_fallback import runs_online
 from syzygy.database.backends.statements import Statement
-from tests.support.books import (
-    Books,
-    applied,
-    both_pipelines,
-    column,
-    copies_online,
-    execute,
-    is_mariadb,
-    is_mysql_9,
-    migrate,
-    only_mysql,
-    query,
-    rename_by_conversion,
-    roll_out,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate, roll_out
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
-from tests.support.interference import cancel
+from tests.support.interference import before, cancel, client
 from tests.support.logins import as_user
-from tests.support.moments import before, client
+from tests.support.marks import (
+    both_pipelines,
+    copies_online,
+    is_mariadb,
+    is_mysql_9,
+    only_mysql,
+)
 from tests.support.planned import (
     Step,
     migrate_as_planned,
@@ -72,6 +65,7 @@ from tests.support.planned import (
 from tests.support.processes import wait_until
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_mysql
 

@@ -17,12 +17,14 @@ from django.db.models import IntegerField
 
 from syzygy.database.backends.timeouts import LockNotGranted
 from tests.support import ROOT
-from tests.support.books import Books, applied, execute, is_mariadb, migrate, only_mysql
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import refer
-from tests.support.interference import press_ctrl_c
+from tests.support.interference import client, press_ctrl_c
 from tests.support.logins import as_user
-from tests.support.moments import client
+from tests.support.marks import is_mariadb, only_mysql
 from tests.support.own_server import own_server
+from tests.support.sql import applied, execute
 
 pytestmark = only_mysql
 

@@ -24,24 +24,15 @@ from syzygy import Stage
 from syzygy.database.backends.errors import DEADLOCK, get_code
 from syzygy.operations import AlterField, Backfill
 from tests.support import ROOT
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    copies_online,
-    execute,
-    is_mariadb,
-    is_mysql_9,
-    migrate,
-    only_mysql,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.diagnostics import refused_with
 from tests.support.example_shop import find_blocks
 from tests.support.interference import after_each_statement, other_session
+from tests.support.marks import copies_online, is_mariadb, is_mysql_9, only_mysql
 from tests.support.planned import read_plan
 from tests.support.plugin import require_program
-from tests.support.sources import check_migrations
+from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_mysql
 

@@ -14,7 +14,8 @@ from syzygy.database.backends import get_backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.postgresql import predictions, probe_fallback
 from syzygy.database.backends.statements import Statement
-from tests.support.books import execute, only_postgresql
+from tests.support.marks import only_postgresql
+from tests.support.sql import execute
 
 pytestmark = only_postgresql
 

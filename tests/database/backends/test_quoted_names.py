@@ -8,18 +8,13 @@ from django.db import connection, migrations
 from django.db.models import IntegerField, UniqueConstraint
 
 from syzygy.database.journal.tables import ENTRIES_TABLE
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    query,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
+from tests.support.marks import only_mysql
 from tests.support.schema import schema
+from tests.support.sql import column, execute, query
 
 quote = connection.ops.quote_name
 CHANGES: dict[str, list[Any]] = {

@@ -18,9 +18,9 @@ from django.db.models import BigAutoField, IntegerField
 from syzygy.database.backends import replicas
 from syzygy.operations import Backfill, for_each_batch
 from tests.settings import VENDOR
-from tests.support.books import only_mysql, only_postgresql, only_servers
 from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.own_server import get_server_kind
 from tests.support.plugin import leave_out
 from tests.support.processes import Process, wait_until

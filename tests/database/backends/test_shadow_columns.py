@@ -31,19 +31,8 @@ from django.db.models import (
 
 from syzygy.database.backends import get_backend, timeouts
 from syzygy.database.backends.postgresql import allowlist
-from tests.support.books import (
-    FREEZING_RULE,
-    FREEZING_TRIGGER,
-    HIDING_POLICY,
-    ORDINARY_ROLE,
-    Books,
-    column,
-    execute,
-    find_sync_triggers,
-    migrate,
-    only_postgresql,
-    query,
-)
+from tests.support.books import ORDINARY_ROLE, Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import (
@@ -52,8 +41,17 @@ from tests.support.interference import (
     other_session,
     press_ctrl_c,
 )
+from tests.support.marks import only_postgresql
 from tests.support.schema import schema
-from tests.support.sources import check_migrations
+from tests.support.sql import (
+    FREEZING_RULE,
+    FREEZING_TRIGGER,
+    HIDING_POLICY,
+    column,
+    execute,
+    find_sync_triggers,
+    query,
+)
 
 WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
 WIDEN_KEY = migrations.AlterField("Book", "id", BigAutoField(primary_key=True))

@@ -16,8 +16,10 @@ from syzygy.database.backends.errors import CannotLock
 from syzygy.database.backends.sqlite.file_locks import attempt_in_memory, try_to_lock
 from syzygy.database.journal.migration_lock import migration_lock
 from tests.settings import VENDOR
-from tests.support.books import Books, applied, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
+from tests.support.sql import applied, execute
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")
 

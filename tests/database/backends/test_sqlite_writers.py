@@ -14,13 +14,8 @@ from django.db.models import IntegerField
 
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    migrate,
-    read_status,
-    rename_by_conversion,
-    roll_out,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate, read_status, roll_out
 from tests.support.fields import char
 
 pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite.")

@@ -11,8 +11,10 @@ from django.db.models import GeneratedField, IntegerField, TextField
 from django.db.models.functions import Length
 
 from tests.settings import VENDOR
-from tests.support.books import Books, copies_online, execute, migrate, only_servers
-from tests.support.sources import refusal
+from tests.support.books import Books
+from tests.support.commands import migrate, refusal
+from tests.support.marks import copies_online, only_servers
+from tests.support.sql import execute
 
 pytestmark = only_servers
 

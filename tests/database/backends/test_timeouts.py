@@ -13,9 +13,12 @@ from django.db.models import CASCADE, BigAutoField, ForeignKey, IntegerField
 from django.test.utils import CaptureQueriesContext
 
 from syzygy.database.backends.timeouts import LockNotGranted
-from tests.support.books import Books, execute, migrate, only_postgresql, query
-from tests.support.moments import before, client
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.interference import before, client
+from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
+from tests.support.sql import execute, query
 
 pytestmark = only_postgresql
 

@@ -17,19 +17,12 @@ from syzygy.database.backends import errors
 from syzygy.database.backends.postgresql import advisory_locks
 from syzygy.database.backends.timeouts import LockNotGranted
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    only_servers,
-    query,
-)
-from tests.support.moments import before, client
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.interference import before, client
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.postgresql import IS_PSYCOPG2
+from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_servers
 

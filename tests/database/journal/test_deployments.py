@@ -13,22 +13,14 @@ from django.db.models import BigAutoField, IntegerField
 from django.db.models.functions import Cast
 
 from syzygy.operations import ConvertFields
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-    read_status,
-    rename_by_conversion,
-    roll_out,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate, read_status, roll_out
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import JOURNAL
+from tests.support.sql import applied, column, execute, query
 
 CONVERSION = (
     migrations.AddField("Book", "n", IntegerField(null=True)),

@@ -23,24 +23,15 @@ from syzygy.database.journal.validation import (
 )
 from syzygy.migrate.transitional.translation import build_type
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-    query,
-    read_status,
-    roll_out,
-    run_advised_sql,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.planned import recording_ddl
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute, query, run_advised_sql
 
 FIRST, SECOND = ("shop", "0001_step"), ("shop", "0002_step")
 ADD_SIZE = migrations.AddField("Book", "size", models.IntegerField(null=True))

@@ -21,18 +21,13 @@ from syzygy.operations import Backfill, ConvertFields
 from syzygy.signals import post_step, pre_step
 from syzygy.stages.ordering.split import get_first_part_key
 from tests.settings import DATABASES, VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
-from tests.support.moments import before, client
+from tests.support.interference import before, client
+from tests.support.marks import only_postgresql
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute, query
 
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
 LOST = "has lost the (migration )?lock"

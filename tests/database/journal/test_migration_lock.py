@@ -18,9 +18,9 @@ from django.db.migrations.recorder import MigrationRecorder
 from syzygy.database.backends.sqlite.file_locks import try_to_lock
 from syzygy.database.journal.migration_lock import migration_lock
 from tests.settings import DATABASES, VENDOR
-from tests.support.books import only_postgresql
 from tests.support.clusters import Clusters, pgbouncer
 from tests.support.diagnostics import refused_with
+from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
 from tests.support.project import Project
 

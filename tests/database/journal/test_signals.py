@@ -9,7 +9,8 @@ from django.db import migrations
 from django.db.models import BooleanField
 from django.db.models.signals import post_delete, post_save, pre_delete, pre_save
 
-from tests.support.books import Books, migrate, read_status, roll_out
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out
 
 
 def test_only_djangos_own_records_send_signals(books: Books) -> None:

@@ -7,7 +7,9 @@ from django.db.models import IntegerField
 
 from syzygy.database.rows import batches
 from syzygy.operations import Backfill
-from tests.support.books import Books, column, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.sql import column
 
 duplicates: list[int] = []
 batch_starts: list[int] = []

@@ -28,21 +28,13 @@ from syzygy.database.backends import get_backend
 from syzygy.database.rows import backfills
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    only_servers,
-    query,
-    seven,
-)
+from tests.support.books import Books, seven
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session
+from tests.support.marks import only_mysql, only_postgresql, only_servers
 from tests.support.processes import wait_until
+from tests.support.sql import applied, column, execute, query
 
 # The first statement of a batch that locks rows.
 LOCKS_ROWS = r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"

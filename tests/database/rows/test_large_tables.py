@@ -20,17 +20,9 @@ from django.db.models import (
 from django.utils import timezone
 
 from syzygy.operations import Backfill
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-    rename_by_conversion,
-    roll_out,
-)
+from tests.support.books import Books, rename_by_conversion
 from tests.support.clusters import Clusters
+from tests.support.commands import migrate, roll_out
 from tests.support.fields import money
 from tests.support.interference import (
     before_statement,
@@ -38,7 +30,9 @@ from tests.support.interference import (
     other_session,
     press_ctrl_c,
 )
+from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
+from tests.support.sql import column, execute, query
 
 INDEXED = IntegerField(null=True, db_index=True)
 ADD = migrations.AddField("Book", "place", INDEXED)

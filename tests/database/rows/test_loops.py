@@ -26,17 +26,12 @@ from django.test import TestCase
 from syzygy.database.backends import get_backend
 from syzygy.database.rows import batches, loops
 from syzygy.operations import for_each_batch
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_servers,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.interference import before_statement, other_session
+from tests.support.marks import only_mysql, only_servers
+from tests.support.sql import column, execute, query
 
 LOCKS_BOOKS = r"SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
 

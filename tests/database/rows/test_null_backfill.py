@@ -26,17 +26,12 @@ from django.db.models import (
 )
 from django.db.models.functions import Abs
 
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
+from tests.support.marks import only_postgresql, only_servers
+from tests.support.sql import applied, column, execute
 
 pytestmark = only_servers
 

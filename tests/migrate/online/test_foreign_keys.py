@@ -8,8 +8,9 @@ import pytest
 from django.db import migrations
 from django.db.models import BigAutoField, BigIntegerField
 
-from tests.support.books import Books, only_postgresql
+from tests.support.books import Books
 from tests.support.fields import refer
+from tests.support.marks import only_postgresql
 from tests.support.planned import migrate_as_planned
 
 pytestmark = only_postgresql

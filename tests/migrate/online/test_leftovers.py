@@ -27,18 +27,13 @@ from syzygy.database.backends.postgresql import online
 from syzygy.database.journal.tables import Journal
 from syzygy.migrate.online.prebuilt import PrebuiltObjects
 from syzygy.migrate.steps.database import Database
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
+from tests.support.marks import only_postgresql
 from tests.support.planned import migrate_as_planned, recording_ddl
+from tests.support.sql import applied, column, execute, query
 
 INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
 UNIQUE = migrations.AddConstraint("Book", UniqueConstraint(fields=["n"], name="one_n"))

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 import pytest
 from django.db import migrations
 
-from tests.support.books import Books, execute, only_postgresql
+from tests.support.books import Books
 from tests.support.fields import char
+from tests.support.marks import only_postgresql
 from tests.support.planned import migrate_as_planned
+from tests.support.sql import execute
 
 pytestmark = only_postgresql
 

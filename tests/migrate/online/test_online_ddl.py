@@ -39,14 +39,14 @@ from django.utils import timezone
 from syzygy import signals
 from syzygy.database.backends.timeouts import LockNotGranted
 from tests.settings import VENDOR
-from tests.support.books import is_mariadb, only_mysql, only_postgresql
+from tests.support.commands import migrate_quietly
 from tests.support.fields import brand, char
 from tests.support.interference import Killed
 from tests.support.kills import before_each_change
+from tests.support.marks import is_mariadb, only_mysql, only_postgresql
 from tests.support.postgresql import IS_PSYCOPG2
 from tests.support.processes import wait_until
 from tests.support.project import Project
-from tests.support.rollout import migrate_quietly
 from tests.support.schema import schema
 
 pytestmark = pytest.mark.skipif(VENDOR == "sqlite", reason="it has no locks of tables")

@@ -17,10 +17,13 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from tests.support.books import Books, column, migrate, only_postgresql, only_servers
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned
+from tests.support.sql import column
 
 TEXT = "100% 'a' %s %% %(name)s"
 HAS_PERCENT = Q(title__startswith="%") | ~Q(title=TEXT)

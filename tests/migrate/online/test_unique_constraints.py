@@ -8,10 +8,13 @@ import pytest
 from django.db import IntegrityError, migrations
 from django.db.models import Deferrable, IntegerField, UniqueConstraint
 
-from tests.support.books import Books, execute, migrate, only_postgresql
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session
+from tests.support.marks import only_postgresql
 from tests.support.planned import migrate_as_planned
+from tests.support.sql import execute
 
 pytestmark = only_postgresql
 

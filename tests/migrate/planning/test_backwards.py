@@ -6,18 +6,14 @@ import pytest
 from django.db import connection, connections, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    migrate_with_django,
-    only_servers,
-)
+from tests.support.books import Books, migrate_with_django
+from tests.support.commands import migrate
 from tests.support.fields import char
+from tests.support.marks import only_servers
 from tests.support.planned import migrate_as_planned, recording_ddl
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute
 
 CHECK = models.CheckConstraint(condition=models.Q(title__gt=""), name="titled")
 INDEX = models.Index(fields=["-n"], name="by_n")

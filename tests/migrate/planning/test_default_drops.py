@@ -8,17 +8,13 @@ from typing import Any
 import pytest
 from django.db import migrations, models
 
-from tests.support.books import (
-    Books,
-    migrate,
-    migrate_with_django,
-    only_mysql,
-    query,
-    read_status,
-)
+from tests.support.books import Books, migrate_with_django
+from tests.support.commands import migrate, read_status
 from tests.support.fields import char, money, refer
 from tests.support.kills import run_killed
+from tests.support.marks import only_mysql
 from tests.support.planned import migrate_as_planned
+from tests.support.sql import query
 
 pytestmark = only_mysql
 

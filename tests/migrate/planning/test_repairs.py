@@ -13,17 +13,12 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.db.models import IntegerField
 
 from tests.support import ROOT
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    migrate_with_django,
-)
+from tests.support.books import Books, migrate_with_django
+from tests.support.commands import migrate
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sources import SOURCE, write
+from tests.support.sql import applied, column, execute
 
 POST = "stage = Stage.POST_DEPLOY"
 UNIQUE = "m.AlterField('book', 'n', models.IntegerField(unique=True))"

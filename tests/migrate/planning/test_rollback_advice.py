@@ -8,10 +8,11 @@ from django.db import connection, migrations, models
 from django.db.migrations.executor import MigrationExecutor
 from django.test import override_settings
 
-from tests.support.books import Books, execute, migrate, query, read_status, roll_out
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.rollbacks import without
+from tests.support.sql import execute, query
 
 
 def test_right_name_in_the_old_code_is_sent_to_the_newer_code(books: Books) -> None:

@@ -24,19 +24,13 @@ from django.db.models import (
 )
 
 from syzygy.operations import Backfill
-from tests.support.books import (
-    Books,
-    applied,
-    both_pipelines,
-    column,
-    execute,
-    migrate,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate
 from tests.support.fields import char, money
+from tests.support.marks import both_pipelines
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import check_migrations
+from tests.support.sql import applied, column, execute, query
 
 NOOP = migrations.RunPython.noop
 

@@ -12,11 +12,13 @@ from django.db.models import BigAutoField, IntegerField
 from syzygy.checks.migrate.pre_deploy import find_refusal
 from syzygy.migrate.planning.post_deploy import PostDeployPlanner
 from syzygy.migrate.planning.request import Request
-from tests.support.books import Books, applied, column, execute, migrate, query
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
-from tests.support.moments import before
+from tests.support.interference import before
 from tests.support.rollbacks import old_release
+from tests.support.sql import applied, column, execute, query
 
 ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
 CREATE_INK = migrations.CreateModel("Ink", [("id", BigAutoField(primary_key=True))])

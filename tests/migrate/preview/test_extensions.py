@@ -9,13 +9,10 @@ from typing import Any
 import pytest
 from django.db import connections
 
-from tests.support.books import (
-    Books,
-    both_pipelines,
-    migrate,
-    only_postgresql,
-)
-from tests.support.sources import refusal, write
+from tests.support.books import Books
+from tests.support.commands import migrate, refusal
+from tests.support.marks import both_pipelines, only_postgresql
+from tests.support.sources import write
 
 pytestmark = only_postgresql
 

@@ -15,20 +15,14 @@ from syzygy.migrate import progress
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    copies_online,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import find_places, find_warnings
 from tests.support.fields import char, refer
+from tests.support.marks import copies_online, only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.processes import wait_until
+from tests.support.sql import applied, execute, query
 
 ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))

@@ -19,21 +19,15 @@ from syzygy.database.backends import errors, get_backend
 from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.postgresql import probe
 from syzygy.database.backends.statements import Statement
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.planned import migrate_as_planned, read_plan
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute
 
 ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(default=1))
 ADD_INDEX = migrations.AddIndex("Book", Index(fields=["n"], name="by_n"))

@@ -10,18 +10,11 @@ from django.db import connection, migrations
 from django.db.models import IntegerField
 
 from syzygy.database.backends.timeouts import LockNotGranted
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    copies_online,
-    is_mariadb,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.marks import copies_online, is_mariadb, only_mysql, only_postgresql
 from tests.support.planned import read_document, read_plan
+from tests.support.sql import applied, column, query
 
 ALTER = "ALTER TABLE shop_book"
 ADD_AND_VALIDATE = (

@@ -26,23 +26,16 @@ from syzygy.database.backends import get_backend
 from syzygy.database.backends.errors import is_interruption
 from syzygy.database.backends.timeouts import LockNotGranted
 from syzygy.operations import ConvertFields
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_postgresql,
-    query,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.fields import refer
-from tests.support.interference import cancel
-from tests.support.moments import before, client
+from tests.support.interference import before, cancel, client
+from tests.support.marks import only_mysql, only_postgresql
 from tests.support.processes import wait_until
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute, query
 
 REMOVE_N = migrations.RemoveField("Book", "n")
 DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."

@@ -19,18 +19,12 @@ from syzygy.migrate.steps.large_tables import (
     has_change_of_large_table,
     may_touch_large_table,
 )
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-    query,
-)
-from tests.support.moments import client
+from tests.support.books import Books
+from tests.support.commands import migrate
+from tests.support.interference import client
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.rollbacks import old_release
+from tests.support.sql import applied, column, execute, query
 
 KEY = "id", models.BigAutoField(primary_key=True)
 ADD_STOCK = migrations.AddField("Book", "stock", models.IntegerField(default=1))

@@ -13,18 +13,13 @@ from django.db.migrations.operations.base import Operation
 from django.db.models import BigAutoField, IntegerField
 
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import refer
+from tests.support.interference import before, client
 from tests.support.logins import as_role
-from tests.support.moments import before, client
+from tests.support.marks import only_postgresql, only_servers
+from tests.support.sql import applied, column, execute
 
 pytestmark = only_servers
 

@@ -40,15 +40,16 @@ from django.db.models.functions import (
 
 from syzygy.database.rows.conversions import Conversion
 from syzygy.operations import ConvertFields
-from tests.support.books import execute
+from tests.support.both_releases import BothReleases, values
 from tests.support.changes import Amount, Unit, develop
+from tests.support.commands import migrate_quietly
 from tests.support.fields import char, money
 from tests.support.kills import run_killed
 from tests.support.postgresql import run_copy
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
-from tests.support.rollout import BothReleases, migrate_quietly, values
 from tests.support.schema import snapshot
+from tests.support.sql import execute
 
 
 @pytest.fixture(autouse=True)

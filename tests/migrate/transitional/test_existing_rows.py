@@ -12,18 +12,14 @@ from django.test import override_settings
 from django.utils import timezone
 
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    column,
-    execute,
-    migrate,
-    migrate_with_django,
-    only_mysql,
-)
+from tests.support.books import Books, migrate_with_django
 from tests.support.clock import FROZEN_TIME, frozen_defaults
+from tests.support.commands import migrate
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.marks import only_mysql
 from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
+from tests.support.sql import column, execute
 
 SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
 both_sizes = pytest.mark.parametrize("size", SIZES)

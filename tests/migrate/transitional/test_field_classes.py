@@ -18,13 +18,15 @@ from django.utils import timezone
 
 from syzygy.operations import Backfill
 from tests.settings import VENDOR
-from tests.support.books import Books, execute, is_mariadb
+from tests.support.books import Books
+from tests.support.both_releases import BothReleases
+from tests.support.commands import check_migrations, migrate_quietly, refusal
+from tests.support.marks import is_mariadb
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
-from tests.support.rollout import BothReleases, migrate_quietly
 from tests.support.sampling import Examples
-from tests.support.sources import check_migrations, refusal
+from tests.support.sql import execute
 
 pytestmark = [
     pytest.mark.usefixtures("database"),

@@ -27,12 +27,14 @@ from django.db.models.functions import Cast, Length, Lower
 from django.db.models.lookups import GreaterThan
 
 from tests.settings import VENDOR
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books
 from tests.support.changes import develop
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.planned import recording_ddl
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import applied, column, execute
 
 ADD = 'm.AddField("book", "shelf", models.CharField(max_length=20, db_column="place"))'
 DROP = 'm.RemoveField("book", "place")'

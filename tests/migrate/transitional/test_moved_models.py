@@ -8,9 +8,11 @@ from django.core.management import CommandError
 from django.db import IntegrityError, migrations
 from django.db.models import IntegerField
 
-from tests.support.books import Books, execute, migrate, roll_out
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out
 from tests.support.fields import refer
 from tests.support.rollbacks import old_release
+from tests.support.sql import execute
 
 FIELDS: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
 ORPHAN = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"

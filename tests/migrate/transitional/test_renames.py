@@ -18,13 +18,15 @@ from django.db.models import (
 from syzygy.constants import Stage
 from syzygy.database.journal.tables import Journal
 from syzygy.operations import AlterField, ConvertFields, RenameField, RenameModel
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books
+from tests.support.both_releases import BothReleases, values
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
-from tests.support.rollout import BothReleases, values
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute
 
 OLD_FAILS = "The old release fails on shop_book until it's shut down."
 NEW_FAILS = 'The new release fails on shop_book until "migrate" has run.'

@@ -36,26 +36,21 @@ from django.db.models import (
 
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
-from tests.support.books import (
-    Books,
-    both_pipelines,
+from tests.support.books import Books, migrate_with_django
+from tests.support.casts import change_type
+from tests.support.commands import migrate, refusal, roll_out
+from tests.support.fields import char, money
+from tests.support.interference import before
+from tests.support.marks import both_pipelines, only_mysql, only_postgresql
+from tests.support.rollbacks import old_release
+from tests.support.schema import schema
+from tests.support.sql import (
     column,
     execute,
     find_sync_triggers,
-    migrate,
-    migrate_with_django,
-    only_mysql,
-    only_postgresql,
     query,
-    roll_out,
     run_advised_sql,
 )
-from tests.support.casts import change_type
-from tests.support.fields import char, money
-from tests.support.moments import before
-from tests.support.rollbacks import old_release
-from tests.support.schema import schema
-from tests.support.sources import refusal
 
 
 def add_and_retype(books: Books, field: Field) -> None:

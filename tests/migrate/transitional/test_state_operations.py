@@ -9,10 +9,12 @@ from django.db import IntegrityError, migrations
 from django.db.models import IntegerField, UniqueConstraint
 
 from tests.settings import VENDOR
-from tests.support.books import Books, column, execute, migrate, read_status, roll_out
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, roll_out
 from tests.support.fields import char, refer
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import column, execute
 
 ONCE = UniqueConstraint(fields=["size"], name="once")
 REMOVE_SIZE = migrations.RemoveField("book", "size")

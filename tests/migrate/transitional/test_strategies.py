@@ -18,9 +18,9 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from tests.support.changes import BASE, CHANGES, PAIRS, ReleaseChange, develop
+from tests.support.commands import migrate_quietly
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
-from tests.support.rollout import migrate_quietly
 from tests.support.schema import snapshot
 
 

@@ -28,22 +28,14 @@ from django.db.models.functions import Cast
 
 from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import ConvertFields
-from tests.support.books import (
-    FREEZING_TRIGGER,
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    only_servers,
-    query,
-    read_status,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status
 from tests.support.fields import char
 from tests.support.interference import before_statement, press_ctrl_c
+from tests.support.marks import only_mysql, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import FREEZING_TRIGGER, applied, column, execute, query
 
 POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 CONVERSION = [

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from tests.support.books import Books, column, migrate
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
 from tests.support.diagnostics import refused_with
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import column
 
 ADD = 'm.AddField("book", "label", models.CharField(max_length=50, null=True))'
 CONVERT = (

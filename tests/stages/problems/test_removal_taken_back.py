@@ -11,11 +11,12 @@ from django.db import migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
-from tests.support.books import Books, column, execute, migrate, query, roll_out
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import read_warnings
 from tests.support.plugin import require_program
 from tests.support.schema import schema
+from tests.support.sql import column, execute, query
 
 TAKE_IT_BACK = "To take back a removal that no deployed database has applied"
 

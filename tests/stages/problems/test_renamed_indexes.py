@@ -4,10 +4,12 @@ import pytest
 from django.db import migrations
 from django.db.models import Index
 
-from tests.support.books import Books, column, migrate, only_postgresql, roll_out
+from tests.support.books import Books
+from tests.support.commands import migrate, refusal, roll_out, run_plan
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import refusal, run_plan
+from tests.support.sql import column
 
 pytestmark = only_postgresql
 

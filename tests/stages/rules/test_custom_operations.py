@@ -6,8 +6,10 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from tests.support.books import Books, execute, migrate
-from tests.support.sources import check_migrations, refusal, write
+from tests.support.books import Books
+from tests.support.commands import check_migrations, migrate, refusal
+from tests.support.sources import write
+from tests.support.sql import execute
 
 OPERATION = """
 from django.db.migrations.operations.base import Operation, OperationCategory

@@ -23,21 +23,16 @@ from django.db.models.functions import Coalesce, Lower
 
 from syzygy.operations import Backfill
 from syzygy.stages.unsupported import is_unsupported
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_postgresql,
-    only_servers,
-)
+from tests.support.books import Books
 from tests.support.changes import develop
+from tests.support.commands import check, check_migrations, migrate, refusal
 from tests.support.diagnostics import find_warnings
 from tests.support.fields import char, refer
+from tests.support.marks import only_postgresql, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import check, check_migrations, refusal, write
+from tests.support.sources import write
+from tests.support.sql import applied, column, execute
 
 OPTIONAL = char(null=True)
 ADD_REF = migrations.AddField("book", "ref", OPTIONAL)

@@ -6,9 +6,11 @@ import pytest
 from django.db import migrations
 from django.db.models import IntegerField
 
-from tests.support.books import Books, execute, migrate, query
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.schema import schema
+from tests.support.sql import execute, query
 
 ADD_A = migrations.AddField("Book", "a", IntegerField(null=True))
 ADD_B = migrations.AddField("Book", "b", IntegerField(null=True))

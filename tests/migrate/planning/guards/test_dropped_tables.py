@@ -5,17 +5,12 @@ from typing import Any
 import pytest
 from django.db import migrations, models
 
-from tests.support.books import (
-    Books,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-    roll_out,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_warnings
+from tests.support.marks import only_postgresql
 from tests.support.rollbacks import find_commands
+from tests.support.sql import execute, query
 
 
 def create_note(**options: Any) -> migrations.CreateModel:

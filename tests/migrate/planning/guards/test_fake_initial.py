@@ -9,8 +9,10 @@ from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import BigAutoField, IntegerField
 
-from tests.support.books import Books, applied, column, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
+from tests.support.sql import applied, column, execute
 
 
 @pytest.mark.parametrize("has_other_app", [False, True])

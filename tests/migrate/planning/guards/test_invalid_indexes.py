@@ -8,19 +8,14 @@ import pytest
 from django.core.management import CommandError
 from django.db import IntegrityError
 
-from tests.support.books import (
-    Books,
-    applied,
-    execute,
-    migrate,
-    only_postgresql,
-    query,
-    run_advised_sql,
-)
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.diagnostics import find_statements
-from tests.support.moments import client
+from tests.support.interference import client
+from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
 from tests.support.sources import write
+from tests.support.sql import applied, execute, query, run_advised_sql
 
 pytestmark = only_postgresql
 

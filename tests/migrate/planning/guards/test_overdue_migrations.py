@@ -6,15 +6,9 @@ import pytest
 from django.db import migrations, models
 
 from syzygy import Stage
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    read_status,
-)
-from tests.support.commands import run
+from tests.support.books import Books
+from tests.support.commands import migrate, read_status, run
+from tests.support.sql import applied, column, execute
 
 NOTE = (
     "note: An earlier deployment left shop.0002_remove_pages pending. Make sure your "

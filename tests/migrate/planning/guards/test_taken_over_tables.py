@@ -8,10 +8,12 @@ from django.db import migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
 
-from tests.support.books import Books, applied, execute, migrate
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, execute
 
 REFUSAL = 'Nothing was changed.\n.* Run "migrate shop 0003_step" first'
 

@@ -9,16 +9,12 @@ from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import IntegerField, UniqueConstraint
 
-from tests.support.books import (
-    Books,
-    execute,
-    is_undeployed,
-    migrate,
-    only_mysql,
-    read_status,
-)
+from tests.support.books import Books
+from tests.support.commands import is_undeployed, migrate, read_status
+from tests.support.marks import only_mysql
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import execute
 
 pytestmark = only_mysql
 

@@ -30,13 +30,16 @@ from django.db.models import (
 )
 
 from syzygy.operations import Backfill, ConvertFields
-from tests.support.books import Books, execute, migrate, only_mysql, query
+from tests.support.books import Books
+from tests.support.commands import migrate
 from tests.support.databases import empty_database
 from tests.support.fields import char, refer
 from tests.support.interference import Killed
 from tests.support.kills import ROWS, TABLES
+from tests.support.marks import only_mysql
 from tests.support.resuming import ResumeRefusal
 from tests.support.schema import snapshot
+from tests.support.sql import execute, query
 
 pytestmark = only_mysql
 

@@ -25,22 +25,16 @@ from django.db.models import (
 )
 
 from syzygy.operations import Backfill
-from tests.support.books import (
-    Books,
-    applied,
-    column,
-    execute,
-    migrate,
-    only_mysql,
-    query,
-    rename_by_conversion,
-)
+from tests.support.books import Books, rename_by_conversion
+from tests.support.commands import migrate
 from tests.support.fields import char, refer
-from tests.support.moments import before, client
+from tests.support.interference import before, client
+from tests.support.marks import only_mysql
 from tests.support.planned import read_plan
 from tests.support.resuming import ResumeRefusal
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
+from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_mysql
 

@@ -5,19 +5,15 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from django.core.management import call_command
 from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ProjectState
 
 from tests.support.changes import develop
+from tests.support.commands import migrate_quietly
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
-
-
-def migrate_quietly(*arguments: str) -> None:
-    call_command("migrate", *arguments, verbosity=0, short_errors=True)
 
 
 class BothReleases:
