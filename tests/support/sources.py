@@ -6,11 +6,11 @@ from tests.support.books import Books
 from tests.support.splits import read_files
 
 SOURCE = """\
-from django.db import migrations as m, models
+from django.db import migrations, migrations as m, models
 from syzygy import Stage
 from syzygy.operations import Backfill, ConvertFields, RequiredStop
 {head}
-class Migration(m.Migration):
+class Migration(migrations.Migration):
     {attributes}
     dependencies = [("shop", "{previous:04}_step")]
     operations = [{operations}]
