@@ -16,11 +16,11 @@ from django.db.models import (
     TextField,
 )
 
-from tests.autodetector.test_advice import make
 from tests.support.books import Books
 from tests.support.changes import changed
 from tests.support.commands import check_migrations, migrate, roll_out
 from tests.support.diagnostics import find_warnings
+from tests.support.makemigrations import make
 from tests.support.rollbacks import old_release
 from tests.support.sources import write
 from tests.support.sql import column, execute, query
