@@ -147,6 +147,57 @@ def test_new_field_that_gets_the_name_last_is_rejected(
         migrate("--pre-deploy")
 
 
+@pytest.mark.parametrize(
+    ("options", "removal"),
+    [
+        ({"indexes": [INDEX_ON_SIZE]}, migrations.RemoveIndex("book", "by_size")),
+        (
+            {"constraints": [models.UniqueConstraint(fields=["size"], name="by_size")]},
+            migrations.RemoveConstraint("book", "by_size"),
+        ),
+    ],
+    ids=["index", "constraint"],
+)
+def test_removal_after_the_rename_is_too_late(
+    books: Books, options: dict[str, Any], removal: Operation
+) -> None:
+    """A rollback would fail, or restore the constraint on the column that it drops."""
+    books.deploy(size=models.IntegerField(null=True), options=options)
+    pin_column, rename, *conversion = convert_size_to_text()
+    books.add(pin_column, rename, removal, *conversion)
+
+    run("check_migrations", status=1)
+    with refused_with("lost-index"):
+        migrate("--pre-deploy")
+
+    assert applied() == ["0001"]
+
+
+def test_late_removal_is_accepted_if_no_field_takes_the_name(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(db_column="size"), options={"indexes": [INDEX_ON_SIZE]}
+    )
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.RemoveIndex("book", "by_size"),
+    )
+
+    assert "lost-index" not in run("check_migrations")
+
+
+def test_unique_together_follows_a_renamed_field(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(db_column="a"),
+        options={"unique_together": {("title", "size")}},
+    )
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    )
+
+    assert "lost-index" not in run("check_migrations")
+
+
 def test_swapped_names_are_rejected(books: Books) -> None:
     books.deploy(
         size=models.IntegerField(db_column="a"),
