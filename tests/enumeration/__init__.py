@@ -6,8 +6,8 @@ README.rst explains how to run the enumeration. These modules say what is tried:
   of a model. Begin here.
 - ``cases``: the families, which combine them in every way.
 - ``design``: the models of one release, and their source.
-- ``habits`` and ``renames``: the families whose files are written by hand. ``scripts``
-  has the source of such files, and ``statements`` their SQL.
+- ``habits``, ``renames`` and ``replacements``: the families whose files are written by
+  hand. ``scripts`` has the source of such files, and ``statements`` their SQL.
 - ``excluded``: what Django has, and the alphabet lacks on purpose.
 
 These modules play a case:
@@ -16,6 +16,7 @@ These modules play a case:
 - ``oracles``: what has to hold after them, with the help of ``comparisons``.
 - ``coexistence``: what has to hold between the commands, for the releases' ``actions``.
 - ``twins``: the pipelines and the oracle for harmless renames.
+- ``declarations``: the pipelines and the oracles for replaced fields.
 - ``expected``: the differences from Django that the manual allows.
 - ``reference``: what plain Django does with the same files.
 - ``writers``: the migration files, from Django's ``makemigrations`` or from Syzygy's.

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum, auto
 
-from tests.enumeration import habits, renames
+from tests.enumeration import habits, renames, replacements
 from tests.enumeration.alphabet import (
     FIELD_CHANGES,
     FIELDS,
@@ -41,6 +41,8 @@ class Family(StrEnum):
     HANDWRITTEN = auto()
     # The model or the field is renamed, and keeps its name in the database.
     RENAMED = auto()
+    # A new field takes over the name of one that has an index or a constraint.
+    REPLACED = auto()
 
 
 class Writer(StrEnum):
@@ -58,7 +60,7 @@ class Case:
     writer: Writer
     change: str
     designs: list[Design]
-    # The files of each release, if they are written by hand. They follow one design.
+    # The files of each release, if they are written by hand. See Script.
     releases: Sequence[Release] = ()
 
     @property
@@ -77,7 +79,11 @@ class Case:
 # The name of a change, and its designs.
 Changes = Iterator[tuple[str, list[Design]]]
 
-_SCRIPTS = {Family.HANDWRITTEN: habits.get_scripts, Family.RENAMED: renames.get_scripts}
+_SCRIPTS = {
+    Family.HANDWRITTEN: habits.get_scripts,
+    Family.RENAMED: renames.get_scripts,
+    Family.REPLACED: replacements.get_scripts,
+}
 
 
 def get_cases() -> list[Case]:
@@ -89,7 +95,7 @@ def get_cases() -> list[Case]:
         for writer in _get_writers(family)
     ]
     cases += [
-        Case(family, Writer.DJANGO, change, [script.design], script.releases)
+        Case(family, Writer.DJANGO, change, script.designs, script.releases)
         for family, get_scripts in _SCRIPTS.items()
         for change, script in get_scripts()
     ]
@@ -104,6 +110,8 @@ def scramble(text: str) -> int:
 def _get_writers(family: Family) -> list[Writer]:
     if family in {Family.STATE, Family.DATABASE}:  # People write these files by hand.
         return [Writer.DJANGO]
+    if family is Family.REPLACED:  # Django would alter the field and keep its column.
+        return [Writer.SYZYGY]
     return list(Writer)
 
 
@@ -117,6 +125,7 @@ def _get_changes() -> dict[Family, Changes]:
         Family.DATABASE: _change_field(list(FIELDS), lambda a, b: [a, b]),
         Family.REFERENCE: _change_field_with_reference(),
         Family.MODEL: itertools.chain(_change_model_once(), _change_model_twice()),
+        Family.REPLACED: replacements.get_changes(),
     }
 
 

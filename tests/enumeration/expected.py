@@ -428,6 +428,12 @@ KNOWN_FAULTS = [
         pipelines="staged",
         details=rf"(lacks shop_book: .*NOT NULL.*\n){{1,2}}has {COLUMN}",
     ),
+    Expected(
+        reason="As in Django, unique_together can't be altered once its field is gone.",
+        kinds={Kind.FAILS_WITHOUT_REFUSING},
+        cases="replaced/django/(convert|rename_then_add)>together>remove_last",
+        details=r"(?s).*(no field named 'f_before'|error in index).*",
+    ),
 ]
 EXPECTED = [*INTENDED, *KNOWN_FAULTS]
 

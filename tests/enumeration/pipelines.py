@@ -7,11 +7,12 @@ from enum import StrEnum, auto
 from functools import partial
 
 from syzygy.database.backends import base
-from tests.enumeration import renames, twins
+from tests.enumeration import renames, replacements, twins
 from tests.enumeration.actions import Trials
 from tests.enumeration.cases import Case, Family, Writer, scramble
 from tests.enumeration.coexistence import judge_warnings
 from tests.enumeration.databases import Snapshot
+from tests.enumeration.declarations import Declarations
 from tests.enumeration.deployment import Checkpoint, Deployment, Run
 from tests.enumeration.oracles import Oracles, Rollback, is_clean_refusal
 from tests.enumeration.reference import Reference
@@ -56,11 +57,20 @@ class Setting:
 
 def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None:
     """Write the files of a case, take them through all pipelines, and fill a result."""
-    project = writers.project
-    project.database.reset()
+    writers.project.database.reset()
     if case.family is Family.RENAMED:
         _play_twins(case, writers, setting, result)
-        return
+    elif case.family is Family.REPLACED:
+        _play_against_models(case, writers, setting, result)
+    else:
+        _play_against_django(case, writers, setting, result)
+
+
+def _play_against_django(
+    case: Case, writers: Writers, setting: Setting, result: Result
+) -> None:
+    """Compare a case with what plain Django does with the same files."""
+    project = writers.project
     try:
         original = writers.write(case, Writer.DJANGO)
     except NotWritten:
@@ -69,10 +79,7 @@ def play(case: Case, writers: Writers, setting: Setting, result: Result) -> None
     try:
         rollout = writers.write(case, case.writer)
     except NotWritten as error:
-        result.events.append("Syzygy's makemigrations refuses.")
-        if error.report.status is not Status.DECLINED:
-            lines = error.report.error.splitlines()
-            result.findings.append(Finding("makemigrations", Kind.CRASH, lines))
+        _record_refusal(error, result)
         return
     if case.writer is Writer.SYZYGY and rollout == original:
         result.events.append("Syzygy writes the same files as Django.")
@@ -117,6 +124,47 @@ def _play_twins(case: Case, writers: Writers, setting: Setting, result: Result) 
             Finding(pipeline, kind, details, has_large_tables)
             for kind, details in twins.judge_twins(_twin_outcomes[key], actual)
         ]
+
+
+def _play_against_models(
+    case: Case, writers: Writers, setting: Setting, result: Result
+) -> None:
+    """Compare a case with what its models declare, instead of with Django."""
+
+    def take(pipeline: str, take_pipeline: Callable[[], Objections]) -> None:
+        has_large_tables = _enter(pipeline, setting, case.name)
+        result.findings += [
+            Finding(pipeline, kind, details, has_large_tables)
+            for kind, details in take_pipeline()
+            if details
+        ]
+
+    try:
+        rollout = writers.write(case, case.writer)
+    except NotWritten as error:
+        _record_refusal(error, result)
+        return
+    _log_files(rollout)
+    deployment = Deployment(writers.project, rollout)
+    is_advised = case.change.endswith(replacements.ADVISED)
+    declarations = Declarations(deployment, is_advised=is_advised)
+    take("check", declarations.take_check)
+    if not declarations.refusal:
+        take("staged", declarations.take_staged)
+    result.events.append(declarations.refusal or "--pre-deploy accepts.")
+    if declarations.refusal or result.findings:
+        return
+    if setting.has_rollbacks:
+        take("rollback", declarations.take_rollback)
+        take("abort", declarations.take_abort)
+    take("plain", declarations.take_plain)
+
+
+def _record_refusal(error: NotWritten, result: Result) -> None:
+    result.events.append("Syzygy's makemigrations refuses.")
+    if error.report.status is not Status.DECLINED:
+        lines = error.report.error.splitlines()
+        result.findings.append(Finding("makemigrations", Kind.CRASH, lines))
 
 
 def _log_files(rollout: Rollout) -> None:

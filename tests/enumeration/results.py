@@ -34,6 +34,9 @@ class Kind(StrEnum):
     UNTRUE_WARNING = "a warning is untrue"
     RENAME_CHANGES_VERDICT = "a harmless rename changes a verdict"
     RENAME_CHANGES_TABLES = "a harmless rename changes the schema or the rows"
+    UNDECLARED_SCHEMA = "another schema than the models declare"
+    FAILS_WITHOUT_REFUSING = "fails instead of refusing"
+    ADVICE_REFUSED = "refuses what Syzygy advises"
     BROKEN = "the enumeration itself has failed"
     # These are no faults, because Django's reverse stops at the same rows.
     ROLLBACK_STOPS_AT_NEW_ROWS = (

@@ -10,8 +10,10 @@ import uuid
 
 from django.db import migrations
 from django.db.models import *
+from django.db.models.functions import Cast
 
-from syzygy.operations import Backfill
+from syzygy import Stage
+from syzygy.operations import Backfill, ConvertFields
 
 
 class Migration(migrations.Migration):
@@ -21,7 +23,7 @@ class Migration(migrations.Migration):
         {operations},
     ]
     atomic = {is_atomic}
-"""
+{attributes}"""
 
 
 @dataclass(frozen=True)
@@ -31,13 +33,18 @@ class File:
     operations: Sequence[str]
     name: str = "step"
     app: str = "shop"
+    # Further lines of the Migration class, such as its stage.
+    attributes: Sequence[str] = ()
 
     def render(self, dependencies: list[tuple[str, str]]) -> str:
         """Return the source of the file."""
         operations = ",\n        ".join(self.operations)
         is_atomic = "CONCURRENTLY" not in operations and "Backfill" not in operations
         return MIGRATION.format(
-            dependencies=dependencies, operations=operations, is_atomic=is_atomic
+            dependencies=dependencies,
+            operations=operations,
+            is_atomic=is_atomic,
+            attributes="".join(f"    {line}\n" for line in self.attributes),
         )
 
 
@@ -50,6 +57,13 @@ class Script:
 
     design: Design
     releases: Sequence[Release]
+    # The models of the last release. By default, they are what its files declare.
+    last_design: Design | None = None
+
+    @property
+    def designs(self) -> list[Design]:
+        """The first design, and the last one if the script has it."""
+        return [self.design, self.last_design] if self.last_design else [self.design]
 
 
 def write_operation(name: str, *arguments: str, source: str = "") -> str:

@@ -94,6 +94,7 @@ def test_expected_difference_is_in_the_manual(reason: str) -> None:
             Kind.STOPS,
             Kind.ROLLBACK_STOPS,
             Kind.REDO_STOPS,
+            Kind.FAILS_WITHOUT_REFUSING,
         }
         assert only_stops or expected.details == INDEX_NAMED_AFTER_KEY
         return

@@ -107,6 +107,33 @@ def test_handwritten_examples_have_no_fault(all_examples: bool) -> None:
     assert "Django can't apply" not in output
 
 
+@on_each_database
+def test_replaced_field_keeps_its_constraint_if_the_advice_is_followed() -> None:
+    names = [
+        "replaced/django/convert>unique>as_advised",
+        "replaced/django/regenerate>pair_unique>as_advised",
+    ]
+
+    output = enumerate_cases(only(names))
+
+    assert "In 2: --pre-deploy accepts." in output
+
+
+@on_each_database
+def test_replacement_that_would_lose_a_constraint_is_refused() -> None:
+    names = [
+        "replaced/django/convert>pair_unique>keep",
+        "replaced/django/convert>unique>remove_midway",
+        "replaced/django/regenerate>index>keep",
+        "replaced/django/convert>together>keep",
+    ]
+
+    output = enumerate_cases(only(names))
+
+    assert "In 3: --pre-deploy refuses." in output
+    assert "In 1: check_migrations reports a missing migration." in output
+
+
 @only_on_sqlite
 def test_refusal_is_listed_if_both_releases_work_with_django() -> None:
     safe = "handwritten/django/int_null>forget_later_drop>add_before"

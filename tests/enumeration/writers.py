@@ -96,7 +96,8 @@ class Writers:
             _, old_files = self._write_once(Writer.DJANGO, managed, old_files)
         old_source, old_files = self._write_once(Writer.DJANGO, first, old_files)
         if case.releases:
-            return self._write_by_hand(old_source, old_files, case.releases)
+            rollout = self._write_by_hand(old_source, old_files, case.releases)
+            return replace(rollout, new_source=render(later[-1])) if later else rollout
         files = old_files
         for design in later:
             new_source, files = self._write_once(writer, design, files)
