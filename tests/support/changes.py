@@ -108,12 +108,14 @@ def change(
 
 
 def part(factor: int = 2) -> Field:
+    """Return a generated field that divides Product.size by ``factor``."""
     return GeneratedField(
         expression=F("size") / factor, output_field=BigIntegerField(), db_persist=True
     )
 
 
 def create_child(name: str) -> migrations.CreateModel:
+    """Return an operation that creates a multi-table child of Product."""
     parent = refer("shop.Product", OneToOneField, parent_link=True, primary_key=True)
     return migrations.CreateModel(
         name, [("product_ptr", parent)], bases=("shop.product",)
@@ -121,6 +123,7 @@ def create_child(name: str) -> migrations.CreateModel:
 
 
 def make_text() -> str:
+    """Return a different string each time, as a default for unique fields."""
     return str(uuid.uuid4())
 
 
@@ -183,17 +186,26 @@ class Drop(Operation):
         self.state_operations[0].database_backwards(*args)
 
 
+# The fields that every old release has.
 BASE = {"Product.name": char(), "Brand.name": char()}
+# Meta options for Product: a check on size, and two ways to make (name, size) unique.
 POSITIVE = {"constraints": [CheckConstraint(condition=Q(size__gte=0), name="positive")]}
 UNIQUE = {"constraints": [UniqueConstraint(fields=["name", "size"], name="only_one")]}
 TOGETHER = {"unique_together": {("name", "size")}}
+# A one-off default.
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
+# A collation other than the database's default.
 C = {"sqlite": "nocase", "postgresql": "C", "mysql": "utf8mb4_bin"}[connection.vendor]
+# Meta options for an index on Product.name.
 INDEX = {"indexes": [Index(fields=["name"], name="by_name")]}
+# A required integer field, which many old releases start with.
 SIZE = {"Product.size": IntegerField()}
+# Create Cheap, a proxy for Product.
 CREATE_PROXY = migrations.CreateModel("Cheap", [], {"proxy": True}, ("shop.product",))
+# A many-to-many field, and one that names the same join table explicitly.
 BRANDS: dict[str, Field] = {"Product.brands": ManyToManyField("shop.Brand")}
 SAME_BRANDS: Field = ManyToManyField("shop.Brand", db_table="shop_product_brands")
+# Turn the join table of Product.brands into a model, without changing the database.
 MODEL_FOR_LINKS: list[Operation] = [
     migrations.SeparateDatabaseAndState(
         state_operations=[
@@ -215,10 +227,12 @@ MODEL_FOR_LINKS: list[Operation] = [
         ]
     )
 ]
+# Rename Product to Item, but keep its table.
 KEEP_TABLE: list[Operation] = [
     migrations.AlterModelTable("Product", "shop_product"),
     migrations.RenameModel("Product", "Item"),
 ]
+# A required field with a default for each common column type.
 TYPES = {
     "Product.f_binary": BinaryField(default=b"it's 5 %, \\ \0 \xff"),
     "Product.f_boolean": BooleanField(default=True),
@@ -233,7 +247,7 @@ TYPES = {
     "Product.f_uuid": UUIDField(default=uuid.uuid4),
 }
 
-# fmt: off
+# Each case lists its ID, the old release's models, and then one step per pull request.
 CHANGES = [
     # Adding fields.
     change("add-null", {}, {"Product.note": char(null=True)}),
@@ -251,18 +265,31 @@ CHANGES = [
                 "product", "size", IntegerField(default=3), preserve_default=False
             ),
             migrations.AddField(
-                "product", "made", DateTimeField(auto_now_add=True, default=NOON), False
+                "product",
+                "made",
+                DateTimeField(auto_now_add=True, default=NOON),
+                preserve_default=False,
             ),
         ],
     ),
     change("add-db-default", {}, {"Product.made": DateTimeField(db_default=Now())}),
     change("add-unique-null", {}, {"Product.sku": char(unique=True, null=True)}),
-    change("add-unique", {},
-           {"Product.sku": UUIDField(unique=True, default=uuid.uuid4)}),
-    change("add-unique-text", {},
-           {"Product.sku": char(40, unique=True, default=make_text)}),
-    change("add-unique-constant", {}, {"Product.sku": char(unique=True, default="x")},
-           refused="unique"),
+    change(
+        "add-unique",
+        {},
+        {"Product.sku": UUIDField(unique=True, default=uuid.uuid4)},
+    ),
+    change(
+        "add-unique-text",
+        {},
+        {"Product.sku": char(40, unique=True, default=make_text)},
+    ),
+    change(
+        "add-unique-constant",
+        {},
+        {"Product.sku": char(unique=True, default="x")},
+        refused="unique",
+    ),
     change("add-foreign-key", {}, {"Product.brand": brand(null=True)}),
     change(
         "add-required-foreign-key",
@@ -276,36 +303,69 @@ CHANGES = [
     change("add-one-to-one", {}, {"Product.brand": brand(OneToOneField, null=True)}),
     change("add-many-to-many", {}, {"Product.brands": ManyToManyField("shop.Brand")}),
     change("add-generated", SIZE, {"Product.part": part()}),
-    change("add-with-check", {},
-           {"Product.size": IntegerField(default=3), "Product": POSITIVE}),
-    change("add-with-unique-set", {},
-           {"Product.size": IntegerField(default=3), "Product": UNIQUE}),
-    change("add-with-together", {},
-           {"Product.size": IntegerField(null=True), "Product": TOGETHER}),
+    change(
+        "add-with-check",
+        {},
+        {"Product.size": IntegerField(default=3), "Product": POSITIVE},
+    ),
+    change(
+        "add-with-unique-set",
+        {},
+        {"Product.size": IntegerField(default=3), "Product": UNIQUE},
+    ),
+    change(
+        "add-with-together",
+        {},
+        {"Product.size": IntegerField(null=True), "Product": TOGETHER},
+    ),
     # Removing fields.
     change("remove-null", {"Product.note": char(null=True)}, {"Product.note": None}),
     change("remove-text", {"Product.note": char()}, {"Product.note": None}),
     change("remove-number", SIZE, {"Product.size": None}),
     change("remove-each-type", TYPES, dict.fromkeys(TYPES)),
-    change("replace-without-options", {"Product.old": Size()},
-           {"Product.old": None}, {"Product.new": Size()}),
-    change("remove-db-default", {"Product.size": IntegerField(db_default=7)},
-           {"Product.size": None}),
+    change(
+        "replace-without-options",
+        {"Product.old": Size()},
+        {"Product.old": None},
+        {"Product.new": Size()},
+    ),
+    change(
+        "remove-db-default",
+        {"Product.size": IntegerField(db_default=7)},
+        {"Product.size": None},
+    ),
     change("remove-unique", {"Product.sku": char(unique=True)}, {"Product.sku": None}),
-    change("remove-with-unique-set", SIZE | {"Product": UNIQUE},
-           {"Product.size": None, "Product": {"constraints": []}}),
-    change("remove-with-together", SIZE | {"Product": TOGETHER},
-           {"Product.size": None, "Product": {"unique_together": set()}}),
-    change("remove-with-check", SIZE | {"Product": POSITIVE},
-           {"Product.size": None, "Product": {"constraints": []}}),
+    change(
+        "remove-with-unique-set",
+        SIZE | {"Product": UNIQUE},
+        {"Product.size": None, "Product": {"constraints": []}},
+    ),
+    change(
+        "remove-with-together",
+        SIZE | {"Product": TOGETHER},
+        {"Product.size": None, "Product": {"unique_together": set()}},
+    ),
+    change(
+        "remove-with-check",
+        SIZE | {"Product": POSITIVE},
+        {"Product.size": None, "Product": {"constraints": []}},
+    ),
     change("remove-foreign-key", {"Product.brand": brand()}, {"Product.brand": None}),
-    change("remove-one-to-one", {"Product.brand": brand(OneToOneField)},
-           {"Product.brand": None}),
+    change(
+        "remove-one-to-one",
+        {"Product.brand": brand(OneToOneField)},
+        {"Product.brand": None},
+    ),
     change("remove-many-to-many", BRANDS, {"Product.brands": None}),
-    change("remove-many-to-many-through",
-           {"Deal.product": refer("shop.Product"), "Deal.brand": brand(),
-            "Product.brands": ManyToManyField("shop.Brand", through="shop.Deal")},
-           {"Product.brands": None}),
+    change(
+        "remove-many-to-many-through",
+        {
+            "Deal.product": refer("shop.Product"),
+            "Deal.brand": brand(),
+            "Product.brands": ManyToManyField("shop.Brand", through="shop.Deal"),
+        },
+        {"Product.brands": None},
+    ),
     change("remove-generated", SIZE | {"Product.part": part()}, {"Product.part": None}),
     change(
         "remove-separately",
@@ -317,71 +377,149 @@ CHANGES = [
             )
         ],
     ),
-    change("remove-by-own-operation", SIZE, [Drop("product", "size")],
-           {"Product.note": char(default="x")}),
+    change(
+        "remove-by-own-operation",
+        SIZE,
+        [Drop("product", "size")],
+        {"Product.note": char(default="x")},
+    ),
     # Altering fields.
-    change("null-to-required", {"Product.note": char(null=True)},
-           {"Product.note": char(default="x")}),
-    change("required-to-null", {"Product.note": char()},
-           {"Product.note": char(null=True)}),
+    change(
+        "null-to-required",
+        {"Product.note": char(null=True)},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "required-to-null",
+        {"Product.note": char()},
+        {"Product.note": char(null=True)},
+    ),
     change("widen-text", {"Product.note": char(10)}, {"Product.note": char(30)}),
     change("widen-to-text", {"Product.note": char(10)}, {"Product.note": TextField()}),
     change("widen-integer", SIZE, {"Product.size": BigIntegerField()}),
-    change("widen-decimal", {"Product.price": money(6, 2)},
-           {"Product.price": money(9, 3)}),
-    change("widen-key",
-           {"Brand.id": AutoField(primary_key=True), "Product.brand": brand()},
-           {"Brand.id": BigAutoField(primary_key=True)}),
-    change("widen-and-tighten-text", {"Product.note": char(10, null=True)},
-           {"Product.note": char(30, default="x")}),
-    change("widen-and-tighten-separately", {"Product.note": char(10, null=True)},
-           [migrations.SeparateDatabaseAndState(
-               [migrations.AlterField("product", "note", char(30, default="x"))],
-               [migrations.AlterField("product", "note", char(30, default="x"))])]),
-    change("widen-then-tighten-text", {"Product.note": char(10, null=True)},
-           {"Product.note": char(30, null=True)},
-           {"Product.note": char(30, default="x")}),
-    change("null-to-db-default", {"Product.size": IntegerField(null=True)},
-           {"Product.size": IntegerField(db_default=7)}),
+    change(
+        "widen-decimal",
+        {"Product.price": money(6, 2)},
+        {"Product.price": money(9, 3)},
+    ),
+    change(
+        "widen-key",
+        {"Brand.id": AutoField(primary_key=True), "Product.brand": brand()},
+        {"Brand.id": BigAutoField(primary_key=True)},
+    ),
+    change(
+        "widen-and-tighten-text",
+        {"Product.note": char(10, null=True)},
+        {"Product.note": char(30, default="x")},
+    ),
+    change(
+        "widen-and-tighten-separately",
+        {"Product.note": char(10, null=True)},
+        [
+            migrations.SeparateDatabaseAndState(
+                [migrations.AlterField("product", "note", char(30, default="x"))],
+                [migrations.AlterField("product", "note", char(30, default="x"))],
+            )
+        ],
+    ),
+    change(
+        "widen-then-tighten-text",
+        {"Product.note": char(10, null=True)},
+        {"Product.note": char(30, null=True)},
+        {"Product.note": char(30, default="x")},
+    ),
+    change(
+        "null-to-db-default",
+        {"Product.size": IntegerField(null=True)},
+        {"Product.size": IntegerField(db_default=7)},
+    ),
     change("narrow-text", {"Product.note": char(30)}, {"Product.note": char(10)}),
     change("narrow-integer", {"Product.size": BigIntegerField()}, SIZE),
     change("other-type", SIZE, {"Product.size": char()}, refused="type"),
-    change("other-scale", {"Product.price": money(6, 2)},
-           {"Product.price": money(6, 3)}),
+    change(
+        "other-scale",
+        {"Product.price": money(6, 2)},
+        {"Product.price": money(6, 3)},
+    ),
     change("other-sign", SIZE, {"Product.size": PositiveBigIntegerField()}),
-    change("other-collation", {"Product.note": char()},
-           {"Product.note": char(db_collation=C)}),
-    change("other-target", {"Product.brand": brand(null=True)},
-           {"Product.brand": refer("shop.Product", null=True)}, refused="new targets"),
-    change("other-target-same-table", {"Product.brand": brand(null=True)}, [
-        migrations.CreateModel("Maker", [], {"proxy": True}, ("shop.brand",)),
-        migrations.AlterField("product", "brand", refer("shop.Maker", null=True)),
-    ]),
-    change("other-column", {},
-           {"Product.name": char(db_column="title")}, refused="column"),
-    change("other-expression", SIZE | {"Product.part": part()},
-           {"Product.part": part(3)}, refused="generated"),
+    change(
+        "other-collation",
+        {"Product.note": char()},
+        {"Product.note": char(db_collation=C)},
+    ),
+    change(
+        "other-target",
+        {"Product.brand": brand(null=True)},
+        {"Product.brand": refer("shop.Product", null=True)},
+        refused="new targets",
+    ),
+    change(
+        "other-target-same-table",
+        {"Product.brand": brand(null=True)},
+        [
+            migrations.CreateModel("Maker", [], {"proxy": True}, ("shop.brand",)),
+            migrations.AlterField("product", "brand", refer("shop.Maker", null=True)),
+        ],
+    ),
+    change(
+        "other-column",
+        {},
+        {"Product.name": char(db_column="title")},
+        refused="column",
+    ),
+    change(
+        "other-expression",
+        SIZE | {"Product.part": part()},
+        {"Product.part": part(3)},
+        refused="generated",
+    ),
     change("unique-added", {"Product.sku": char()}, {"Product.sku": char(unique=True)}),
-    change("unique-removed", {"Product.sku": char(unique=True)},
-           {"Product.sku": char()}),
+    change(
+        "unique-removed",
+        {"Product.sku": char(unique=True)},
+        {"Product.sku": char()},
+    ),
     change("db-default-added", SIZE, {"Product.size": IntegerField(db_default=7)}),
     change("db-default-removed", {"Product.size": IntegerField(db_default=7)}, SIZE),
-    change("db-default-changed", {"Product.size": IntegerField(db_default=7)},
-           {"Product.size": IntegerField(db_default=8)}),
+    change(
+        "db-default-changed",
+        {"Product.size": IntegerField(db_default=7)},
+        {"Product.size": IntegerField(db_default=8)},
+    ),
     change("db-index-added", SIZE, {"Product.size": IntegerField(db_index=True)}),
     change("db-index-removed", {"Product.size": IntegerField(db_index=True)}, SIZE),
-    change("db-constraint-added", {"Product.brand": brand(db_constraint=False)},
-           {"Product.brand": brand()}),
-    change("db-constraint-removed", {"Product.brand": brand()},
-           {"Product.brand": brand(db_constraint=False)}),
-    change("only-python", SIZE,
-           {"Product.size": IntegerField("size", default=5, help_text="cm"),
-            "Product": {"ordering": ["name"]}}),
-    change("comments", SIZE, {"Product.size": IntegerField(db_comment="cm"),
-                              "Product": {"db_table_comment": "for sale"}}),
-    # Models.
-    change("create-model", {},
-           {"Offer.product": refer("shop.Product"), "Offer.note": char()}),
+    change(
+        "db-constraint-added",
+        {"Product.brand": brand(db_constraint=False)},
+        {"Product.brand": brand()},
+    ),
+    change(
+        "db-constraint-removed",
+        {"Product.brand": brand()},
+        {"Product.brand": brand(db_constraint=False)},
+    ),
+    change(
+        "only-python",
+        SIZE,
+        {
+            "Product.size": IntegerField("size", default=5, help_text="cm"),
+            "Product": {"ordering": ["name"]},
+        },
+    ),
+    change(
+        "comments",
+        SIZE,
+        {
+            "Product.size": IntegerField(db_comment="cm"),
+            "Product": {"db_table_comment": "for sale"},
+        },
+    ),
+    # Creating, deleting and renaming models and their relations.
+    change(
+        "create-model",
+        {},
+        {"Offer.product": refer("shop.Product"), "Offer.note": char()},
+    ),
     change("create-child-model", {}, [create_child("Book")]),
     change("create-proxy", {}, [CREATE_PROXY]),
     change(
@@ -393,9 +531,12 @@ CHANGES = [
             migrations.AddField("product", "note", char(null=True)),
         ],
     ),
-    change("proxy-to-child", {},
-           [CREATE_PROXY],
-           [migrations.DeleteModel("Cheap"), create_child("Cheap")]),
+    change(
+        "proxy-to-child",
+        {},
+        [CREATE_PROXY],
+        [migrations.DeleteModel("Cheap"), create_child("Cheap")],
+    ),
     change("delete-model", {"Offer.price": money(6, 2)}, {"Offer": None}),
     change(
         "alter-and-delete-model",
@@ -405,73 +546,137 @@ CHANGES = [
             migrations.DeleteModel("Offer"),
         ],
     ),
-    change("delete-model-with-relations",
-           {"Offer.product": refer("shop.Product"),
-            "Offer.brands": ManyToManyField("shop.Brand")},
-           {"Offer": None}),
-    change("delete-model-and-reference",
-           {"Offer.note": char(), "Product.offer": refer("shop.Offer")},
-           {"Offer": None, "Product.offer": None}),
+    change(
+        "delete-model-with-relations",
+        {
+            "Offer.product": refer("shop.Product"),
+            "Offer.brands": ManyToManyField("shop.Brand"),
+        },
+        {"Offer": None},
+    ),
+    change(
+        "delete-model-and-reference",
+        {"Offer.note": char(), "Product.offer": refer("shop.Offer")},
+        {"Offer": None, "Product.offer": None},
+    ),
     change(
         "rename-model", {}, [migrations.RenameModel("Product", "Item")], refused="table"
     ),
     change("rename-model-keep-table", {}, KEEP_TABLE),
-    change("rename-field", {},
-           [migrations.RenameField("Product", "name", "title")], refused="column"),
-    change("rename-field-keep-column", {}, [
-        migrations.AlterField("Product", "name", char(db_column="name")),
-        migrations.RenameField("Product", "name", "title"),
-    ]),
+    change(
+        "rename-field",
+        {},
+        [migrations.RenameField("Product", "name", "title")],
+        refused="column",
+    ),
+    change(
+        "rename-field-keep-column",
+        {},
+        [
+            migrations.AlterField("Product", "name", char(db_column="name")),
+            migrations.RenameField("Product", "name", "title"),
+        ],
+    ),
     change(
         "rename-many-to-many",
         BRANDS,
         [migrations.RenameField("Product", "brands", "makers")],
         refused="join table",
     ),
-    change("rename-many-to-many-keep-table", BRANDS,
-           {"Product.brands": None, "Product.makers": SAME_BRANDS}),
-    change("replace-many-to-many", BRANDS, [
-        migrations.RemoveField("Product", "brands"),
-        migrations.AddField("Product", "makers", SAME_BRANDS),
-    ], refused="already exists"),
-    change("join-table-to-model", BRANDS, MODEL_FOR_LINKS,
-           {"Link.since": DateField(default=timezone.now)}),
+    change(
+        "rename-many-to-many-keep-table",
+        BRANDS,
+        {"Product.brands": None, "Product.makers": SAME_BRANDS},
+    ),
+    change(
+        "replace-many-to-many",
+        BRANDS,
+        [
+            migrations.RemoveField("Product", "brands"),
+            migrations.AddField("Product", "makers", SAME_BRANDS),
+        ],
+        refused="already exists",
+    ),
+    change(
+        "join-table-to-model",
+        BRANDS,
+        MODEL_FOR_LINKS,
+        {"Link.since": DateField(default=timezone.now)},
+    ),
     change("name-join-table", BRANDS, {"Product.brands": SAME_BRANDS}),
     change("other-table", {}, {"Product": {"db_table": "items"}}, refused="table"),
-    change("ordered", {"Product.brand": brand()},
-           {"Product": {"order_with_respect_to": "brand"}}, refused="_order"),
-    change("not-ordered",
-           {"Product.brand": brand(), "Product": {"order_with_respect_to": "brand"}},
-           {"Product": {"order_with_respect_to": None}}, refused="_order"),
-    change("create-ordered-model", {},
-           {"Offer.brand": brand(), "Offer.other": brand(related_name="+"),
-            "Offer": {"order_with_respect_to": "brand"}},
-           {"Offer": {"order_with_respect_to": "other"}}),
+    change(
+        "ordered",
+        {"Product.brand": brand()},
+        {"Product": {"order_with_respect_to": "brand"}},
+        refused="_order",
+    ),
+    change(
+        "not-ordered",
+        {"Product.brand": brand(), "Product": {"order_with_respect_to": "brand"}},
+        {"Product": {"order_with_respect_to": None}},
+        refused="_order",
+    ),
+    change(
+        "create-ordered-model",
+        {},
+        {
+            "Offer.brand": brand(),
+            "Offer.other": brand(related_name="+"),
+            "Offer": {"order_with_respect_to": "brand"},
+        },
+        {"Offer": {"order_with_respect_to": "other"}},
+    ),
     # Indexes, constraints, and code.
     change("add-index", {}, {"Product": INDEX}),
     change("remove-index", {"Product": INDEX}, {"Product": {"indexes": []}}),
-    change("rename-index", {"Product": INDEX},
-           [migrations.RenameIndex("Product", "by_title", "by_name")]),
+    change(
+        "rename-index",
+        {"Product": INDEX},
+        [migrations.RenameIndex("Product", "by_title", "by_name")],
+    ),
     change("add-unique-set", SIZE, {"Product": UNIQUE}),
-    change("remove-unique-set", SIZE | {"Product": UNIQUE},
-           {"Product": {"constraints": []}}),
+    change(
+        "remove-unique-set",
+        SIZE | {"Product": UNIQUE},
+        {"Product": {"constraints": []}},
+    ),
     change("add-check", SIZE, {"Product": POSITIVE}),
-    change("remove-check", SIZE | {"Product": POSITIVE},
-           {"Product": {"constraints": []}}),
-    change("rename-check", SIZE | {"Product": POSITIVE},
-           {"Product": {"constraints": [
-               CheckConstraint(condition=Q(size__gte=0), name="zero")]}}),
+    change(
+        "remove-check",
+        SIZE | {"Product": POSITIVE},
+        {"Product": {"constraints": []}},
+    ),
+    change(
+        "rename-check",
+        SIZE | {"Product": POSITIVE},
+        {
+            "Product": {
+                "constraints": [CheckConstraint(condition=Q(size__gte=0), name="zero")]
+            }
+        },
+    ),
     change("add-together", SIZE, {"Product": TOGETHER}),
-    change("swap-together", SIZE | {"Product.note": char(), "Product": TOGETHER},
-           {"Product": {"unique_together": {("name", "note")}}}),
-    change("swap-together-and-remove",
-           SIZE | {"Product.note": char(), "Product": TOGETHER},
-           {"Product.size": None, "Product": {"unique_together": {("name", "note")}}}),
-    change("swap-together-at-once",
-           SIZE | {"Product.note": char(), "Product": TOGETHER},
-           [migrations.AlterUniqueTogether("product", {("name", "note")})]),
-    change("together-to-constraint", SIZE | {"Product": TOGETHER},
-           {"Product": UNIQUE | {"unique_together": set()}}),
+    change(
+        "swap-together",
+        SIZE | {"Product.note": char(), "Product": TOGETHER},
+        {"Product": {"unique_together": {("name", "note")}}},
+    ),
+    change(
+        "swap-together-and-remove",
+        SIZE | {"Product.note": char(), "Product": TOGETHER},
+        {"Product.size": None, "Product": {"unique_together": {("name", "note")}}},
+    ),
+    change(
+        "swap-together-at-once",
+        SIZE | {"Product.note": char(), "Product": TOGETHER},
+        [migrations.AlterUniqueTogether("product", {("name", "note")})],
+    ),
+    change(
+        "together-to-constraint",
+        SIZE | {"Product": TOGETHER},
+        {"Product": UNIQUE | {"unique_together": set()}},
+    ),
     change(
         "run-sql",
         {},
@@ -481,45 +686,95 @@ CHANGES = [
             )
         ],
     ),
-    change("run-sql-drop", {"Product.note": char()}, [migrations.RunSQL(
-        "ALTER TABLE shop_product DROP COLUMN note",
-        "ALTER TABLE shop_product ADD COLUMN note varchar(20) NOT NULL DEFAULT ''",
-        [migrations.RemoveField("Product", "note")],
-    )], {"Product.size": IntegerField(default=3)}),
-    # Two or three pull requests that are deployed together.
-    change("required-after-required", {}, {"Product.size": IntegerField(default=3)},
-           {"Product.note": char(default="x")}),
-    change("required-three-times", {},
-           {"Product.size": IntegerField(default=3)},
-           {"Brand.note": char(default="x")},
-           {"Product.new": BooleanField(default=False)}),
-    change("remove-then-add", SIZE,
-           {"Product.size": None},
-           {"Product.note": char(default="x")}),
-    change("add-then-remove", SIZE,
-           {"Product.note": char(default="x")},
-           {"Product.size": None}),
-    change("remove-then-add-then-remove", SIZE | {"Product.note": char()},
-           {"Product.size": None},
-           {"Product.brand": brand(null=True)},
-           {"Product.note": None}),
-    change("add-then-remove-it-and-another", SIZE,
-           {"Product.made": DateTimeField(auto_now=True)},
-           {"Product.made": None, "Product.size": None}),
-    change("add-then-drop-its-default", {},
-           {"Product.size": IntegerField(db_default=7)},
-           {"Product.size": IntegerField(default=3)}),
-    change("add-then-remove-it", {}, {"Product.size": IntegerField(default=3)},
-           {"Product.size": None}),
-    change("add-then-remove-then-add-it", {}, {"Product.size": IntegerField(default=3)},
-           {"Product.size": None}, {"Product.size": IntegerField(default=3)}),
-    change("add-then-rename-it", {}, {"Product.note": char(default="x")},
-           [migrations.RenameField("Product", "note", "text")]),
-    change("add-then-rename-model", {},
-           {"Product.size": IntegerField(default=3)},
-           KEEP_TABLE),
-    change("rename-model-and-remove", SIZE,
-           [*KEEP_TABLE, migrations.RemoveField("Item", "size")]),
+    change(
+        "run-sql-drop",
+        {"Product.note": char()},
+        [
+            migrations.RunSQL(
+                "ALTER TABLE shop_product DROP COLUMN note",
+                "ALTER TABLE shop_product "
+                "ADD COLUMN note varchar(20) NOT NULL DEFAULT ''",
+                [migrations.RemoveField("Product", "note")],
+            )
+        ],
+        {"Product.size": IntegerField(default=3)},
+    ),
+    # Two or three pull requests that are deployed together. In the errors, "lifts"
+    # means that a later one lifts a restriction that an earlier one adds.
+    change(
+        "required-after-required",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "required-three-times",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Brand.note": char(default="x")},
+        {"Product.new": BooleanField(default=False)},
+    ),
+    change(
+        "remove-then-add",
+        SIZE,
+        {"Product.size": None},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "add-then-remove",
+        SIZE,
+        {"Product.note": char(default="x")},
+        {"Product.size": None},
+    ),
+    change(
+        "remove-then-add-then-remove",
+        SIZE | {"Product.note": char()},
+        {"Product.size": None},
+        {"Product.brand": brand(null=True)},
+        {"Product.note": None},
+    ),
+    change(
+        "add-then-remove-it-and-another",
+        SIZE,
+        {"Product.made": DateTimeField(auto_now=True)},
+        {"Product.made": None, "Product.size": None},
+    ),
+    change(
+        "add-then-drop-its-default",
+        {},
+        {"Product.size": IntegerField(db_default=7)},
+        {"Product.size": IntegerField(default=3)},
+    ),
+    change(
+        "add-then-remove-it",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Product.size": None},
+    ),
+    change(
+        "add-then-remove-then-add-it",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Product.size": None},
+        {"Product.size": IntegerField(default=3)},
+    ),
+    change(
+        "add-then-rename-it",
+        {},
+        {"Product.note": char(default="x")},
+        [migrations.RenameField("Product", "note", "text")],
+    ),
+    change(
+        "add-then-rename-model",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        KEEP_TABLE,
+    ),
+    change(
+        "rename-model-and-remove",
+        SIZE,
+        [*KEEP_TABLE, migrations.RemoveField("Item", "size")],
+    ),
     change(
         "tighten-then-rename-it",
         {"Product.note": char(10, null=True)},
@@ -531,21 +786,46 @@ CHANGES = [
             migrations.RenameField("Product", "note", "text"),
         ],
     ),
-    change("create-then-rename-it", {}, {"Offer.note": char(default="x")},
-           [migrations.RenameModel("Offer", "Deal")],
-           [migrations.AlterField("Deal", "note", IntegerField(default=1))]),
+    change(
+        "create-then-rename-it",
+        {},
+        {"Offer.note": char(default="x")},
+        [migrations.RenameModel("Offer", "Deal")],
+        [migrations.AlterField("Deal", "note", IntegerField(default=1))],
+    ),
     change("create-then-delete-it", {}, {"Offer.brand": brand()}, {"Offer": None}),
-    change("reference-to-number", {"Product.brand": brand()}, {"Product.brand": None},
-           {"Product.brand_id": IntegerField(default=1)}, refused="you renamed"),
-    change("remove-then-add-it", {"Product.note": char(null=True)},
-           {"Product.note": None},
-           {"Product.note": char(null=True)}, refused="another name"),
-    change("add-then-tighten-it", {}, {"Product.size": IntegerField(null=True)},
-           {"Product.size": IntegerField(default=3)}),
-    change("add-then-loosen-it", {}, {"Product.size": IntegerField(default=3)},
-           {"Product.size": IntegerField(null=True)}),
-    change("add-then-check-it", {}, {"Product.size": IntegerField(default=3)},
-           {"Product": POSITIVE}),
+    change(
+        "reference-to-number",
+        {"Product.brand": brand()},
+        {"Product.brand": None},
+        {"Product.brand_id": IntegerField(default=1)},
+        refused="you renamed",
+    ),
+    change(
+        "remove-then-add-it",
+        {"Product.note": char(null=True)},
+        {"Product.note": None},
+        {"Product.note": char(null=True)},
+        refused="another name",
+    ),
+    change(
+        "add-then-tighten-it",
+        {},
+        {"Product.size": IntegerField(null=True)},
+        {"Product.size": IntegerField(default=3)},
+    ),
+    change(
+        "add-then-loosen-it",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Product.size": IntegerField(null=True)},
+    ),
+    change(
+        "add-then-check-it",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        {"Product": POSITIVE},
+    ),
     change(
         "add-then-fill-then-tighten-it",
         {},
@@ -553,85 +833,174 @@ CHANGES = [
         [migrations.RunPython(fill, migrations.RunPython.noop)],
         {"Product.slug": char(default="")},
     ),
-    change("add-then-fill-then-make-it-unique", {},
-           {"Product.slug": char(null=True, default="")},
-           [migrations.RunPython(fill, migrations.RunPython.noop)],
-           {"Product.slug": char(default="", unique=True)},
-           refused="same default value"),
-    change("tighten-then-add", {"Product.note": char(null=True)},
-           {"Product.note": char(default="x")},
-           {"Product.size": IntegerField(default=3)}),
-    change("check-then-add", SIZE,
-           {"Product": POSITIVE},
-           {"Product.note": char(default="x")}),
-    change("unique-then-add", {"Product.sku": char()},
-           {"Product.sku": char(unique=True)},
-           {"Product.brand": brand(null=True)}),
-    change("unique-then-remove-it", {"Product.sku": char()},
-           {"Product.sku": char(unique=True)},
-           {"Product.sku": None}, refused="lifts"),
-    change("unique-then-longer", {"Product.sku": char()},
-           {"Product.sku": char(unique=True)},
-           {"Product.sku": char(30, unique=True)}),
-    change("unique-then-null", {"Product.sku": char()},
-           {"Product.sku": char(unique=True)},
-           {"Product.sku": char(unique=True, null=True)}),
-    change("unique-then-revert", {"Product.sku": char()},
-           {"Product.sku": char(unique=True)},
-           {"Product.sku": char(30)}),
-    change("together-then-revert", SIZE, {"Product": TOGETHER},
-           {"Product": {"unique_together": set()}}),
-    change("check-then-remove-it-then-check", SIZE, {"Product": POSITIVE},
-           {"Product": {"constraints": []}}, {"Product": POSITIVE}),
-    change("add-then-remove-its-default", {},
-           {"Product.size": IntegerField(default=3)},
-           SIZE),
-    change("add-then-remove-its-db-default", {},
-           {"Product.size": IntegerField(db_default=3)},
-           SIZE),
-    change("narrow-then-widen", {"Product.note": char(20)}, {"Product.note": char(10)},
-           {"Product.note": char(30)}, refused="lifts"),
-    change("tighten-then-revert", {"Product.note": char(null=True)},
-           {"Product.note": char(default="x")},
-           {"Product.note": char(null=True)}, refused="lifts"),
-    change("tighten-then-insist", {"Product.note": char(null=True)},
-           {"Product.note": char(default="x")},
-           [AlterField("product", "note", char(30), Stage.PRE_DEPLOY)],
-           refused="depends on"),
-    change("remove-then-widen", SIZE | {"Product.note": char(10)},
-           {"Product.size": None},
-           {"Product.note": char(30)}),
+    change(
+        "add-then-fill-then-make-it-unique",
+        {},
+        {"Product.slug": char(null=True, default="")},
+        [migrations.RunPython(fill, migrations.RunPython.noop)],
+        {"Product.slug": char(default="", unique=True)},
+        refused="same default value",
+    ),
+    change(
+        "tighten-then-add",
+        {"Product.note": char(null=True)},
+        {"Product.note": char(default="x")},
+        {"Product.size": IntegerField(default=3)},
+    ),
+    change(
+        "check-then-add",
+        SIZE,
+        {"Product": POSITIVE},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "unique-then-add",
+        {"Product.sku": char()},
+        {"Product.sku": char(unique=True)},
+        {"Product.brand": brand(null=True)},
+    ),
+    change(
+        "unique-then-remove-it",
+        {"Product.sku": char()},
+        {"Product.sku": char(unique=True)},
+        {"Product.sku": None},
+        refused="lifts",
+    ),
+    change(
+        "unique-then-longer",
+        {"Product.sku": char()},
+        {"Product.sku": char(unique=True)},
+        {"Product.sku": char(30, unique=True)},
+    ),
+    change(
+        "unique-then-null",
+        {"Product.sku": char()},
+        {"Product.sku": char(unique=True)},
+        {"Product.sku": char(unique=True, null=True)},
+    ),
+    change(
+        "unique-then-revert",
+        {"Product.sku": char()},
+        {"Product.sku": char(unique=True)},
+        {"Product.sku": char(30)},
+    ),
+    change(
+        "together-then-revert",
+        SIZE,
+        {"Product": TOGETHER},
+        {"Product": {"unique_together": set()}},
+    ),
+    change(
+        "check-then-remove-it-then-check",
+        SIZE,
+        {"Product": POSITIVE},
+        {"Product": {"constraints": []}},
+        {"Product": POSITIVE},
+    ),
+    change(
+        "add-then-remove-its-default",
+        {},
+        {"Product.size": IntegerField(default=3)},
+        SIZE,
+    ),
+    change(
+        "add-then-remove-its-db-default",
+        {},
+        {"Product.size": IntegerField(db_default=3)},
+        SIZE,
+    ),
+    change(
+        "narrow-then-widen",
+        {"Product.note": char(20)},
+        {"Product.note": char(10)},
+        {"Product.note": char(30)},
+        refused="lifts",
+    ),
+    change(
+        "tighten-then-revert",
+        {"Product.note": char(null=True)},
+        {"Product.note": char(default="x")},
+        {"Product.note": char(null=True)},
+        refused="lifts",
+    ),
+    change(
+        "tighten-then-insist",
+        {"Product.note": char(null=True)},
+        {"Product.note": char(default="x")},
+        [AlterField("product", "note", char(30), Stage.PRE_DEPLOY)],
+        refused="depends on",
+    ),
+    change(
+        "remove-then-widen",
+        SIZE | {"Product.note": char(10)},
+        {"Product.size": None},
+        {"Product.note": char(30)},
+    ),
     change("remove-then-index", SIZE, {"Product.size": None}, {"Product": INDEX}),
-    change("check-then-change-it", SIZE, {"Product": POSITIVE},
-           {"Product": {"constraints": [CheckConstraint(condition=Q(size__gt=-9),
-                                                        name="positive")]}},
-           refused="lifts"),
-    change("check-then-remove-it-and-add", SIZE, {"Product": POSITIVE},
-           {"Product": {"constraints": []}, "Product.note": char(default="x")}),
-    change("describe-then-remove-it", SIZE | {"Product.note": char()},
-           {"Product.size": None, "Product.note": char(help_text="x")},
-           {"Product.note": None}),
-    change("remove-check-then-field", SIZE | {"Product": POSITIVE},
-           {"Product": {"constraints": []}}, {"Product.size": None}),
-    change("delete-then-create", {"Offer.brand": brand()}, {"Offer": None},
-           {"Deal.brand": brand()}),
-    change("create-then-refer", SIZE,
-           {"Product.size": None},
-           {"Offer.price": money(6, 2)},
-           {"Product.offer": refer("shop.Offer", null=True)}),
-    change("detach-then-delete",
-           {"Offer.note": char(), "Product.offer": refer("shop.Offer")},
-           {"Product.offer": None},
-           {"Offer": None},
-           {"Product.note": char(default="x")}),
-    change("remove-then-fill", SIZE | {"Product.slug": char(null=True)},
-           {"Product.size": None},
-           [migrations.RunPython(fill, migrations.RunPython.noop)]),
-    change("rename-index-then-fill",
-           {"Product": INDEX, "Product.slug": char(null=True)} | SIZE,
-           {"Product.size": None},
-           [migrations.RenameIndex("Product", "by_title", "by_name")],
-           [migrations.RunPython(fill, migrations.RunPython.noop)]),
+    change(
+        "check-then-change-it",
+        SIZE,
+        {"Product": POSITIVE},
+        {
+            "Product": {
+                "constraints": [
+                    CheckConstraint(condition=Q(size__gt=-9), name="positive")
+                ]
+            }
+        },
+        refused="lifts",
+    ),
+    change(
+        "check-then-remove-it-and-add",
+        SIZE,
+        {"Product": POSITIVE},
+        {"Product": {"constraints": []}, "Product.note": char(default="x")},
+    ),
+    change(
+        "describe-then-remove-it",
+        SIZE | {"Product.note": char()},
+        {"Product.size": None, "Product.note": char(help_text="x")},
+        {"Product.note": None},
+    ),
+    change(
+        "remove-check-then-field",
+        SIZE | {"Product": POSITIVE},
+        {"Product": {"constraints": []}},
+        {"Product.size": None},
+    ),
+    change(
+        "delete-then-create",
+        {"Offer.brand": brand()},
+        {"Offer": None},
+        {"Deal.brand": brand()},
+    ),
+    change(
+        "create-then-refer",
+        SIZE,
+        {"Product.size": None},
+        {"Offer.price": money(6, 2)},
+        {"Product.offer": refer("shop.Offer", null=True)},
+    ),
+    change(
+        "detach-then-delete",
+        {"Offer.note": char(), "Product.offer": refer("shop.Offer")},
+        {"Product.offer": None},
+        {"Offer": None},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "remove-then-fill",
+        SIZE | {"Product.slug": char(null=True)},
+        {"Product.size": None},
+        [migrations.RunPython(fill, migrations.RunPython.noop)],
+    ),
+    change(
+        "rename-index-then-fill",
+        {"Product": INDEX, "Product.slug": char(null=True)} | SIZE,
+        {"Product.size": None},
+        [migrations.RenameIndex("Product", "by_title", "by_name")],
+        [migrations.RunPython(fill, migrations.RunPython.noop)],
+    ),
     change(
         "tighten-then-fill",
         {"Product.slug": char(null=True)},
@@ -671,25 +1040,48 @@ CHANGES = [
         ],
         refused="depends on",
     ),
-    change("remove-with-own-operation-then-add", SIZE,
-           [Note(), migrations.RemoveField("product", "size")],
-           {"Product.note": char(default="x")}),
-    change("two-apps", SIZE | {"press.Article.title": char()}, {"Product.size": None},
-           {"press.Article.product": refer("shop.Product", null=True)},
-           {"Product.note": char(default="x")}),
-    change("two-apps-rename", {"Product.note": char()},
-           {"Product.name": None,
+    change(
+        "remove-with-own-operation-then-add",
+        SIZE,
+        [Note(), migrations.RemoveField("product", "size")],
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "two-apps",
+        SIZE | {"press.Article.title": char()},
+        {"Product.size": None},
+        {"press.Article.product": refer("shop.Product", null=True)},
+        {"Product.note": char(default="x")},
+    ),
+    change(
+        "two-apps-rename",
+        {"Product.note": char()},
+        {
+            "Product.name": None,
             "Product.title": char(db_column="name"),
             "Product.note": None,
-            "press.Article.product": refer("shop.Product")}),
-    change("two-apps-remove", {"press.Article.product": refer("shop.Product")},
-           {"press.Article.product": None, "press.Article.title": char(default="x")},
-           {"press.Review.brand": brand()}),
-    change("two-apps-one-new", {"Product.note": char()}, {"Product.note": None},
-           {"press.Article.brand": brand(), "Brand.size": IntegerField(default=3)}),
-    change("together-then-another", SIZE | {"Product.note": char()},
-           {"Product": TOGETHER},
-           {"Product": {"unique_together": {("name", "note")}}}, refused="lifts"),
+            "press.Article.product": refer("shop.Product"),
+        },
+    ),
+    change(
+        "two-apps-remove",
+        {"press.Article.product": refer("shop.Product")},
+        {"press.Article.product": None, "press.Article.title": char(default="x")},
+        {"press.Review.brand": brand()},
+    ),
+    change(
+        "two-apps-one-new",
+        {"Product.note": char()},
+        {"Product.note": None},
+        {"press.Article.brand": brand(), "Brand.size": IntegerField(default=3)},
+    ),
+    change(
+        "together-then-another",
+        SIZE | {"Product.note": char()},
+        {"Product": TOGETHER},
+        {"Product": {"unique_together": {("name", "note")}}},
+        refused="lifts",
+    ),
     change(
         "create-and-allow-pairs",
         {},
@@ -709,14 +1101,22 @@ CHANGES = [
 ]
 if connection.vendor == "postgresql":
     CHANGES += [
-        change("describe-array", {"Product.words": ArrayField(char(9), default=list)},
-               {"Product.words": ArrayField(char(9), default=list, blank=True)}),
-        change("widen-array", {"Product.words": ArrayField(char(9, db_collation=C))},
-               {"Product.words": ArrayField(char(30, db_collation=C), default=list)}),
-        change("remove-array", {"Product.words": ArrayField(char(9))},
-               {"Product.words": None}),
+        change(
+            "describe-array",
+            {"Product.words": ArrayField(char(9), default=list)},
+            {"Product.words": ArrayField(char(9), default=list, blank=True)},
+        ),
+        change(
+            "widen-array",
+            {"Product.words": ArrayField(char(9, db_collation=C))},
+            {"Product.words": ArrayField(char(30, db_collation=C), default=list)},
+        ),
+        change(
+            "remove-array",
+            {"Product.words": ArrayField(char(9))},
+            {"Product.words": None},
+        ),
     ]
-# fmt: on
 
 
 # The value of each Meta option when it isn't set.
