@@ -48,6 +48,10 @@ class BothReleases:
     def end(self) -> None:
         """Run the post-deploy stage and assert that the schema matches Django's."""
         migrate_quietly()
+        self.assert_same_as_django()
+
+    def assert_same_as_django(self) -> None:
+        """Migrate "other" with Django and assert that the schemas match."""
         executor = MigrationExecutor(connections["other"])
         executor.migrate(executor.loader.graph.leaf_nodes())
         assert snapshot() == snapshot("other")

@@ -1,4 +1,4 @@
-"""Existing rows get Django's value, whatever the temporary default."""
+"""Existing rows get the same value as with Django, whatever the temporary default."""
 
 import datetime as dt
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from django.db.models import DateField, DateTimeField, Field, TimeField
 from django.test import override_settings
 from django.utils import timezone
 
+from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books, migrate_with_django
 from tests.support.clock import FROZEN_TIME, frozen_defaults
@@ -21,9 +22,8 @@ from tests.support.planned import migrate_as_planned
 from tests.support.rollbacks import old_release
 from tests.support.sql import column, execute
 
-SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
-both_sizes = pytest.mark.parametrize("size", SIZES)
-DAY = dt.date(2019, 3, 1)
+TABLE_SIZES = ["small"] if VENDOR == "sqlite" else ["small", "large"]
+small_and_large_table = pytest.mark.parametrize("size", TABLE_SIZES)
 
 
 @pytest.fixture(autouse=True)
@@ -33,57 +33,57 @@ def _frozen_defaults() -> Iterator[None]:
 
 
 @pytest.fixture(params=[True, False], ids=["use-tz", "no-tz"])
-def _in_auckland(request: pytest.FixtureRequest) -> Iterator[None]:
+def _auckland_time_zone(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Run the test in a time zone far from UTC, with and without ``USE_TZ``."""
     with override_settings(TIME_ZONE="Pacific/Auckland", USE_TZ=request.param):
         yield
 
 
-def get_timestamps() -> dict[str, Field]:
-    """Return a field for each way of getting the current time."""
-    return {
-        "made": DateTimeField(default=timezone.now, db_index=True),
-        "listed": DateField(default=timezone.now),
-        "opens": TimeField(default=timezone.now),
-        "changed": DateTimeField(auto_now=True),
-        "seen": DateField(auto_now_add=True),
-    }
-
-
-def assert_insert_gets_server_time(*names: str) -> None:
-    """Check that an INSERT without these columns gets the time of the server."""
+def assert_omitted_columns_get_server_time(*names: str) -> None:
+    """Assert that an INSERT that omits these columns gets the server's time."""
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     for name in names:
         assert str(column(name)[-1]) > "2020", name
     execute("DELETE FROM shop_book WHERE title = 'during'")
 
 
-@both_sizes
-@pytest.mark.usefixtures("_in_auckland")
+@small_and_large_table
+@pytest.mark.usefixtures("_auckland_time_zone")
 def test_new_timestamp_has_djangos_value(books: Books, size: str) -> None:
     books.deploy()
     books.insert(title="before")
     if size == "large":
         books.count_as_large()
-    one_off = DateField(auto_now_add=True, default=DAY)
+    timestamps: dict[str, Field] = {
+        "made": DateTimeField(default=timezone.now, db_index=True),
+        "listed": DateField(default=timezone.now),
+        "opens": TimeField(default=timezone.now),
+        "changed": DateTimeField(auto_now=True),
+        "seen": DateField(auto_now_add=True),
+    }
+    one_off = DateField(auto_now_add=True, default=dt.date(2019, 3, 1))
     unknown = DateTimeField(auto_now_add=True, null=True, default=None)
     books.add(
-        *(migrations.AddField("Book", *item) for item in get_timestamps().items()),
+        *(migrations.AddField("Book", *item) for item in timestamps.items()),
         migrations.AddField("Book", "founded", one_off, preserve_default=False),
         migrations.AddField("Book", "sold", unknown, preserve_default=False),
     )
+
     migrate_as_planned("--pre-deploy", verbosity=0)
-    assert_insert_gets_server_time(
+    assert_omitted_columns_get_server_time(
         "made", "listed", "changed", "seen", "founded", "sold"
     )
+
     migrate()
-    assert column("founded") == [DAY]
+    assert column("founded") == [dt.date(2019, 3, 1)]
     assert column("sold") == [None]
     books.assert_same_as_django()
 
 
-@both_sizes
-@pytest.mark.usefixtures("_in_auckland")
+@small_and_large_table
+@pytest.mark.usefixtures("_auckland_time_zone")
 def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
+    """Existing NULLs get the default, in batches if the table is large."""
     books.deploy()
     books.insert(title="before")
     books.insert(title="earlier")
@@ -93,24 +93,33 @@ def test_required_timestamp_has_djangos_value(books: Books, size: str) -> None:
         migrations.AddField("Book", "made", DateTimeField(null=True)),
         migrations.AddField("Book", "founded", DateField(null=True)),
     )
-    one_off = DateField(auto_now_add=True, default=DAY)
+    one_off = DateField(auto_now_add=True, default=dt.date(2019, 3, 1))
     books.add(
         migrations.AlterField("Book", "made", DateTimeField(default=timezone.now)),
         migrations.AlterField("Book", "founded", one_off, preserve_default=False),
     )
+
     plan = migrate_as_planned("--pre-deploy", verbosity=0)
     descriptions = [step["description"] for step in plan]
     is_batched = "Replace the NULLs in shop_book.founded" in descriptions
     assert is_batched is (size == "large")
-    assert_insert_gets_server_time("made", "founded")
+    assert_omitted_columns_get_server_time("made", "founded")
+
     migrate()
-    assert column("founded") == [DAY, DAY]
+    assert column("founded") == [dt.date(2019, 3, 1), dt.date(2019, 3, 1)]
     books.assert_same_as_django()
 
 
-@pytest.mark.usefixtures("_in_auckland")
+@pytest.mark.usefixtures("_auckland_time_zone")
 def test_restored_timestamp_has_djangos_value(books: Books) -> None:
-    fields: dict[str, Any] = get_timestamps()
+    """A rollback refills removed columns just as Django does in "other"."""
+    fields: dict[str, Any] = {
+        "made": DateTimeField(default=timezone.now, db_index=True),
+        "listed": DateField(default=timezone.now),
+        "opens": TimeField(default=timezone.now),
+        "changed": DateTimeField(auto_now=True),
+        "seen": DateField(auto_now_add=True),
+    }
     books.deploy(**fields)
     books.add(*(migrations.RemoveField("Book", name) for name in fields))
     migrate("--pre-deploy")
@@ -119,7 +128,7 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('before')")
 
     migrate_as_planned("--pre-deploy", "--rollback-to", old_release(), verbosity=0)
-    assert_insert_gets_server_time("made", "listed", "changed", "seen")
+    assert_omitted_columns_get_server_time("made", "listed", "changed", "seen")
     migrate("--rollback-to", old_release())
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
     for name in fields:
@@ -128,17 +137,21 @@ def test_restored_timestamp_has_djangos_value(books: Books) -> None:
 
 @only_mysql
 def test_resumed_migration_gives_later_rows_the_current_time(books: Books) -> None:
+    """Python's clock is frozen at ``FROZEN_TIME``, but the server's isn't."""
     books.deploy()
     books.insert(title="before")
     books.add(migrations.AddField("Book", "made", DateTimeField(default=timezone.now)))
+
     with (
         before_statement("ALTER TABLE `shop_book` ALTER COLUMN", press_ctrl_c),
         pytest.raises(KeyboardInterrupt),
     ):
         migrate("--pre-deploy")
     assert column("made") == [FROZEN_TIME.replace(tzinfo=None)]
+
     migrate("--pre-deploy")
-    assert_insert_gets_server_time("made")
+    assert_omitted_columns_get_server_time("made")
+
     migrate()
     books.assert_same_as_django()
 
@@ -150,15 +163,17 @@ def test_empty_timestamp_keeps_an_undeclared_index(books: Books) -> None:
     books.execute_in_both("CREATE INDEX by_hand ON shop_book (title)")
     unknown = DateTimeField(auto_now_add=True, null=True, default=None)
     books.add(migrations.AddField("Book", "sold", unknown))
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
-# A new field that the same rollout alters.
+# A field that's added and then altered in the same deployment.
 
 
-@both_sizes
+@small_and_large_table
 def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
     books.deploy()
     books.insert(title="first")
@@ -169,16 +184,18 @@ def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
     required = models.ForeignKey("shop.Book", models.CASCADE, default=1)
     books.add(migrations.AddField("Book", "original", nullable))
     books.add(migrations.AlterField("Book", "original", required))
+
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('during')")
     migrate()
+
     assert column("original_id") == [1, 1, 1]
     books.assert_same_as_django()
 
 
-@both_sizes
+@small_and_large_table
 @pytest.mark.parametrize(
-    ("first", "second"),
+    ("added", "altered"),
     [
         (models.BooleanField(default=True), models.IntegerField(default=0)),
         (models.BooleanField(default=True), models.IntegerField(default=1)),
@@ -186,24 +203,26 @@ def test_new_foreign_key_becomes_required(books: Books, size: str) -> None:
     ],
     ids=["boolean", "equal-in-python", "text"],
 )
-def test_new_field_gets_another_kind_of_type(
-    books: Books, size: str, first: Field, second: Field
+def test_new_field_whose_type_changes_gets_the_final_default(
+    books: Books, size: str, added: Field, altered: Field
 ) -> None:
     books.deploy()
     books.insert(title="before")
     if size == "large":
         books.count_as_large()
-    books.add(migrations.AddField("Book", "state", first))
-    books.add(migrations.AlterField("Book", "state", second))
+    books.add(migrations.AddField("Book", "state", added))
+    books.add(migrations.AlterField("Book", "state", altered))
+
     migrate_as_planned("--pre-deploy", verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('during')")
-    assert column("state")[-1] == second.default
+    assert column("state")[-1] == altered.default
+
     execute("DELETE FROM shop_book WHERE title = 'during'")
     migrate()
     books.assert_same_as_django()
 
 
-@both_sizes
+@small_and_large_table
 def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -> None:
     books.deploy()
     books.insert(title="before")
@@ -211,12 +230,16 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
         books.count_as_large()
     text = models.CharField(max_length=5, default="none")
     books.add(migrations.AddField("Book", "state", text))
-    books.add_pre_deploy(migrations.RunSQL("UPDATE shop_book SET state = '7'"))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET state = '7'"), stage=Stage.PRE_DEPLOY
+    )
     number = models.IntegerField(default=0)
     books.add(migrations.AlterField("Book", "state", number))
+
     migrate_as_planned("--pre-deploy", verbosity=0)
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("state") == [7, 0]
+
     execute("DELETE FROM shop_book WHERE title = 'during'")
     migrate()
     books.assert_same_as_django()
@@ -224,14 +247,20 @@ def test_new_type_need_not_accept_the_earlier_default(books: Books, size: str) -
 
 @only_mysql
 def test_new_kind_of_field_keeps_its_column_type(books: Books) -> None:
+    """MySQL stores a duration as a bigint of microseconds, like the first field.
+
+    The existing row keeps the first default.
+    """
     books.deploy()
     books.insert(title="before")
     books.add(migrations.AddField("Book", "length", models.BigIntegerField(default=1)))
     duration = models.DurationField(default=dt.timedelta(microseconds=2))
     books.add(migrations.AlterField("Book", "length", duration))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     assert column("length") == [1, 2]
+
     execute("DELETE FROM shop_book WHERE title = 'during'")
     migrate()
     books.assert_same_as_django()
@@ -245,9 +274,11 @@ def test_restored_field_does_not_get_the_default_of_its_successor(books: Books) 
         migrations.RemoveField("Book", "size"),
         migrations.AddField("Book", "size", successor),
     )
+
     migrate()
     assert column("size") == [1]
     books.assert_same_as_django()
+
     migrate("shop", "0001")
     MigrationExecutor(connections["other"]).migrate([("shop", "0001_step")])
     assert column("size") == column("size", "other") == [None]

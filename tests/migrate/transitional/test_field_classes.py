@@ -1,7 +1,8 @@
-"""Each of Django's field classes, with each option that a temporary change concerns.
+"""Temporary changes work for each of Django's field classes and relevant options.
 
-A start script waits until ``migrate --check --pre-deploy`` succeeds, so the pre-deploy
-stage has to leave nothing to do. One table has a field of each class.
+A startup script waits until ``migrate --check --pre-deploy`` succeeds, so the
+pre-deploy stage must leave nothing to do. The tests use one table with a field of each
+class.
 """
 
 import datetime as dt
@@ -20,12 +21,13 @@ from syzygy.operations import Backfill
 from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.both_releases import BothReleases
-from tests.support.commands import check_migrations, migrate_quietly, refusal
+from tests.support.commands import migrate, refusal, run
 from tests.support.marks import is_mariadb
 from tests.support.planned import recording_ddl
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.sampling import Examples
+from tests.support.schema import snapshot
 from tests.support.sql import execute
 
 pytestmark = [
@@ -58,7 +60,7 @@ class FieldSample:
 
 NOON = dt.datetime(2020, 1, 1, 12, tzinfo=dt.UTC)
 TO_PRODUCT = {"to": "shop.Product", "related_name": "+"}
-TEXTS = [
+TEXT_SAMPLES = [
     FieldSample(models.CharField, "a", {"max_length": 20}),
     FieldSample(models.EmailField, "a@example.com"),
     FieldSample(models.FileField, "a.txt"),
@@ -67,7 +69,7 @@ TEXTS = [
     FieldSample(models.SlugField, "a"),
     FieldSample(models.URLField, "https://example.com"),
 ]
-NUMBERS = [
+INTEGER_SAMPLES = [
     FieldSample(models.BigIntegerField, 1),
     FieldSample(models.IntegerField, 1),
     FieldSample(models.PositiveBigIntegerField, 1),
@@ -77,8 +79,8 @@ NUMBERS = [
 ]
 DECIMAL = FieldSample(models.DecimalField, 1, {"max_digits": 5, "decimal_places": 2})
 INDEXABLE = [
-    *TEXTS,
-    *NUMBERS,
+    *TEXT_SAMPLES,
+    *INTEGER_SAMPLES,
     DECIMAL,
     FieldSample(models.BooleanField, True),
     FieldSample(models.DateField, NOON.date()),
@@ -105,25 +107,25 @@ if VENDOR == "postgresql":
         FieldSample(postgres.IntegerRangeField, (1, 2)),
         FieldSample(SearchVectorField, "a"),
     ]
-VALUES = [*INDEXABLE, *LARGE_OBJECTS]
+PLAIN_SAMPLES = [*INDEXABLE, *LARGE_OBJECTS]
 # On MySQL, Django can't give a db_default to an existing text or binary column.
-WITH_DB_DEFAULT = INDEXABLE if VENDOR == "mysql" else VALUES
+WITH_DB_DEFAULT = INDEXABLE if VENDOR == "mysql" else PLAIN_SAMPLES
 if VENDOR == "mysql":
     # On MariaDB, Django itself fails to make such a column required.
     WITH_DB_DEFAULT = [s for s in INDEXABLE if s.field_class is not models.UUIDField]
-TIMESTAMPS = [
+AUTO_NOW_SAMPLES = [
     FieldSample(field_class, None, {option: True})
     for field_class in (models.DateField, models.DateTimeField, models.TimeField)
     for option in ("auto_now", "auto_now_add")
 ]
-FOREIGN_KEYS = [
+FOREIGN_KEY_SAMPLES = [
     FieldSample(models.ForeignKey, None, {**TO_PRODUCT, "on_delete": models.CASCADE}),
     FieldSample(
         models.OneToOneField, None, {**TO_PRODUCT, "on_delete": models.CASCADE}
     ),
 ]
-COLUMNS = [*VALUES, *TIMESTAMPS, *FOREIGN_KEYS]
-UNIQUE = [*INDEXABLE, *TIMESTAMPS, FOREIGN_KEYS[0]]
+COLUMN_SAMPLES = [*PLAIN_SAMPLES, *AUTO_NOW_SAMPLES, *FOREIGN_KEY_SAMPLES]
+CAN_BE_UNIQUE = [*INDEXABLE, *AUTO_NOW_SAMPLES, FOREIGN_KEY_SAMPLES[0]]
 MANY_TO_MANY = FieldSample(models.ManyToManyField, None, TO_PRODUCT)
 GENERATED = FieldSample(
     models.GeneratedField,
@@ -135,7 +137,7 @@ GENERATED = FieldSample(
     },
 )
 
-# Returns the field of one release, or None if the release has none.
+# Returns the field of one release, or None if that release doesn't have it.
 MakeField = Callable[[FieldSample], models.Field | None]
 
 
@@ -163,15 +165,16 @@ def text(sample: FieldSample) -> models.Field:
     return models.TextField()
 
 
-# The classes, their field in the old release, and their field in the new release.
-CHANGES: dict[str, tuple[list[FieldSample], MakeField, MakeField]] = {
-    "added": (VALUES, absent, having_value_as("default")),
-    "timestamp-added": (TIMESTAMPS, absent, having(default=timezone.now)),
-    "removed": ([*COLUMNS, MANY_TO_MANY, GENERATED], having(), absent),
-    "removed-with-default": (VALUES, having_value_as("default"), absent),
-    "removed-unique": (UNIQUE, having(unique=True), absent),
-    "unique": (UNIQUE, having(), having(unique=True)),
-    "required": (COLUMNS, having(null=True), having()),
+# Each change lists the field classes that it applies to, the old release's field, and
+# the new release's field.
+FIELD_CHANGES: dict[str, tuple[list[FieldSample], MakeField, MakeField]] = {
+    "added": (PLAIN_SAMPLES, absent, having_value_as("default")),
+    "timestamp-added": (AUTO_NOW_SAMPLES, absent, having(default=timezone.now)),
+    "removed": ([*COLUMN_SAMPLES, MANY_TO_MANY, GENERATED], having(), absent),
+    "removed-with-default": (PLAIN_SAMPLES, having_value_as("default"), absent),
+    "removed-unique": (CAN_BE_UNIQUE, having(unique=True), absent),
+    "unique": (CAN_BE_UNIQUE, having(), having(unique=True)),
+    "required": (COLUMN_SAMPLES, having(null=True), having()),
     "required-with-duplicates": (INDEXABLE, having(null=True, unique=True), having()),
     "unique-with-null": (INDEXABLE, having(), having(null=True, unique=True)),
     "required-with-db-default": (
@@ -180,26 +183,30 @@ CHANGES: dict[str, tuple[list[FieldSample], MakeField, MakeField]] = {
         having_value_as("db_default"),
     ),
     "unique-with-null-as-db-default": (
-        TEXTS,
+        TEXT_SAMPLES,
         having(null=True),
         having(null=True, unique=True, db_default=None),
     ),
     "without-db-default": (WITH_DB_DEFAULT, having_value_as("db_default"), having()),
-    "foreign-key-constraint": (FOREIGN_KEYS, having(db_constraint=False), having()),
-    "shorter": (TEXTS, having(), having(max_length=19)),
+    "foreign-key-constraint": (
+        FOREIGN_KEY_SAMPLES,
+        having(db_constraint=False),
+        having(),
+    ),
+    "shorter": (TEXT_SAMPLES, having(), having(max_length=19)),
     "longer-and-unique": (
-        TEXTS,
+        TEXT_SAMPLES,
         having(help_text="Before"),
         having(max_length=255, unique=True, help_text="After", db_comment="After"),
     ),
-    "from-a-shorter-class": (TEXTS, short_text, having()),
-    "from-a-smaller-class": (NUMBERS, small_number, having()),
-    "to-a-longer-class": (TEXTS, having(null=True, db_index=False), text),
+    "from-a-shorter-class": (TEXT_SAMPLES, short_text, having()),
+    "from-a-smaller-class": (INTEGER_SAMPLES, small_number, having()),
+    "to-a-longer-class": (TEXT_SAMPLES, having(null=True, db_index=False), text),
     "other-digits": ([DECIMAL], having(), having(max_digits=6, decimal_places=1)),
 }
 
 
-def get_operations(
+def get_operations_between(
     samples: list[FieldSample], make_old: MakeField, make_new: MakeField
 ) -> Iterator[Operation]:
     for sample in samples:
@@ -212,16 +219,17 @@ def get_operations(
             yield migrations.AlterField("product", sample.name, new_field)
 
 
-def pre_deploy(*arguments: str) -> None:
-    """Run the pre-deploy stage, and expect that it leaves nothing to do."""
-    migrate_quietly("--pre-deploy", *arguments)
-    migrate_quietly("--check", "--pre-deploy", *arguments)
+def assert_pre_deploy_finishes_in_one_run(*arguments: str) -> None:
+    """Run ``migrate --pre-deploy``, then check that a second run has nothing to do."""
+    migrate("--pre-deploy", *arguments)
+    migrate("--check", "--pre-deploy", *arguments)
     with recording_ddl() as statements:
-        migrate_quietly("--pre-deploy", *arguments)
+        migrate("--pre-deploy", *arguments)
     assert statements == []
 
 
 def test_each_class_has_a_sample() -> None:
+    """Fail if Django has a field class that this module doesn't test."""
     exported = [getattr(models, name) for name in models.__all__]
     field_classes = {
         exported_class
@@ -235,102 +243,144 @@ def test_each_class_has_a_sample() -> None:
         *(models.CommaSeparatedIntegerField, models.IPAddressField),
         *(models.NullBooleanField, models.OrderWrt),
     }
-    sampled = {sample.field_class for sample in [*COLUMNS, MANY_TO_MANY, GENERATED]}
+    sampled = {
+        sample.field_class for sample in [*COLUMN_SAMPLES, MANY_TO_MANY, GENERATED]
+    }
+
     assert field_classes - others <= sampled
 
 
-@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("change", FIELD_CHANGES)
 def test_pre_deploy_leaves_nothing_to_do(
     project: Project, examples: Examples, change: str
 ) -> None:
-    samples, make_old, make_new = CHANGES[change]
+    """Make one change, such as "required", to a field of each class that allows it."""
+    samples, make_old, make_new = FIELD_CHANGES[change]
     if change == "unique-with-null" and is_mariadb():
-        # Django loses the check of such a column, and a temporary change keeps it.
+        # Django loses these columns' CHECK, whereas a temporary change keeps it.
         samples = [each for each in samples if not each.name.startswith("positive")]
     # On SQLite, the time grows with the square of the number of fields.
     samples = examples.choose(samples, count=6)
     old_fields = {sample.name: make_old(sample) for sample in samples}
-    rollout = BothReleases(project, old_fields, rows=[])
-    rollout.develop(*get_operations(samples, make_old, make_new))
-    pre_deploy()
-    rollout.end()
-    pre_deploy("--rollback-to", old_release())
+    both = BothReleases(project, old_fields, rows=[])
+    both.develop(*get_operations_between(samples, make_old, make_new))
+
+    assert_pre_deploy_finishes_in_one_run()
+    migrate()
+    both.assert_same_as_django()
+
+    assert_pre_deploy_finishes_in_one_run("--rollback-to", old_release())
 
 
 @pytest.mark.parametrize(
     ("forwards", "backwards"),
-    [
-        (["shop"], ["shop", "0001"]),
-        (["shop", "0003"], ["--rollback-to", "OLD"]),
-        (["shop", "0003"], ["shop", "zero"]),
-    ],
-    ids=["app-and-back-to-target", "target-and-rollback", "target-and-back-to-zero"],
+    [(["shop"], ["shop", "0001"]), (["shop", "0003"], ["shop", "zero"])],
+    ids=["app-and-back-to-target", "target-and-back-to-zero"],
 )
 def test_pre_deploy_with_arguments_leaves_nothing_to_do(
     project: Project, forwards: list[str], backwards: list[str]
 ) -> None:
     old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
-    rollout = BothReleases(project, old_fields, rows=[])
-    rollout.develop(migrations.AlterField("product", "key", models.UUIDField()))
-    rollout.develop(
-        migrations.AlterField("product", "slug", models.SlugField(unique=True))
-    )
-    pre_deploy(*forwards)
-    rollout.end()
-    pre_deploy(*(old_release(1) if each == "OLD" else each for each in backwards))
+    both = BothReleases(project, old_fields, rows=[])
+    both.develop(migrations.AlterField("product", "key", models.UUIDField()))  # 0002
+    unique_slug = models.SlugField(unique=True)
+    both.develop(migrations.AlterField("product", "slug", unique_slug))  # 0003
+
+    assert_pre_deploy_finishes_in_one_run(*forwards)
+    migrate()
+    both.assert_same_as_django()
+
+    assert_pre_deploy_finishes_in_one_run(*backwards)
+
+
+def test_pre_deploy_with_a_target_and_its_rollback_leave_nothing_to_do(
+    project: Project,
+) -> None:
+    old_fields = {"slug": models.SlugField(), "key": models.UUIDField(unique=True)}
+    both = BothReleases(project, old_fields, rows=[])
+    both.develop(migrations.AlterField("product", "key", models.UUIDField()))  # 0002
+    unique_slug = models.SlugField(unique=True)
+    both.develop(migrations.AlterField("product", "slug", unique_slug))  # 0003
+
+    assert_pre_deploy_finishes_in_one_run("shop", "0003")
+    migrate()
+    both.assert_same_as_django()
+
+    assert_pre_deploy_finishes_in_one_run("--rollback-to", old_release(1))
 
 
 def test_postponed_constraint_stays_postponed(project: Project) -> None:
     """Once the new field is applied, its uniqueness seems to imply the constraint."""
-    rollout = BothReleases(project, {"name": models.SlugField()}, rows=[])
+    both = BothReleases(project, {"name": models.SlugField()}, rows=[])
     code = models.IntegerField(null=True, unique=True)
-    rollout.develop(migrations.AddField("product", "code", code))
+    both.develop(migrations.AddField("product", "code", code))
     constraint = models.UniqueConstraint(fields=["code", "name"], name="once")
-    rollout.develop(migrations.AddConstraint("product", constraint))
-    pre_deploy()
-    rollout.end()
+    both.develop(migrations.AddConstraint("product", constraint))
+
+    assert_pre_deploy_finishes_in_one_run()
+    migrate()
+
+    both.assert_same_as_django()
 
 
-def test_abandoned_rollout_leaves_no_other_option(project: Project) -> None:
-    """Only what the journal records may change before a postponed migration runs."""
-    rollout = BothReleases(project, {"slug": models.SlugField()}, rows=[])
+def test_rollback_after_pre_deploy_leaves_no_option_of_a_postponed_field(
+    project: Project,
+) -> None:
+    """Temporarily widening slug must not also make it unique or add the comment.
+
+    The journal wouldn't record those changes, so a rollback would leave them behind.
+    """
+    both = BothReleases(project, {"slug": models.SlugField()}, rows=[])
     longer = models.SlugField(max_length=99, unique=True, db_comment="Unique")
-    rollout.develop(migrations.AlterField("product", "slug", longer))
-    rollout.begin()
-    rollout.end_rollback()
+    both.develop(migrations.AlterField("product", "slug", longer))
+
+    migrate("--pre-deploy")
+    migrate("--rollback-to", old_release(1))
+
+    assert snapshot() == both.before
 
 
 def test_backfill_fills_a_new_field_of_each_class(books: Books) -> None:
     books.deploy()
     books.insert(title="before")
     key = {"to": "shop.Book", "related_name": "+", "on_delete": models.CASCADE}
-    keys = [FieldSample(each.field_class, models.F("id"), key) for each in FOREIGN_KEYS]
-    samples = [*VALUES, *keys]
+    keys = [
+        FieldSample(each.field_class, models.F("id"), key)
+        for each in FOREIGN_KEY_SAMPLES
+    ]
+    samples = [*PLAIN_SAMPLES, *keys]
     fields = {each.name: each.make(null=True, blank=True) for each in samples}
     books.add(*(migrations.AddField("Book", *item) for item in fields.items()))
-    books.add(*(Backfill("Book", s.name, s.value) for s in samples), atomic=False)
-    migrate_quietly("--pre-deploy")
+    books.add(
+        *(Backfill("Book", each.name, each.value) for each in samples), atomic=False
+    )
+
+    migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('during')")
     rows = MigrationLoader(None).project_state().apps.get_model("shop.Book").objects
     assert rows.filter(**{f"{name}__isnull": True for name in fields}).count() == 2
-    migrate_quietly()
+
+    migrate()
     assert rows.filter(**{f"{name}__isnull": False for name in fields}).count() == 2
 
 
 def test_backfill_of_a_new_field_without_nulls_is_refused(books: Books) -> None:
+    """Adding any of these fields fills existing rows, leaving no NULLs to backfill."""
     books.deploy()
     books.insert(title="a")
     fields = [
-        *(sample.make(null=True) for sample in TIMESTAMPS),
-        *(sample.make(null=True, default=sample.value) for sample in VALUES),
-        *(sample.make(null=True, db_default=sample.value) for sample in VALUES),
-        *(sample.make(blank=True) for sample in TEXTS),
+        *(sample.make(null=True) for sample in AUTO_NOW_SAMPLES),
+        *(sample.make(null=True, default=sample.value) for sample in PLAIN_SAMPLES),
+        *(sample.make(null=True, db_default=sample.value) for sample in PLAIN_SAMPLES),
+        *(sample.make(blank=True) for sample in TEXT_SAMPLES),
     ]
     by_name = {f"field_{number}": each for number, each in enumerate(fields)}
     books.add(*(migrations.AddField("Book", *item) for item in by_name.items()))
     books.add()
     books.add(*(Backfill("Book", name, None) for name in by_name), atomic=False)
+
     assert "Existing rows get the current time." in refusal()
-    report = check_migrations()
+
+    report = run("check_migrations", status=1)
     for name in by_name:
         assert f"{name} on Book: no rows can match" in report

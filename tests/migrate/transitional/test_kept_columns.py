@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
-from django.db import IntegrityError
+from django.core.management import CommandError
+from django.db import IntegrityError, migrations
 from django.db.migrations.loader import MigrationLoader
 from django.db.models import (
     CASCADE,
@@ -14,7 +14,6 @@ from django.db.models import (
     CharField,
     CheckConstraint,
     F,
-    Field,
     ForeignKey,
     Index,
     IntegerField,
@@ -29,39 +28,26 @@ from django.db.models.lookups import GreaterThan
 from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.changes import develop
-from tests.support.commands import check_migrations, migrate, refusal
+from tests.support.commands import migrate, refusal, roll_out, run
+from tests.support.fields import char
 from tests.support.planned import recording_ddl
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import write
 from tests.support.sql import applied, column, execute
-
-ADD = 'm.AddField("book", "shelf", models.CharField(max_length=20, db_column="place"))'
-DROP = 'm.RemoveField("book", "place")'
-
-
-def shelf(**options: Any) -> CharField:
-    return CharField(**{"max_length": 20, "db_column": "place", **options})
 
 
 def make_migrations(books: Books, changes: dict[str, Any]) -> None:
+    """Run makemigrations for these model changes, where ``None`` removes a field."""
     state = MigrationLoader(None).project_state()
     develop(books.project, state, changes, disable_syzygy=False)
-    # A second run finds nothing.
+    # A second run must not find any more changes.
     written = MigrationLoader(None).graph.leaf_nodes()
     develop(books.project, state, changes, disable_syzygy=False)
     assert MigrationLoader(None).graph.leaf_nodes() == written
 
 
-def rename_and_deploy(books: Books, field: Field) -> None:
-    make_migrations(books, {"Book.place": None, "Book.shelf": field})
-    migrate("--pre-deploy")
-    migrate()
-    books.assert_same_as_django()
-
-
 @pytest.mark.parametrize(
-    ("old", "new"),
+    ("old_options", "new_options"),
     [
         ({}, {"verbose_name": "shelf mark"}),
         ({}, {"max_length": 30}),
@@ -70,13 +56,27 @@ def rename_and_deploy(books: Books, field: Field) -> None:
         ({"null": True}, {}),
         ({"db_column": "place"}, {"max_length": 30}),
     ],
+    ids=["verbose-name", "longer", "shorter", "unique", "required", "same-db-column"],
 )
 def test_other_options_may_change_with_the_name(
-    books: Books, old: dict[str, Any], new: dict[str, Any]
+    books: Books, old_options: dict[str, Any], new_options: dict[str, Any]
 ) -> None:
-    books.deploy(place=CharField(max_length=20, **old))
+    """The field place is renamed to shelf in models.py, and keeps its column."""
+    books.deploy(place=CharField(max_length=20, **old_options))
     books.insert(title="a", place="attic")
-    rename_and_deploy(books, shelf(**new))
+    make_migrations(
+        books,
+        {
+            "Book.place": None,
+            "Book.shelf": CharField(
+                db_column="place", **{"max_length": 20, **new_options}
+            ),
+        },
+    )
+
+    roll_out()
+
+    books.assert_same_as_django()
     assert column("place") == ["attic"]
 
 
@@ -86,60 +86,85 @@ def test_foreign_key_may_get_another_related_name(books: Books) -> None:
         "INSERT INTO shop_book (id, title, place_id) VALUES (1, 'a', 1)"
     )
     key = ForeignKey("shop.book", CASCADE, related_name="+", db_column="place_id")
-    rename_and_deploy(books, key)
+    make_migrations(books, {"Book.place": None, "Book.shelf": key})
+
+    roll_out()
+
+    books.assert_same_as_django()
     assert column("place_id") == [1]
 
 
 def test_new_type_is_not_advised_to_get_a_new_column(books: Books) -> None:
     books.deploy(place=CharField(max_length=20))
     books.insert(title="a", place="7")
+
     with pytest.raises(CommandError, match="Deploy the rename first") as error:
-        rename_and_deploy(books, IntegerField(db_column="place"))
+        make_migrations(
+            books, {"Book.place": None, "Book.shelf": IntegerField(db_column="place")}
+        )
     assert "adding db_column" not in str(error.value)
-    rename_and_deploy(books, shelf())
+
+    make_migrations(books, {"Book.place": None, "Book.shelf": char(db_column="place")})
+    roll_out()
+    books.assert_same_as_django()
     assert column("place") == ["7"]
 
 
 @pytest.mark.parametrize(
     "files",
-    [[f"{DROP}, {ADD}"], [DROP, ADD], [ADD, DROP]],
+    [[["remove", "add"]], [["remove"], ["add"]], [["add"], ["remove"]]],
     ids=["one-file", "removal-first", "addition-first"],
 )
 def test_advice_on_a_removal_and_an_addition_keeps_the_values(
-    books: Books, files: list[str]
+    books: Books, files: list[list[str]]
 ) -> None:
     books.deploy(place=CharField(max_length=20))
     books.insert(title="a", place="attic")
-    for number, operations in enumerate(files, start=2):
-        write(books, number, operations)
+    operations = {
+        "remove": migrations.RemoveField("book", "place"),
+        "add": migrations.AddField("book", "shelf", char(db_column="place")),
+    }
+    for names in files:
+        books.add(*(operations[name] for name in names))
+
     message = refusal()
     assert message.index("If you renamed place") < message.index("lose the data in")
     assert "delete the migrations that remove and add the field" in message
     assert "(operation 1)" not in message
 
-    for number in range(2, len(files) + 2):
-        books.project.path("shop", f"{number:04}_step").unlink()
-    rename_and_deploy(books, shelf())
+    # Follow the advice: delete the migrations and rerun makemigrations.
+    books.delete(*["0002_step", "0003_step"][: len(files)])
+    make_migrations(books, {"Book.place": None, "Book.shelf": char(db_column="place")})
+    roll_out()
+    books.assert_same_as_django()
     assert column("place") == ["attic"]
 
 
 def test_each_command_says_what_to_do_with_the_file(books: Books) -> None:
     books.deploy(place=CharField(max_length=20))
     books.insert(title="a", place="attic")
-    write(books, 2, 'm.RenameField("book", "place", "shelf")')
-    with pytest.raises(CommandError) as error:
-        call_command("check", tags=["syzygy"])
-    for message in (str(error.value), check_migrations(), refusal()):
+    books.add(migrations.RenameField("book", "place", "shelf"), name="rename")
+
+    messages = [
+        run("check", "--tag=syzygy", status=1),
+        run("check_migrations", status=1),
+        refusal(),
+    ]
+
+    for message in messages:
         assert 'adding db_column="place" to shelf' in message
         assert message.count("Delete the migration and any") == 1
 
-    books.project.path("shop", "0002_step").unlink()
-    rename_and_deploy(books, shelf())
+    # Follow the advice.
+    books.delete("0002_rename")
+    make_migrations(books, {"Book.place": None, "Book.shelf": char(db_column="place")})
+    roll_out()
+    books.assert_same_as_django()
     assert column("place") == ["attic"]
 
 
-def get_meta(text: str, key: str) -> dict[str, Any]:
-    """Return all kinds of indexes and constraints on a text and a foreign key."""
+def get_every_index_and_constraint(text: str, key: str) -> dict[str, Any]:
+    """Return every kind of index and constraint on a text field and a foreign key."""
     # A value may look like the name of a field, and Q() sorts its arguments.
     is_set = ~Q(**{f"{text}__in": ["", "place"], "rating": 0})
     choice = Case(When(**{text: "place"}, then=text), default=Value("place"))
@@ -169,9 +194,14 @@ def get_meta(text: str, key: str) -> dict[str, Any]:
     }
 
 
-def rename_with_meta(books: Books, **options: Any) -> None:
+def rename_place_and_prequel_with_constraints(books: Books, **options: Any) -> None:
+    """Deploy a table, then run makemigrations to rename two of its fields.
+
+    Both keep their columns, and are part of every kind of index and constraint.
+    ``options`` are added to the renamed text field.
+    """
     books.deploy(
-        options=get_meta("place", "prequel"),
+        options=get_every_index_and_constraint("place", "prequel"),
         place=CharField(max_length=20),
         rating=IntegerField(null=True),
         prequel=ForeignKey("shop.book", CASCADE, null=True),
@@ -180,34 +210,41 @@ def rename_with_meta(books: Books, **options: Any) -> None:
     key = ForeignKey("shop.book", CASCADE, null=True, db_column="prequel_id")
     changes = {
         "Book.place": None,
-        "Book.shelf": shelf(**options),
+        "Book.shelf": char(db_column="place", **options),
         "Book.prequel": None,
         "Book.follows": key,
-        "Book": get_meta("shelf", "follows"),
+        "Book": get_every_index_and_constraint("shelf", "follows"),
     }
     make_migrations(books, changes)
 
 
 def test_no_sql_runs_for_indexes_and_constraints(books: Books) -> None:
-    rename_with_meta(books)
-    back = ["--rollback-to", old_release()]
+    """The fields keep their columns, so only Syzygy's own tables see any DDL."""
+    rename_place_and_prequel_with_constraints(books)
+    rollback = ["--rollback-to", old_release()]
+
     with recording_ddl() as statements:
-        for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
+        for arguments in (["--pre-deploy"], [], ["--pre-deploy", *rollback], rollback):
             migrate(*arguments)
+
     assert applied() == ["0001"]
     assert [sql for sql in statements if "syzygy_" not in sql] == []
 
 
 def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
-    rename_with_meta(books, null=True)
+    rename_place_and_prequel_with_constraints(books, null=True)
+    duplicate_row = "'a', 'attic'"  # The table already has this row.
+    row_that_fails_the_check = "'z', 'hall'"  # It requires title < place.
     before = schema()
-    back = ["--rollback-to", old_release()]
-    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
+    rollback = ["--rollback-to", old_release()]
+
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *rollback], rollback):
         migrate(*arguments)
-        for row in ("'a', 'attic'", "'z', 'hall'"):
+        for row in (duplicate_row, row_that_fails_the_check):
             with pytest.raises(IntegrityError):
                 execute(f"INSERT INTO shop_book (title, place) VALUES ({row})")
     assert len(schema()) == len(before)
+
     migrate()
     books.assert_same_as_django()
 
@@ -219,14 +256,21 @@ def test_constraints_hold_if_the_field_is_also_altered(books: Books) -> None:
         (Q(place=Lower(Value("place"))), Q(shelf=Lower(Value("shelf")))),
         (Q(place="place"), ~Q(shelf="place")),
     ],
+    ids=["value", "value-in-expression", "negated"],
 )
 def test_constraint_that_also_changes_is_replaced(books: Books, old: Q, new: Q) -> None:
+    """The field place is renamed to shelf, and its check changes in another way too."""
+
     def meta(condition: Q) -> dict[str, Any]:
         return {"constraints": [CheckConstraint(condition=condition, name="fixed")]}
 
-    books.deploy(options=meta(old), place=shelf())
+    books.deploy(options=meta(old), place=char(db_column="place"))
     make_migrations(
-        books, {"Book.place": None, "Book.shelf": shelf(), "Book": meta(new)}
+        books,
+        {"Book.place": None, "Book.shelf": char(db_column="place"), "Book": meta(new)},
     )
+
     migrate()
+
+    # Only the new condition allows this row.
     execute("INSERT INTO shop_book (title, place) VALUES ('a', 'shelf')")

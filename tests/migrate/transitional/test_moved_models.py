@@ -1,75 +1,134 @@
-"""A model that leaves only the state keeps its keys."""
+"""A model that's removed from the state alone keeps its foreign key constraints."""
 
 import re
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
 from django.db import IntegrityError, migrations
 from django.db.models import IntegerField
 
 from tests.support.books import Books
 from tests.support.commands import migrate, roll_out
+from tests.support.diagnostics import refused_with
 from tests.support.fields import refer
 from tests.support.rollbacks import old_release
 from tests.support.sql import execute
 
-FIELDS: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
-ORPHAN = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"
-
-
-def remove_from_state(books: Books, *in_database: Any) -> None:
-    books.deploy()
-    books.add(migrations.CreateModel("Note", FIELDS))
-    migrate()
-    in_state = [migrations.RemoveField("Note", "book"), migrations.DeleteModel("Note")]
-    separate = migrations.SeparateDatabaseAndState(list(in_database), in_state)
-    books.add(separate, stage="post_deploy")
-
 
 @pytest.mark.parametrize(
-    ("table", "dependency"), [("shop_note", "0002_step"), ("press_note", "0003_step")]
+    ("table", "dependency"),
+    [("shop_note", "0002_create_note"), ("press_note", "0003_forget_note")],
 )
 def test_postponed_move_keeps_the_keys(
     books: Books, table: str, dependency: str
 ) -> None:
-    remove_from_state(books, migrations.AlterModelTable("Note", table))
-    creation = migrations.CreateModel("Note", FIELDS, {"db_table": table})
+    """Note moves from "shop" to "press", with or without renaming its table."""
+    books.deploy()
+    fields: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
+    books.add(migrations.CreateModel("Note", fields), name="create_note")
+    migrate()
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            database_operations=[migrations.AlterModelTable("Note", table)],
+            state_operations=[
+                migrations.RemoveField("Note", "book"),
+                migrations.DeleteModel("Note"),
+            ],
+        ),
+        name="forget_note",
+        stage="post_deploy",
+    )
+    creation = migrations.CreateModel("Note", fields, {"db_table": table})
     books.project.add(
         "press",
         "0001_note",
         [migrations.SeparateDatabaseAndState(state_operations=[creation])],
         dependencies=[("shop", dependency)],
     )
-    for is_rollback in False, True:
-        options = ["--rollback-to", old_release()] if is_rollback else []
-        migrate("--pre-deploy", *options)
-        with pytest.raises(IntegrityError):
-            execute(ORPHAN)
-        migrate(*options)
+    insert_orphan = "INSERT INTO shop_note (id, book_id) VALUES (1, 9)"
+
+    migrate("--pre-deploy")
+    with pytest.raises(IntegrityError):
+        execute(insert_orphan)
+    migrate()
+
+    rollback = ["--rollback-to", old_release()]
+    migrate("--pre-deploy", *rollback)
+    with pytest.raises(IntegrityError):
+        execute(insert_orphan)
+    migrate(*rollback)
 
 
 def test_model_without_a_successor_keeps_its_keys(books: Books) -> None:
-    remove_from_state(books)
+    books.deploy()
+    fields: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
+    books.add(migrations.CreateModel("Note", fields), name="create_note")
+    migrate()
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[
+                migrations.RemoveField("Note", "book"),
+                migrations.DeleteModel("Note"),
+            ],
+        ),
+        name="forget_note",
+        stage="post_deploy",
+    )
+
     roll_out()
+
     books.assert_same_as_django()
 
 
 def test_table_that_later_sql_drops_loses_its_keys(books: Books) -> None:
-    remove_from_state(books)
-    books.add(migrations.RunSQL("DROP TABLE shop_note"))
-    migrate("--pre-deploy")
-    execute(ORPHAN)
+    books.deploy()
+    fields: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
+    books.add(migrations.CreateModel("Note", fields), name="create_note")
     migrate()
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[
+                migrations.RemoveField("Note", "book"),
+                migrations.DeleteModel("Note"),
+            ],
+        ),
+        name="forget_note",
+        stage="post_deploy",
+    )
+    books.add(migrations.RunSQL("DROP TABLE shop_note"))
+
+    migrate("--pre-deploy")
+    # There's no book 9, so this only works without the foreign key.
+    execute("INSERT INTO shop_note (id, book_id) VALUES (1, 9)")
+    migrate()
+
     books.assert_same_as_django()
 
 
 def test_advice_names_the_constraints_that_are_not_restored(books: Books) -> None:
-    remove_from_state(books)
+    """Someone renames the table by hand while its foreign key is dropped."""
+    books.deploy()
+    fields: Any = [("id", IntegerField(primary_key=True)), ("book", refer("shop.Book"))]
+    books.add(migrations.CreateModel("Note", fields), name="create_note")
+    migrate()
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[
+                migrations.RemoveField("Note", "book"),
+                migrations.DeleteModel("Note"),
+            ],
+        ),
+        name="forget_note",
+        stage="post_deploy",
+    )
     books.add(migrations.RunSQL("DROP TABLE IF EXISTS shop_note"))
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_note RENAME TO press_note")
-    with pytest.raises(CommandError, match=r"migrate won't restore .*book_id") as stop:
+
+    with refused_with("journal-mismatch") as error:
         migrate()
-    execute(re.findall("DELETE FROM [^;]*", str(stop.value))[0])
+    error.match(r"migrate won't restore .*book_id")
+
+    # Run the SQL that the error suggests.
+    execute(re.findall("DELETE FROM [^;]*", str(error.value))[0])
     migrate()

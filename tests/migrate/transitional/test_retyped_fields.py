@@ -1,14 +1,12 @@
-"""A generated conversion, beside the other migrations of its field.
+"""Conversions that makemigrations writes, combined with other changes to the field.
 
-Its new field takes over the name of the old field, so a name doesn't tell them apart.
+The new field takes over the old field's name, so names can't tell the two apart.
 """
 
 from __future__ import annotations
 
 import re
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
 from uuid import uuid4
@@ -53,27 +51,29 @@ from tests.support.sql import (
 )
 
 
-def add_and_retype(books: Books, field: Field) -> None:
-    books.deploy()
-    books.insert(title="x")
-    books.insert(title="y")
-    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
-    change_type(field)
-
-
-def delete_files(books: Books, *patterns: str) -> None:
-    for pattern in patterns:
-        [path] = books.project.path("shop", "").parent.glob(f"{pattern}_*.py")
+def delete_migrations(books: Books, *numbers: str) -> None:
+    """Delete the migrations with these numbers, such as "0002"."""
+    for number in numbers:
+        [path] = books.project.path("shop", "").parent.glob(f"{number}_*.py")
         path.unlink()
         books.project.forget("shop", path.stem)
 
 
-@pytest.mark.parametrize("field", [FloatField(null=True), money(8, 2, default=1)])
+@pytest.mark.parametrize(
+    "field", [FloatField(null=True), money(8, 2, default=1)], ids=["float", "decimal"]
+)
 def test_added_field_keeps_its_default_through_a_conversion(
     books: Books, field: Field
 ) -> None:
-    add_and_retype(books, field)
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
+    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(field, db_column="b")
+
     migrate()
+
     assert column("b") == [3, 3]
     books.assert_same_as_django()
 
@@ -82,17 +82,27 @@ def test_added_field_keeps_its_default_through_a_conversion(
 def test_later_conversion_leaves_the_added_field_alone(
     books: Books, first_step: list[str]
 ) -> None:
-    add_and_retype(books, FloatField(null=True))
+    """The command's target is 0002, the AddField, so the conversion doesn't run."""
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
+    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(FloatField(null=True), db_column="b")
+
     migrate(*first_step, "shop", "0002")
+
     assert column("a") == [3, 3]
 
 
 def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
     books: Books,
 ) -> None:
+    """Row y is inserted without a value, and must get one before a is copied to b."""
     books.deploy()
     books.insert(title="x")
     books.add(migrations.AddField("book", "a", char(40, unique=True, default=uuid4)))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('y')")
     conversion = ConvertFields("book", {"a": F("old")}, {"old": F("a")})
@@ -106,13 +116,14 @@ def test_rows_of_the_old_release_get_distinct_values_before_a_conversion(
         migrations.RemoveField("book", "old"),
     )
     migrate()
+
     assert all(column("b"))
 
 
-@both_pipelines
-def test_pending_conversion_has_no_part_in_reverting_an_earlier_one(
-    books: Books, first_step: list[str]
+def test_pending_conversion_is_ignored_when_unapplying_an_earlier_one(
+    books: Books,
 ) -> None:
+    """0002 converts cents to euros. 0003 converts the field again, but never runs."""
     books.deploy(a=IntegerField())
     books.insert(title="x", a=500)
     before = schema()
@@ -124,35 +135,81 @@ def test_pending_conversion_has_no_part_in_reverting_an_earlier_one(
         migrations.RemoveField("book", "a_before"),
     )
     migrate()
-    change_type(char())
-    if first_step:
-        migrate(*first_step, "shop", "0001")
-        execute("INSERT INTO shop_book (title, euros) VALUES ('y', 7)")
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(char(), db_column="b")
+
     migrate("shop", "0001")
-    assert column("a") == ([500, 700] if first_step else [500])
+
+    assert column("a") == [500]
     assert schema() == before
 
 
-@pytest.mark.parametrize("way", ["one-file", "two-rollouts"])
-def test_rollout_that_adds_and_converts_a_field_has_a_way_out(
-    books: Books, way: str
+def test_pending_conversion_is_ignored_in_a_two_stage_rollback(books: Books) -> None:
+    """0002 converts cents to euros. 0003 converts the field again, but never runs."""
+    books.deploy(a=IntegerField())
+    books.insert(title="x", a=500)
+    before = schema()
+    books.add(
+        migrations.AlterField("book", "a", IntegerField(db_column="a")),
+        migrations.RenameField("book", "a", "a_before"),
+        migrations.AddField("book", "a", BigIntegerField(db_column="euros")),
+        ConvertFields("book", {"a": F("a_before") / 100}, {"a_before": F("a") * 100}),
+        migrations.RemoveField("book", "a_before"),
+    )
+    migrate()
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(char(), db_column="b")
+
+    migrate("--pre-deploy", "shop", "0001")
+    execute("INSERT INTO shop_book (title, euros) VALUES ('y', 7)")
+    migrate("shop", "0001")
+
+    assert column("a") == [500, 700]
+    assert schema() == before
+
+
+def test_adding_and_converting_a_field_is_fixed_by_regenerating_the_migrations(
+    books: Books,
 ) -> None:
-    add_and_retype(books, FloatField(default=3))
-    message = refusal()
-    assert "The column a is added in the same deployment," in message
-    if way == "one-file":
-        migrate()  # On the developer's own database.
-        migrate("shop", "0001")
-        delete_files(books, "0002", "0003")
-        change_type(FloatField(default=3))
-    else:
-        migrate("--pre-deploy", "shop", "0002")
-        migrate("shop", "0002")
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
+    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(FloatField(default=3), db_column="b")
+
+    assert "The column a is added in the same deployment," in refusal()
+
+    # On their own database, the developer replaces both migrations with one AddField.
+    migrate()
+    migrate("shop", "0001")
+    delete_migrations(books, "0002", "0003")
+    change_type(FloatField(default=3), db_column="b")
+
     migrate("--pre-deploy")
-    if way == "one-file":
-        execute("INSERT INTO shop_book (title) VALUES ('z')")
-    else:
-        execute("INSERT INTO shop_book (title, a) VALUES ('z', 3)")
+    execute("INSERT INTO shop_book (title) VALUES ('z')")
+    migrate()
+    assert column("b") == [3, 3, 3]
+
+
+def test_adding_and_converting_a_field_is_fixed_by_deploying_twice(
+    books: Books,
+) -> None:
+    books.deploy()
+    books.insert(title="x")
+    books.insert(title="y")
+    books.add(migrations.AddField("book", "a", IntegerField(default=3)))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(FloatField(default=3), db_column="b")
+
+    assert "The column a is added in the same deployment," in refusal()
+
+    # Deploy the AddField on its own first.
+    migrate("--pre-deploy", "shop", "0002")
+    migrate("shop", "0002")
+
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, a) VALUES ('z', 3)")
     migrate()
     assert column("b") == [3, 3, 3]
 
@@ -166,7 +223,9 @@ def test_new_field_needs_a_default_of_its_final_type(books: Books) -> None:
         )
     )
     books.add(migrations.AlterField("book", "a", money(8, 2)))
+
     assert "Give a a default, both in this AlterField and in" in refusal()
+
     books.correct(migrations.AlterField("book", "a", money(8, 2, default=3)))
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
@@ -196,19 +255,19 @@ def test_new_field_gets_its_final_column_before_it_loses_its_default(
 
 
 def test_new_field_gets_its_final_type_before_it_is_backfilled(books: Books) -> None:
-    def backfill_and_require() -> None:
-        books.add(Backfill("book", "a", value=3), atomic=False)
-        books.add(migrations.AlterField("book", "a", FloatField()))
-
     books.deploy()
     books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(null=True)))
-    backfill_and_require()
+    books.add(Backfill("book", "a", value=3), atomic=False)
+    books.add(migrations.AlterField("book", "a", FloatField()))
     assert "Add a copy of this AlterField" in refusal()
 
-    delete_files(books, "0004", "0003")
+    # As advised, change the type before the last two migrations.
+    delete_migrations(books, "0004", "0003")
     books.add(migrations.AlterField("book", "a", FloatField(null=True)))
-    backfill_and_require()
+    books.add(Backfill("book", "a", value=3), atomic=False)
+    books.add(migrations.AlterField("book", "a", FloatField()))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     execute("INSERT INTO shop_book (title, a) VALUES ('new', 0.5)")
@@ -221,28 +280,33 @@ def test_new_field_with_a_default_gets_its_final_type_at_once(books: Books) -> N
     books.insert(title="x")
     books.add(migrations.AddField("book", "a", IntegerField(db_default=3)))
     books.add(migrations.AlterField("book", "a", FloatField(default=3)))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
     execute("INSERT INTO shop_book (title, a) VALUES ('new', 0.5)")
     migrate()
+
     assert column("a") == [3, 3, 0.5]
 
 
 @pytest.mark.skipif(connection.vendor != "sqlite", reason="Only SQLite copies tables.")
 def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> None:
+    """The rollback fails on an index, and succeeds once that's dropped by hand."""
     books.deploy()
     books.insert(title="x")
-    first = schema()
+    before = schema()
     added = IntegerField(default=3, db_column="b")
     books.add(migrations.AddField("book", "a", added, preserve_default=False))
     books.add(migrations.AlterField("book", "a", IntegerField(db_index=True)))
+
     roll_out()
     with pytest.raises(CommandError, match="error in index") as error:
         migrate("--rollback-to", old_release())
+
     [index] = re.findall(r"error in index (\w+)", str(error.value))
     execute(f"DROP INDEX {index}")
     migrate("--rollback-to", old_release())
-    assert schema() == first
+    assert schema() == before
 
 
 @pytest.mark.parametrize("by_release", [False, True])
@@ -251,17 +315,20 @@ def test_index_of_a_renamed_column_is_dropped_for_a_rollback(books: Books) -> No
     [{}, {"unique": True}, {"unique": True, "default": 1}, {"db_index": True}],
     ids=str,
 )
-def test_plain_command_reverts_a_required_field(
+def test_plain_migrate_unapplies_the_conversion_of_a_required_field(
     books: Books, options: dict[str, Any], by_release: bool
 ) -> None:
     books.deploy(a=IntegerField(**options))
     books.insert(title="x", a=7)
     books.insert(title="y", a=8)
     before = schema()
-    change_type(money(8, 2, null=True, unique="unique" in options))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(money(8, 2, null=True, unique="unique" in options), db_column="b")
+
     migrate()
     target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
     migrate(*target)
+
     assert column("a") == [7, 8]
     assert schema() == before
 
@@ -270,16 +337,20 @@ def test_plain_command_reverts_a_required_field(
 def test_converted_field_that_was_removed_returns_with_its_default(
     books: Books, first_step: list[str]
 ) -> None:
+    """The rollback restores the removed field as "5", then converts that back."""
     books.deploy(a=IntegerField())
     books.insert(title="x", a=7)
     before = schema()
-    change_type(char(default="5"))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(char(default="5"), db_column="b")
     removal = migrations.RemoveField("book", "a")
     books.project.add("shop", "0003_step", [removal])
+
     roll_out()
     if first_step:
         migrate(*first_step, "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
+
     assert column("a") == [5]
     assert schema() == before
 
@@ -287,14 +358,18 @@ def test_converted_field_that_was_removed_returns_with_its_default(
 def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     books: Books,
 ) -> None:
+    """The rollback restores the removed column b as NULL, which a can't store."""
     books.deploy(a=IntegerField())
     books.insert(title="x", a=7)
     before = schema()
-    change_type(FloatField(null=True))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(FloatField(null=True), db_column="b")
     books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
+
     roll_out()
     with pytest.raises(CommandError, match="set b to a value that the old field"):
         migrate("--pre-deploy", "--rollback-to", old_release())
+
     execute("UPDATE shop_book SET b = 1")
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
@@ -302,26 +377,38 @@ def test_placeholder_that_the_old_field_rejects_is_corrected_as_advised(
     assert schema() == before
 
 
-def test_plain_command_converts_no_empty_text_of_a_removed_field(books: Books) -> None:
+def test_plain_rollback_does_not_convert_the_empty_text_of_a_removed_field(
+    books: Books,
+) -> None:
+    """The removed text would be restored as "", so a gets its own default instead."""
     books.deploy(a=IntegerField(default=2))
     books.insert(title="x", a=7)
     before = schema()
-    change_type(TextField(blank=True))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(TextField(blank=True), db_column="b")
     books.project.add("shop", "0003_step", [migrations.RemoveField("book", "a")])
+
     migrate()
     migrate("shop", "0001")
+
     assert column("a") == [2]
     assert schema() == before
 
 
-def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
+def test_stale_values_of_a_rolled_back_release_are_replaced_as_advised(
     books: Books,
 ) -> None:
+    """A rollback without the migration file leaves column b behind, unsynced.
+
+    The old release then changes a, so b is out of date when the release is redeployed.
+    """
     books.deploy(a=IntegerField(null=True))
     books.insert(title="x", a=5)
     books.insert(title="y", a=7)
     books.insert(title="z", a=9)
-    change_type(char(null=True))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(char(null=True), db_column="b")
+
     migrate("--pre-deploy")
     [path] = books.project.path("shop", "").parent.glob("0002_*.py")
     source = path.read_text()
@@ -332,17 +419,12 @@ def test_stale_values_of_a_withdrawn_release_are_replaced_as_advised(
     books.project.write("shop", path.stem, source)
     with pytest.raises(CommandError, match="rolled back earlier") as error:
         migrate("--pre-deploy")
+
     run_advised_sql(str(error.value))
     assert column("a") == [42, 7, None]
+
     roll_out()
     assert column("b") == ["42", "7", None]
-
-
-@contextmanager
-def interrupted_backfill() -> Iterator[None]:
-    backfill = "syzygy.database.rows.conversions.Conversion.backfill"
-    with patch(backfill, side_effect=SystemExit), pytest.raises(SystemExit):
-        yield
 
 
 def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -> None:
@@ -356,9 +438,12 @@ def test_release_is_deployed_again_after_an_interrupted_rollback(books: Books) -
         ConvertFields("book", {"state": number}, {"code": text}),
         migrations.RemoveField("book", "code"),
     )
+
     migrate()
-    with interrupted_backfill():
+    backfill = "syzygy.database.rows.conversions.Conversion.backfill"
+    with patch(backfill, side_effect=SystemExit), pytest.raises(SystemExit):
         migrate("--pre-deploy", "--rollback-to", old_release())
+
     roll_out()
     assert column("state") == [0, 1]
     assert not find_sync_triggers()
@@ -370,10 +455,13 @@ def test_pre_deploy_passes_a_conversion_that_was_killed_before_its_drop(
 ) -> None:
     books.deploy(a=IntegerField())
     books.insert(title="x", a=5)
-    change_type(char(default="1"))
+    # Change the type of the field "a". makemigrations writes the conversion.
+    change_type(char(default="1"), db_column="b")
+
     migrate("--pre-deploy")
     with before(".*DROP COLUMN", sys.exit), pytest.raises(SystemExit):
         migrate()
+
     execute("INSERT INTO shop_book (title, b) VALUES ('y', '6')")
     execute("UPDATE shop_book SET b = '7' WHERE title = 'x'")
     roll_out()
@@ -381,53 +469,65 @@ def test_pre_deploy_passes_a_conversion_that_was_killed_before_its_drop(
     assert not find_sync_triggers()
 
 
-NEW_KEY = [
-    migrations.RemoveField("book", "id"),
-    migrations.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
-]
-
-
 def test_new_primary_key_is_refused(books: Books) -> None:
     books.deploy()
     books.insert(title="x")
     books.insert(title="y")
-    books.add(*NEW_KEY)
+    books.add(
+        migrations.RemoveField("book", "id"),
+        migrations.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
+    )
+
     assert "error[primary-key]" in refusal()
 
 
-def test_plain_command_adds_a_primary_key_as_django_does(books: Books) -> None:
+def test_plain_migrate_adds_a_primary_key_as_django_does(books: Books) -> None:
     books.deploy()
-    books.add(*NEW_KEY)
+    books.add(
+        migrations.RemoveField("book", "id"),
+        migrations.AddField("book", "key", UUIDField(primary_key=True, default=uuid4)),
+    )
+
     migrate()
     migrate_with_django()
+
     assert schema() == schema("other")
 
 
-@pytest.mark.parametrize("renamed", ["field", "model"])
+@pytest.mark.parametrize(
+    ("renames", "model_name", "field_name"),
+    [
+        ([migrations.RenameField("book", "a", "b")], "book", "b"),
+        (
+            [
+                migrations.AlterModelTable("book", "shop_book"),
+                migrations.RenameModel("Book", "Novel"),
+            ],
+            "novel",
+            "a",
+        ),
+    ],
+    ids=["field", "model"],
+)
 def test_old_key_is_kept_if_a_new_unique_field_cannot_become_the_key(
-    books: Books, renamed: str
+    books: Books, renames: list[Any], model_name: str, field_name: str
 ) -> None:
+    """These migrations also fail with Django. The id column must survive that."""
     books.deploy()
     books.insert(title="x")
     books.insert(title="y")
     books.add(migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)))
-    if renamed == "field":
-        model_name, name = "book", "b"
-        books.add(migrations.RenameField("book", "a", name))
-    else:
-        model_name, name = "novel", "a"
-        books.add(
-            migrations.AlterModelTable("book", "shop_book"),
-            migrations.RenameModel("Book", "Novel"),
-        )
+    books.add(*renames)
     books.add(
         migrations.RemoveField(model_name, "id"),
-        migrations.AlterField(model_name, name, BigAutoField(primary_key=True)),
+        migrations.AlterField(model_name, field_name, BigAutoField(primary_key=True)),
     )
+
     with pytest.raises(IntegrityError):
         migrate_with_django()
     with pytest.raises(CommandError):
         migrate()
+
     assert column("id") == [1, 2]
 
 
@@ -454,10 +554,11 @@ def test_text_becomes_a_flag_as_advised(books: Books) -> None:
     assert column("b") == [True, False, True, False]
 
 
-def assert_distinct_values_in_djangos_schema(name: str) -> None:
+def assert_distinct_values_and_djangos_schema(name: str) -> None:
+    """Assert that the two rows differ in a column, and the schema matches Django's."""
     values = {value for (value,) in query(f"SELECT {name} FROM shop_book")}
     assert len(values - {None}) == 2
-    # With rows, Django would stop at the AddField.
+    # With rows, Django would fail at the AddField.
     execute("DELETE FROM shop_book", "other")
     migrate_with_django()
     assert schema() == schema("other")
@@ -478,32 +579,38 @@ def test_new_unique_field_gets_its_values_before_it_replaces_the_key(
     else:
         books.add(addition, removal)
         books.add(key)
+
     migrate()
-    assert_distinct_values_in_djangos_schema("a")
+
+    assert_distinct_values_and_djangos_schema("a")
 
 
 @both_pipelines
-@pytest.mark.parametrize("renamed", ["field", "model"])
+@pytest.mark.parametrize(
+    ("rename", "model_name", "field_name"),
+    [
+        (migrations.RenameField("book", "a", "b"), "book", "b"),
+        (migrations.RenameModel("Book", "Novel"), "novel", "a"),
+    ],
+    ids=["field", "model"],
+)
 def test_new_unique_field_gets_its_values_if_its_migration_renames_it(
-    books: Books, renamed: str, first_step: list[str]
+    books: Books, rename: Any, model_name: str, field_name: str, first_step: list[str]
 ) -> None:
     books.deploy(options={"db_table": "shop_book"})
     books.insert(title="x")
     books.insert(title="y")
-    rename: migrations.RenameField | migrations.RenameModel
-    if renamed == "field":
-        model_name, name, rename = "book", "b", migrations.RenameField("book", "a", "b")
-    else:
-        model_name, name, rename = "novel", "a", migrations.RenameModel("Book", "Novel")
     books.add(
         migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)), rename
     )
     books.add(
-        migrations.AlterField(model_name, name, UUIDField(unique=True, null=True))
+        migrations.AlterField(model_name, field_name, UUIDField(unique=True, null=True))
     )
+
     migrate(*first_step)
     migrate()
-    assert_distinct_values_in_djangos_schema(name)
+
+    assert_distinct_values_and_djangos_schema(field_name)
 
 
 @only_postgresql
@@ -511,9 +618,11 @@ def test_unchanged_database_default_is_converted_with_its_column(books: Books) -
     books.deploy(a=BinaryField(db_default=b"a"))
     books.insert(title="x", a="b")
     books.add(migrations.AlterField("book", "a", TextField(db_default=b"a")))
+
     migrate()
     migrate_with_django()
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('y')")
+
     books.assert_same_as_django()
 
 
@@ -530,8 +639,10 @@ def test_new_unique_field_gets_its_values_while_another_field_becomes_the_key(
         migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
         migrations.AlterField("book", "code", char(primary_key=True)),
     )
+
     migrate()
-    assert_distinct_values_in_djangos_schema("a")
+
+    assert_distinct_values_and_djangos_schema("a")
 
 
 def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
@@ -545,8 +656,10 @@ def test_new_unique_field_gets_its_values_if_the_key_is_renamed_and_widened(
         migrations.RenameField("book", "id", "number"),
         migrations.AlterField("book", "number", BigAutoField(primary_key=True)),
     )
+
     migrate()
     values = {value for (value,) in query("SELECT a FROM shop_book")}
+
     assert len(values - {None}) == 2
 
 
@@ -563,8 +676,10 @@ def test_successor_of_a_new_unique_field_keeps_its_nulls(
         migrations.RemoveField("book", "b"),
         migrations.AddField("book", "b", UUIDField(null=True)),
     )
+
     migrate(*first_step)
     migrate()
+
     assert column("b") == [None, None]
 
 
@@ -583,7 +698,9 @@ def test_two_new_unique_fields_become_texts_beside_a_foreign_key(books: Books) -
         migrations.AlterField("book", "a", char(40, unique=True)),
         migrations.AlterField("book", "b", char(40, unique=True)),
     )
+
     migrate()
+
     assert len({*column("a"), *column("b")} - {None}) == 4
 
 
@@ -602,19 +719,24 @@ def test_two_optional_unique_fields_get_values_beside_a_foreign_key(
     books.add(
         migrations.AddField("book", "a", token), migrations.AddField("book", "b", token)
     )
+
     migrate(*first_step)
     migrate()
+
     assert len({*column("a"), *column("b")} - {None}) == 4
 
 
-def add_shelf(apps: Any, editor: Any) -> None:
+def create_one_shelf(apps: Any, editor: Any) -> None:
     apps.get_model("shop", "Shelf").objects.create()
 
 
 def test_two_unique_fields_precede_another_field_and_code_beside_a_foreign_key(
     books: Books,
 ) -> None:
-    """PostgreSQL checks the keys of a row that one transaction updates twice."""
+    """PostgreSQL checks a row's foreign keys if one transaction updates it twice.
+
+    Those pending checks would make the next ALTER TABLE fail.
+    """
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")
@@ -627,10 +749,12 @@ def test_two_unique_fields_precede_another_field_and_code_beside_a_foreign_key(
         migrations.AddField("book", "a", UUIDField(default=uuid4, unique=True)),
         migrations.AddField("book", "b", UUIDField(default=uuid4, unique=True)),
         migrations.AddField("book", "ref", char(null=True)),
-        migrations.RunPython(add_shelf, migrations.RunPython.noop),
+        migrations.RunPython(create_one_shelf, migrations.RunPython.noop),
     )
+
     migrate("--pre-deploy")
     migrate()
+
     assert len({*column("a"), *column("b")} - {None}) == 4
     assert column("ref") == [None, None]
     assert query("SELECT count(*) FROM shop_shelf") == [(1,)]

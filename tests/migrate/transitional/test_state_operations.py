@@ -1,4 +1,4 @@
-"""A file that separates the state from the database leaves Django's schema."""
+"""Migrations that change the state separately from the database."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import pytest
 from django.db import IntegrityError, migrations
 from django.db.models import IntegerField, UniqueConstraint
 
+from syzygy import Stage
 from tests.settings import VENDOR
 from tests.support.books import Books
 from tests.support.commands import migrate, read_status, roll_out
@@ -16,146 +17,223 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import column, execute
 
-ONCE = UniqueConstraint(fields=["size"], name="once")
-REMOVE_SIZE = migrations.RemoveField("book", "size")
-DROP_SIZE = "ALTER TABLE shop_book DROP COLUMN size"
-ADD_LENGTH = migrations.AddField("book", "length", IntegerField(db_column="size"))
-REMOVE_KEY = migrations.RemoveField("book", "prequel")
-ADD_KEY = migrations.AddField(
-    "book", "follows", refer("shop.Book", db_column="prequel_id")
-)
-NULLABLE_SIZE = migrations.AlterField("book", "size", IntegerField(null=True))
 
-
-def deploy(books: Books) -> None:
-    books.deploy(
-        options={"constraints": [ONCE]}, size=IntegerField(), prequel=refer("shop.Book")
-    )
-    books.execute_in_both(
-        "INSERT INTO shop_book (id, title, size, prequel_id) VALUES (1, 'a', 3, 1)"
-    )
-
-
-def in_state(*operations: Any) -> Any:
+def state_only(*operations: Any) -> Any:
     return migrations.SeparateDatabaseAndState(state_operations=list(operations))
 
 
 @pytest.mark.parametrize(
-    "files",
+    "operations",
     [
-        pytest.param([in_state(REMOVE_KEY, ADD_KEY)], id="key"),
-        pytest.param([in_state(REMOVE_KEY), in_state(ADD_KEY)], id="two-files"),
-        pytest.param([in_state(NULLABLE_SIZE)], id="nullable"),
         pytest.param(
-            [in_state(migrations.RemoveConstraint("book", "once"))], id="constraint"
+            [
+                state_only(
+                    migrations.RemoveField("book", "prequel"),
+                    migrations.AddField(
+                        "book", "follows", refer("shop.Book", db_column="prequel_id")
+                    ),
+                )
+            ],
+            id="key",
+        ),
+        pytest.param(
+            [
+                state_only(migrations.RemoveField("book", "prequel")),
+                state_only(
+                    migrations.AddField(
+                        "book", "follows", refer("shop.Book", db_column="prequel_id")
+                    )
+                ),
+            ],
+            id="two-files",
+        ),
+        pytest.param(
+            [
+                state_only(
+                    migrations.AlterField("book", "size", IntegerField(null=True))
+                )
+            ],
+            id="nullable",
+        ),
+        pytest.param(
+            [state_only(migrations.RemoveConstraint("book", "once"))], id="constraint"
         ),
         pytest.param(
             [
                 migrations.RunSQL(
-                    "", "", [migrations.RemoveConstraint("book", "once"), NULLABLE_SIZE]
+                    "",
+                    "",
+                    state_operations=[
+                        migrations.RemoveConstraint("book", "once"),
+                        migrations.AlterField("book", "size", IntegerField(null=True)),
+                    ],
                 )
             ],
             id="no-sql",
         ),
         pytest.param(
             [
-                in_state(
-                    migrations.RemoveConstraint("book", "once"), REMOVE_SIZE, ADD_LENGTH
+                state_only(
+                    migrations.RemoveConstraint("book", "once"),
+                    migrations.RemoveField("book", "size"),
+                    migrations.AddField(
+                        "book", "length", IntegerField(db_column="size")
+                    ),
                 )
             ],
             id="integer",
         ),
     ],
 )
-def test_state_operations_never_change_the_table(books: Books, files: Any) -> None:
-    deploy(books)
+def test_state_operations_never_change_the_table(books: Books, operations: Any) -> None:
+    """Each operation gets its own migration, which is deployed and rolled back."""
+    books.deploy(
+        options={"constraints": [UniqueConstraint(fields=["size"], name="once")]},
+        size=IntegerField(),
+        prequel=refer("shop.Book"),
+    )
+    books.execute_in_both(
+        "INSERT INTO shop_book (id, title, size, prequel_id) VALUES (1, 'a', 3, 1)"
+    )
     before = schema()
-    back = ["--rollback-to", read_status()["release"]["name"]]
-    for operation in files:
+    rollback = ["--rollback-to", read_status()["release"]["name"]]
+    for operation in operations:
         books.add(operation, stage="post_deploy")
-    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *back], back):
+
+    for arguments in (["--pre-deploy"], [], ["--pre-deploy", *rollback], rollback):
         migrate(*arguments)
         assert schema() == before
 
 
-def test_database_operation_is_not_taken_back(books: Books) -> None:
+def test_database_only_operation_stays_in_effect(books: Books) -> None:
     books.deploy(size=IntegerField(unique=True))
     books.insert(title="a", size=3)
-    books.add(migrations.SeparateDatabaseAndState([NULLABLE_SIZE]), stage="post_deploy")
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            database_operations=[
+                migrations.AlterField("book", "size", IntegerField(null=True))
+            ]
+        ),
+        stage="post_deploy",
+    )
+
     roll_out()
+
     books.assert_same_as_django()
 
 
-def test_forgotten_column_is_altered_as_its_author_says(books: Books) -> None:
+def test_column_removed_from_the_state_is_made_nullable_as_written(
+    books: Books,
+) -> None:
     books.deploy(size=IntegerField())
     books.insert(title="a", size=3)
-    halves = migrations.SeparateDatabaseAndState([NULLABLE_SIZE], [REMOVE_SIZE])
+    halves = migrations.SeparateDatabaseAndState(
+        database_operations=[
+            migrations.AlterField("book", "size", IntegerField(null=True))
+        ],
+        state_operations=[migrations.RemoveField("book", "size")],
+    )
     books.add(halves, stage="post_deploy")
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     migrate()
     books.execute_in_both("DELETE FROM shop_book WHERE size IS NULL")
+
     books.assert_same_as_django()
 
 
-def test_forgotten_key_may_be_omitted_and_keeps_its_constraint(books: Books) -> None:
-    deploy(books)
-    books.add(in_state(REMOVE_KEY))
+def test_key_removed_from_the_state_may_be_omitted_and_keeps_its_constraint(
+    books: Books,
+) -> None:
+    books.deploy(
+        options={"constraints": [UniqueConstraint(fields=["size"], name="once")]},
+        size=IntegerField(),
+        prequel=refer("shop.Book"),
+    )
+    books.execute_in_both(
+        "INSERT INTO shop_book (id, title, size, prequel_id) VALUES (1, 'a', 3, 1)"
+    )
+    books.add(state_only(migrations.RemoveField("book", "prequel")))
+
     roll_out()
     execute("INSERT INTO shop_book (id, title, size) VALUES (2, 'b', 4)")
+
     with pytest.raises(IntegrityError):
         execute("UPDATE shop_book SET prequel_id = 9")
 
 
 @pytest.mark.parametrize("is_dropped", [False, True], ids=["kept", "dropped"])
-def test_forgotten_column_may_be_omitted_despite_its_constraint(
+def test_unique_column_removed_from_the_state_may_be_omitted(
     books: Books, is_dropped: bool
 ) -> None:
-    books.deploy(options={"constraints": [ONCE]}, size=IntegerField())
+    books.deploy(
+        options={"constraints": [UniqueConstraint(fields=["size"], name="once")]},
+        size=IntegerField(),
+    )
     books.insert(title="a", size=3)
-    books.add(in_state(migrations.RemoveConstraint("book", "once"), REMOVE_SIZE))
+    books.add(
+        state_only(
+            migrations.RemoveConstraint("book", "once"),
+            migrations.RemoveField("book", "size"),
+        )
+    )
     if is_dropped:
-        books.add(migrations.RunSQL(DROP_SIZE))
+        books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN size"))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b'), ('c')")
     assert column("size") == [3, None, None]
+
     migrate()
 
 
-@pytest.mark.parametrize("sql", ["", DROP_SIZE], ids=["kept", "dropped"])
+@pytest.mark.parametrize(
+    "sql", ["", "ALTER TABLE shop_book DROP COLUMN size"], ids=["kept", "dropped"]
+)
 def test_column_of_a_renamed_model_may_be_omitted(books: Books, sql: str) -> None:
     books.deploy(options={"db_table": "shop_book"}, size=IntegerField())
     books.add(migrations.RenameModel("Book", "Tome"), stage="post_deploy")
     removal = migrations.RemoveField("tome", "size")
     books.add(migrations.RunSQL(sql, state_operations=[removal]), stage="post_deploy")
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
 
 
 @pytest.mark.parametrize(
     "operation",
-    [migrations.AddField("book", "pages", IntegerField(default=1)), REMOVE_SIZE],
+    [
+        migrations.AddField("book", "pages", IntegerField(default=1)),
+        migrations.RemoveField("book", "size"),
+    ],
     ids=["addition", "removal"],
 )
 def test_separate_halves_are_rolled_back(books: Books, operation: Any) -> None:
+    """A migration changes the database and the state in separate operations."""
     books.deploy(size=IntegerField())
     books.insert(title="a", size=3)
     before = schema()
-    books.add(migrations.SeparateDatabaseAndState([operation]), in_state(operation))
+    books.add(
+        migrations.SeparateDatabaseAndState(database_operations=[operation]),
+        state_only(operation),
+    )
+
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
     execute("INSERT INTO shop_book (title, size) VALUES ('b', 4)")
     migrate("--rollback-to", old_release())
+
     assert schema() == before
 
 
 @pytest.mark.parametrize(
     "operation",
     [
-        in_state(
+        state_only(
             migrations.AlterField("book", "code", char(default="x", help_text="?"))
         ),
-        in_state(
+        state_only(
             migrations.RemoveField("book", "code"),
             migrations.AddField("book", "mark", char(db_column="code")),
         ),
@@ -174,13 +252,15 @@ def test_redefined_new_field_loses_its_temporary_default(
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("book", "code", char(default="x")))
-    books.add_pre_deploy(operation)
+    books.add(operation, stage=Stage.PRE_DEPLOY)
+
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
     migrate()
+
     assert column("code") == ["x", "x"]
     assert not [line for line in schema() if "'x'" in line]
-    if VENDOR != "sqlite":  # There, copying the table gives it the state's indexes.
+    if VENDOR != "sqlite":  # Rebuilding a SQLite table adds the state's indexes.
         books.assert_same_as_django()
 
 
@@ -190,6 +270,11 @@ def test_default_that_nested_sql_sets_stays(books: Books) -> None:
     books.insert(title="a")
     books.add(migrations.AddField("book", "code", char(default="x")))
     sql = migrations.RunSQL("ALTER TABLE shop_book ALTER COLUMN code SET DEFAULT 'y'")
-    books.add_pre_deploy(migrations.SeparateDatabaseAndState([sql]))
+    books.add(
+        migrations.SeparateDatabaseAndState(database_operations=[sql]),
+        stage=Stage.PRE_DEPLOY,
+    )
+
     roll_out()
+
     books.assert_same_as_django()

@@ -1,4 +1,4 @@
-"""Both releases use the database at every step of a deployment, and of the way back."""
+"""Both releases can use the database at every step of a deployment and rollback."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.state import ProjectState
 
 from tests.support.changes import BASE, CHANGES, PAIRS, ReleaseChange, develop
-from tests.support.commands import migrate_quietly
+from tests.support.commands import migrate
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 
 
 class ModelUser:
-    """The models of a release, and what its code does with them."""
+    """Stand in for a release's code by reading and writing through its models."""
 
     numbers = itertools.count(1)
 
@@ -45,7 +45,7 @@ class ModelUser:
         return next((each for each in fields if each.column == field.column), None)
 
     def create(self, model: Any, kind: str = "full", **values: Any) -> Any:
-        """A new row: "full", with the "least" values, or with "extreme" ones."""
+        """Create a row with all ("full"), required ("least") or "extreme" values."""
         number = next(self.numbers)
         for field in model._meta.concrete_fields:
             if (
@@ -84,8 +84,8 @@ class ModelUser:
                 if field.related_model is type(row) and other.find(field):
                     self.create(model, **{field.name: row})
 
-    def flaws(self) -> Iterator[tuple[Any, Any]]:
-        """Yield each row and field that lacks a parent, or is NULL but required."""
+    def find_invalid_values(self) -> Iterator[tuple[Any, Any]]:
+        """Yield the row and field for each dangling key or disallowed NULL."""
         rows = {
             model: list(model._base_manager.all()) for model in self.tables.values()
         }
@@ -104,7 +104,7 @@ class ModelUser:
 
 
 def is_distinct(field: Any) -> bool:
-    """Whether rows must not share a value of the field."""
+    """Return whether the field is unique, alone or together with others."""
     options = field.model._meta
     sets = [
         *options.unique_together,
@@ -129,7 +129,7 @@ def example(field: Any, number: int) -> Any:
 
 
 def extreme(field: Any) -> Any:
-    """The longest text or the least number: the same value for all rows."""
+    """Return the longest text or the lowest number that the field allows."""
     match field.get_internal_type():
         case "CharField" | "TextField":
             return "x" * (field.max_length or 500)
@@ -139,7 +139,7 @@ def extreme(field: Any) -> Any:
             return example(field, 1)
 
 
-def exchange(one: ModelUser, other: ModelUser, mine: Any, kind: str) -> Any:
+def share_row(one: ModelUser, other: ModelUser, mine: Any, kind: str) -> Any:
     """Have the other release read and update a row; return the row as it sees it."""
     mine.refresh_from_db()
     model = other.tables.get(mine._meta.db_table, type(mine))
@@ -147,7 +147,7 @@ def exchange(one: ModelUser, other: ModelUser, mine: Any, kind: str) -> Any:
     for field in mine._meta.concrete_fields:
         if twin := other.find(field):
             assert getattr(theirs, twin.attname) == getattr(mine, field.attname), field
-    if kind != "extreme":  # Which may be more than the other release can write.
+    if kind != "extreme":  # The other release may be unable to write such values.
         theirs.save()
     for field in mine._meta.local_many_to_many:
         friend = one.create(field.related_model)
@@ -160,7 +160,7 @@ def exchange(one: ModelUser, other: ModelUser, mine: Any, kind: str) -> Any:
     return theirs
 
 
-def live(*releases: ModelUser) -> None:
+def read_and_write_with(*releases: ModelUser) -> None:
     """Let each release create, read, update and delete its own and others' rows.
 
     The newest one comes last. An older one can't delete rows to which new tables refer.
@@ -173,7 +173,7 @@ def live(*releases: ModelUser) -> None:
                 one.models, ("least", "full", "extreme")
             ):
                 mine = one.create(model, kind)
-                theirs = exchange(one, other, mine, kind)
+                theirs = share_row(one, other, mine, kind)
                 if kind == "extreme":
                     one.refer(mine, other if is_newer else one)
                     theirs.delete()
@@ -181,7 +181,9 @@ def live(*releases: ModelUser) -> None:
                         connection.check_constraints()
         for release in releases:
             lacking = {
-                f for _, f in release.flaws() if not (f.related_model or is_distinct(f))
+                f
+                for _, f in release.find_invalid_values()
+                if not (f.related_model or is_distinct(f))
             }
             for field in lacking:  # Only where another release may write None.
                 assert any((each.find(field) or field).null for each in releases), field
@@ -195,16 +197,16 @@ def snapshot_of_django(*targets: tuple[str, str | None]) -> list[str]:
 
 
 class PreparedDeployment:
-    """The old release is deployed, and the migrations of the new one are written."""
+    """Deploy the old release with some rows, and write the new one's migrations."""
 
     def __init__(self, change: ReleaseChange, project: Project) -> None:
         state = develop(project, ProjectState(), BASE | change.old)
         self.old = ModelUser(state)
-        migrate_quietly()
-        live(self.old)
-        self.origin, self.release = snapshot(), old_release()
+        migrate()
+        read_and_write_with(self.old)
+        self.old_schema, self.old_release = snapshot(), old_release()
         leaves = dict(MigrationLoader(None).graph.leaf_nodes())
-        self.targets = [
+        self.old_targets = [
             (app_label, leaves.get(app_label)) for app_label in project.packages
         ]
         for step in change.steps:
@@ -212,28 +214,6 @@ class PreparedDeployment:
         if change.has_gap:
             project.accept_gaps()
         self.new = ModelUser(state)
-
-    def roll_out(self) -> None:
-        migrate_quietly("--pre-deploy")
-        live(self.old, self.new)
-        migrate_quietly()
-        live(self.new)
-        assert snapshot() == snapshot_of_django()
-
-    def roll_back(self) -> None:
-        target = "--rollback-to", self.release
-        migrate_quietly("--pre-deploy", *target)
-        live(self.old, self.new)
-        migrate_quietly(*target)  # It gets through, whatever the rows are.
-        with connection.constraint_checks_disabled(), transaction.atomic():
-            for model in self.old.tables.values():
-                model._base_manager.all()._raw_delete("default")
-        migrate_quietly(*target)
-        live(self.old)
-        found = snapshot()
-        # Django gives a few constraints another name when they come back.
-        if found != self.origin:
-            assert found == snapshot_of_django(*self.targets)
 
 
 # There are many pairs, and most are alike.
@@ -249,15 +229,52 @@ def _few_apps(settings: Any) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("change", CASES, ids=attrgetter("id"))
+@pytest.mark.parametrize(
+    "change", [case for case in CASES if not case.refused], ids=attrgetter("id")
+)
 def test_both_releases_work_during_a_rollout_and_its_rollback(
     change: ReleaseChange, project: Project, database: None
 ) -> None:
+    """Each case is a model change from support/changes.py, such as adding a field."""
     deployment = PreparedDeployment(change, project)
-    if change.refused:
-        with pytest.raises(CommandError, match=change.refused):
-            migrate_quietly("--pre-deploy")
-        assert snapshot() == deployment.origin
-    else:
-        deployment.roll_out()
-        deployment.roll_back()
+    rollback = "--rollback-to", deployment.old_release
+
+    migrate("--pre-deploy")
+    read_and_write_with(deployment.old, deployment.new)
+    migrate()
+    read_and_write_with(deployment.new)
+    assert snapshot() == snapshot_of_django()
+
+    migrate("--pre-deploy", *rollback)
+    read_and_write_with(deployment.old, deployment.new)
+    migrate(*rollback)  # This succeeds even if rows violate a restored constraint.
+
+    # Without those rows, running it again restores the remaining constraints.
+    with connection.constraint_checks_disabled(), transaction.atomic():
+        for model in deployment.old.tables.values():
+            model._base_manager.all()._raw_delete("default")
+    migrate(*rollback)
+    read_and_write_with(deployment.old)
+    restored = snapshot()
+    # Django gives a few constraints a different name when it restores them.
+    if restored != deployment.old_schema:
+        assert restored == snapshot_of_django(*deployment.old_targets)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "change", [case for case in CASES if case.refused], ids=attrgetter("id")
+)
+def test_unsafe_change_is_refused_before_the_schema_changes(
+    change: ReleaseChange, project: Project, database: None
+) -> None:
+    """Each case is a model change from support/changes.py, such as renaming a column.
+
+    ``change.refused`` is part of the expected error message.
+    """
+    deployment = PreparedDeployment(change, project)
+
+    with pytest.raises(CommandError, match=change.refused):
+        migrate("--pre-deploy")
+
+    assert snapshot() == deployment.old_schema

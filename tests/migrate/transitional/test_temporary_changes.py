@@ -15,7 +15,6 @@ from django.db.models import (
     CharField,
     CheckConstraint,
     DateTimeField,
-    DecimalField,
     ForeignKey,
     IntegerField,
     ManyToManyField,
@@ -26,19 +25,20 @@ from django.db.models import (
 )
 from django.db.models.functions import Cast
 
+from syzygy import Stage
 from syzygy.database.journal.migration_lock import migration_lock
 from syzygy.operations import ConvertFields
 from tests.support.books import Books
 from tests.support.commands import migrate, read_status
-from tests.support.fields import char
+from tests.support.diagnostics import refused_with
+from tests.support.fields import char, money
 from tests.support.interference import before_statement, press_ctrl_c
 from tests.support.marks import only_mysql, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import FREEZING_TRIGGER, applied, column, execute, query
 
-POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
-CONVERSION = [
+CONVERT_N_TO_TEXT_LABEL = [
     migrations.AddField("Book", "label", char(default="")),
     ConvertFields(
         "Book", {"label": Cast("n", char())}, {"n": Cast("label", IntegerField())}
@@ -47,30 +47,30 @@ CONVERSION = [
 ]
 
 
-def price(digits: int, places: int) -> Any:
-    return DecimalField(max_digits=digits, decimal_places=places)
-
-
 class PostponedChange(NamedTuple):
-    """The field "n", its model's options, a postponed operation, and what it needs."""
+    """An operation on the field "n", and the kinds of temporary change it needs."""
 
     field: Any
     options: dict[str, Any]
     operation: Any
-    kinds: set[str]
+    temporary_kinds: set[str]
 
 
-REMOVE = migrations.RemoveField("Book", "n")
-CHANGES = {
-    "default": PostponedChange(IntegerField(), {}, REMOVE, {"temporary default"}),
+POSTPONED_CHANGES = {
+    "default": PostponedChange(
+        IntegerField(), {}, migrations.RemoveField("Book", "n"), {"temporary default"}
+    ),
     "foreign-key": PostponedChange(
         ForeignKey("shop.Book", CASCADE, db_column="n"),
         {},
-        REMOVE,
+        migrations.RemoveField("Book", "n"),
         {"dropped NOT NULL", "dropped foreign key"},
     ),
     "join-table": PostponedChange(
-        ManyToManyField("shop.Book"), {}, REMOVE, {"dropped foreign key"}
+        ManyToManyField("shop.Book"),
+        {},
+        migrations.RemoveField("Book", "n"),
+        {"dropped foreign key"},
     ),
     "unique": PostponedChange(
         IntegerField(unique=True, null=True),
@@ -79,9 +79,9 @@ CHANGES = {
         {"dropped UNIQUE"},
     ),
     "decimal": PostponedChange(
-        price(6, 2),
+        money(6, 2),
         {},
-        migrations.AlterField("Book", "n", price(6, 3)),
+        migrations.AlterField("Book", "n", money(6, 3)),
         {"widened column"},
     ),
     "sign": PostponedChange(
@@ -97,139 +97,167 @@ CHANGES = {
         {"dropped unique_together"},
     ),
 }
-each_change = pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
+each_postponed_change = pytest.mark.parametrize(
+    "change", POSTPONED_CHANGES.values(), ids=POSTPONED_CHANGES
+)
 
 
-def get_target(by_release: bool) -> list[str]:
+def get_rollback_arguments(by_release: bool) -> list[str]:
+    """Return the arguments that roll back to 0001, by release or by migration."""
     return ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
 
 
-def withdraw(books: Books, *numbers: int) -> None:
-    """Delete migration files, as "git revert" does."""
-    for number in numbers:
-        books.project.path("shop", f"{number:04}_step").unlink()
-
-
-@each_change
+@each_postponed_change
 def test_change_is_on_record_until_its_migration_is_applied(
     books: Books, change: PostponedChange
 ) -> None:
+    """Each case is a postponed operation and the temporary changes that it needs.
+
+    For example, removing a required field needs a temporary default.
+    """
     books.deploy(n=change.field, options=change.options)
-    books.add(change.operation)
+    books.add(change.operation, name="change")
+
     migrate("--pre-deploy")
     status = read_status()
-    assert status["postponed"] == ["shop.0002_step"]
-    assert {each["kind"] for each in status["temporary"]} == change.kinds
+    assert status["postponed"] == ["shop.0002_change"]
+    assert {each["kind"] for each in status["temporary"]} == change.temporary_kinds
     assert {(each["table"], each["migration"]) for each in status["temporary"]} == {
-        ("shop_book", "shop.0002_step")
+        ("shop_book", "shop.0002_change")
     }
+
     migrate("--pre-deploy", "--check")
     migrate()
     status = read_status()
-    assert (status["postponed"], status["temporary"], status["next"]) == (
-        [],
-        [],
-        "Nothing.",
-    )
+    assert status["postponed"] == []
+    assert status["temporary"] == []
+    assert status["next"] == "Nothing."
     books.assert_same_as_django()
 
 
-@each_change
+@each_postponed_change
 @pytest.mark.parametrize("by_release", [False, True])
-def test_old_code_ends_the_changes_of_a_withdrawn_release(
+def test_old_release_ends_temporary_changes_only_when_it_rolls_back(
     books: Books, change: PostponedChange, by_release: bool
 ) -> None:
+    """Each case is a postponed operation, such as removing a required field."""
     books.deploy(n=change.field, options=change.options)
-    books.add(change.operation)
+    books.add(change.operation, name="change")
+
     migrate("--pre-deploy")
-    withdraw(books, 2)
+    books.delete("0002_change")  # Check out the old release.
     migrate()  # A pod of the old release restarts.
-    assert len(read_status()["temporary"]) == len(change.kinds)
-    migrate(*get_target(by_release))
+    assert len(read_status()["temporary"]) == len(change.temporary_kinds)
+
+    migrate(*get_rollback_arguments(by_release))
     assert read_status()["next"] == "Nothing."
-    # Django gives some constraints another name when it creates them for an existing
-    # column.
-    assert count_lines("default") == count_lines("other")
+    # Compare with "other", which is still at 0001. Only compare counts, because Django
+    # names some constraints differently when it adds them to an existing column.
+    assert count_schema_lines("default") == count_schema_lines("other")
     assert count_restrictions("default") == count_restrictions("other")
 
 
-def count_lines(alias: str) -> int:
+def count_schema_lines(alias: str) -> int:
     # On MariaDB, a check that is added to an existing column has a line of its own.
     return sum(not re.search("CONSTRAINT .* CHECK", line) for line in schema(alias))
 
 
 def count_restrictions(alias: str) -> list[int]:
+    """Count how often each kind of restriction appears in a database's schema."""
     words = "NOT NULL", "UNIQUE", "REFERENCES", "CHECK", "DEFAULT", "6,2", "unsigned"
     return [" ".join(schema(alias)).count(word) for word in words]
 
 
 @pytest.mark.parametrize("by_release", [False, True])
-def test_withdrawn_conversion_loses_its_triggers(
+def test_rollback_without_the_files_drops_the_sync_triggers(
     books: Books, by_release: bool
 ) -> None:
+    """The new columns stay and size keeps its default, but label isn't synced."""
     books.deploy(n=IntegerField())
     books.insert(title="a", n=1)
-    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
-    books.add(*CONVERSION)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)), name="size")
+    books.add(*CONVERT_N_TO_TEXT_LABEL, name="label")
+
     migrate("--pre-deploy")
-    withdraw(books, 2, 3)
-    output = migrate(*get_target(by_release))
+    books.delete("0002_size", "0003_label")  # Check out the old release.
+    output = migrate(*get_rollback_arguments(by_release))
     assert "this release doesn't have their files" in output
-    assert "  shop.0002_step\n  shop.0003_step\n" in output
+    assert "  shop.0002_size\n  shop.0003_label\n" in output
+
     execute("INSERT INTO shop_book (title, n) VALUES ('old', 2)")
     assert column("label") == ["1", None]
     assert column("size") == [3, 3]
+
     columns = {each["column"] for each in read_status()["temporary"]}
     assert "n" not in columns
     assert "size" in columns
 
 
 @pytest.mark.parametrize("by_release", [False, True])
-def test_withdrawn_code_keeps_the_column_of_a_later_release(
+def test_rollback_keeps_the_column_of_a_later_release(
     books: Books, by_release: bool
 ) -> None:
+    """An unknown later release has added "pages". Only "size" is dropped."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(null=True, unique=True)))
+
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_book ADD COLUMN pages integer")
     execute("UPDATE shop_book SET pages = 7")
     MigrationRecorder(connection).record_applied("shop", "0002_later")
-    migrate(*get_target(by_release))
+    migrate(*get_rollback_arguments(by_release))
+
     assert query("SELECT * FROM shop_book") == [(1, "a", 7)]
 
 
-def test_older_release_keeps_the_entry_of_a_constraint_that_it_lacks(
+def test_older_release_keeps_the_journal_entry_of_an_unknown_constraint(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField())
-    books.add(migrations.AddConstraint("Book", POSITIVE))
+    books.add(
+        migrations.AddConstraint(
+            "Book", CheckConstraint(condition=Q(n__gt=0), name="positive")
+        ),
+        name="add",
+    )
     migrate()
-    books.add(migrations.RemoveConstraint("Book", "positive"), stage="post_deploy")
+    books.add(
+        migrations.RemoveConstraint("Book", "positive"),
+        name="remove",
+        stage="post_deploy",
+    )
+
     migrate("--pre-deploy")
-    withdraw(books, 2, 3)
+    books.delete("0002_add", "0003_remove")  # Check out the first release.
     migrate()
     assert "Dropped constraint shop_book.positive" in migrate("--status")
 
 
 def test_change_of_an_interrupted_step_stays_on_record(books: Books) -> None:
+    """The temporary default must still be dropped in the end."""
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+
     migrate("--pre-deploy")
+    # Pretend that the command was killed before it marked the change as made.
     execute("UPDATE syzygy_temporary_change SET status = 'intended'")
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
 def test_postponed_alteration_keeps_the_default_of_a_new_column(books: Books) -> None:
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+
     migrate("--pre-deploy")
     smaller = migrations.AlterField("Book", "size", SmallIntegerField(default=3))
     books.add(smaller, stage="post_deploy")
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
+
     assert column("size") == [3]
 
 
@@ -237,9 +265,14 @@ def test_column_that_becomes_required_before_the_rollout_may_be_omitted(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField(null=True))
-    books.add_pre_deploy(migrations.AlterField("Book", "n", IntegerField(default=3)))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=3)),
+        stage=Stage.PRE_DEPLOY,
+    )
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old')")
+
     assert column("n") == [3]
 
 
@@ -255,44 +288,54 @@ def test_column_that_becomes_required_before_its_removal_may_be_omitted(
     insert = migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('new')")
     books.add(insert, stage="post_deploy")
     books.add(migrations.RemoveField("Book", "n"))
+
     migrate("--pre-deploy")
     migrate()
+
     assert column("title") == ["new"]
 
 
 def test_change_of_a_migration_without_a_transaction_is_on_record(books: Books) -> None:
+    """The temporary default is recorded, so the post-deploy stage drops it."""
     books.deploy()
     books.add(
         migrations.AddField("Book", "size", IntegerField(default=3)), atomic=False
     )
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
 def test_change_that_has_ended_before_an_interruption_is_forgotten(
     books: Books,
 ) -> None:
+    """Ctrl-C comes after the default is dropped, but before its entry is deleted."""
     books.deploy()
     books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+
     migrate("--pre-deploy")
     with (
         before_statement("DELETE FROM .syzygy_temporary_change", press_ctrl_c),
         pytest.raises(KeyboardInterrupt),
     ):
         migrate()
+
     migrate()
     books.assert_same_as_django()
 
 
 def test_temporary_change_keeps_the_triggers_of_its_table(books: Books) -> None:
-    """SQLite has to copy the table."""
+    """SQLite has to rebuild the table, which would drop its triggers."""
     books.deploy(n=IntegerField(), code=char())
     books.insert(title="a", n=1, code="x")
-    execute(FREEZING_TRIGGER)
+    execute(FREEZING_TRIGGER)  # It cancels every update of n.
     books.add(migrations.RemoveField("Book", "code"))
+
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET n = 2")
+
     assert column("n") == [1]
 
 
@@ -301,7 +344,9 @@ def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> N
     books.deploy(n=IntegerField(), options={"unique_together": {kept}})
     books.insert(title="a", n=1)
     books.add(migrations.AlterUniqueTogether("Book", {kept, ("n",)}))
+
     migrate("--pre-deploy")
+
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, n) VALUES ('a', 1)")
 
@@ -309,14 +354,21 @@ def test_unique_set_that_both_releases_declare_is_not_dropped(books: Books) -> N
 def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
     books: Books,
 ) -> None:
-    books.deploy(n=IntegerField(), options={"constraints": [POSITIVE]})
+    books.deploy(
+        n=IntegerField(),
+        options={
+            "constraints": [CheckConstraint(condition=Q(n__gt=0), name="positive")]
+        },
+    )
     books.add(migrations.RemoveConstraint("Book", "positive"))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     assert "1 row in shop_book violates positive" in migrate(
         "--rollback-to", old_release()
     )
     assert "Dropped constraint shop_book.positive" in migrate("--status")
+
     execute("DELETE FROM shop_book")
     migrate("--rollback-to", old_release())
     assert read_status()["temporary"] == []
@@ -324,43 +376,52 @@ def test_rows_that_violate_a_restored_constraint_keep_it_on_record(
 
 
 def test_target_keeps_what_its_postponed_ancestor_has_relaxed(books: Books) -> None:
+    """Unapplying 0004 keeps the temporary default of 0002, which is still postponed."""
     books.deploy(n=IntegerField())
-    books.add(REMOVE)
+    books.add(migrations.RemoveField("Book", "n"))
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+
     migrate("--pre-deploy")
     migrate("shop", "0003")
     assert applied() == ["0001", "0003"]
+
     execute("INSERT INTO shop_book (title) VALUES ('a')")
 
 
 def test_faked_migration_leaves_nothing_on_record(books: Books) -> None:
     books.deploy(n=IntegerField())
-    books.add(REMOVE)
+    books.add(migrations.RemoveField("Book", "n"))
+
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN n")
     migrate("--fake")
     migrate()
+
     assert read_status()["temporary"] == []
 
 
 def test_manual_change_stops_the_command_until_it_is_settled(books: Books) -> None:
+    """Someone recreates the column by hand, without its temporary default."""
     books.deploy(n=IntegerField())
-    books.add(REMOVE)
+    books.add(migrations.RemoveField("Book", "n"))
+
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN n")
     execute("ALTER TABLE shop_book ADD COLUMN n integer")
-    with pytest.raises(CommandError, match="but the column has no default") as caught:
+    with refused_with("journal-mismatch") as error:
         migrate()
+    assert "but the column has no default" in str(error.value)
     assert applied() == ["0001"]
-    execute(str(caught.value).splitlines()[-1])
+
+    execute(str(error.value).splitlines()[-1])  # The error ends with SQL to run.
     migrate()
     books.assert_same_as_django()
 
 
 @only_mysql
 def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> None:
-    find = """
+    collation_and_comment = """
         SELECT collation_name, column_comment FROM information_schema.columns
         WHERE table_schema = database() AND column_name = 'code'
     """
@@ -370,14 +431,17 @@ def test_relaxed_and_restored_column_keeps_what_sql_has_added(books: Books) -> N
         "COLLATE utf8mb4_bin NOT NULL COMMENT '5%'"
     )
     books.add(migrations.RemoveField("Book", "code"))
+
     for arguments in (["--pre-deploy"], ["--rollback-to", old_release()]):
         migrate(*arguments)
-        assert query(find) == [("utf8mb4_bin", "5%")]
+        assert query(collation_and_comment) == [("utf8mb4_bin", "5%")]
 
 
 def test_status_names_the_holder_of_the_lock(books: Books) -> None:
     books.deploy()
+
     assert migrate("--status").endswith("\nMigration lock: not held\n")
+
     with migration_lock(connection, print):
         output = books.project.run("migrate", "--status").stdout
     assert "Migration lock: held by " in output
@@ -392,26 +456,32 @@ def test_format_needs_status(books: Books) -> None:
 def test_late_migrate_keeps_what_the_next_release_needs_of_the_same_field(
     books: Books,
 ) -> None:
-    books.deploy(n=price(6, 2))
+    """One release's post-deploy stage runs after the next one's pre-deploy stage."""
+    books.deploy(n=money(6, 2))
     books.insert(title="a", n=1)
-    books.add(migrations.AlterField("Book", "n", price(6, 3)))
+    books.add(migrations.AlterField("Book", "n", money(6, 3)))
+
     migrate("--pre-deploy")
-    books.add(migrations.RemoveField("Book", "n"))
+    books.add(migrations.RemoveField("Book", "n"), name="next_release")
     migrate("--pre-deploy")
-    withdraw(books, 3)
+    books.delete("0003_next_release")
     migrate()
+    # This omits n, so it only works if n still has its temporary default.
     execute("INSERT INTO shop_book (title) VALUES ('by the next release')")
 
 
 def test_status_never_advises_to_roll_back_the_next_release(books: Books) -> None:
+    """One release is rolled back without its migration file, and another follows."""
     books.deploy()
     books.insert(title="a")
-    books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
+    books.add(migrations.AddField("Book", "size", IntegerField(null=True)), name="size")
+
     migrate("--pre-deploy")
-    withdraw(books, 2)
+    books.project.path("shop", "0002_size").unlink()
     migrate("--rollback-to", old_release())
     books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
     migrate("--pre-deploy")
+
     assert "--rollback-to" not in read_status()["next"]
 
 
@@ -420,8 +490,12 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
     books.insert(title="a")
     size = IntegerField(default=3)
     books.add(migrations.AddField("Book", "size", size))
-    books.add_pre_deploy(
-        migrations.SeparateDatabaseAndState([], [migrations.DeleteModel("Book")])
+    books.add(
+        migrations.SeparateDatabaseAndState(
+            state_operations=[migrations.DeleteModel("Book")]
+        ),
+        name="move",
+        stage=Stage.PRE_DEPLOY,
     )
     fields: Any = [
         ("id", BigAutoField(primary_key=True)),
@@ -429,14 +503,21 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
         ("size", size),
     ]
     create = migrations.SeparateDatabaseAndState(
-        [], [migrations.CreateModel("Book", fields, {"db_table": "shop_book"})]
+        state_operations=[
+            migrations.CreateModel("Book", fields, {"db_table": "shop_book"})
+        ]
     )
     books.project.add(
-        "press", "0001_step", [create], dependencies=[("shop", "0003_step")]
+        "press",
+        "0001_step",
+        [create],
+        dependencies=[("shop", "0003_move")],
+        stage=Stage.PRE_DEPLOY,
     )
-    books.declare_pre_deploy("press", "0001_step")
+
     migrate("--pre-deploy")
     migrate()
+
     with pytest.raises(DatabaseError):
         execute("INSERT INTO shop_book (title) VALUES ('without a size')")
 
@@ -446,65 +527,79 @@ def test_default_ends_after_its_model_has_moved_to_another_app(books: Books) -> 
 def test_sql_replaces_a_temporary_default(books: Books, action: str) -> None:
     books.deploy()
     books.insert(title="a")
-    books.add_pre_deploy(
+    books.add(
         migrations.AddField("Book", "size", IntegerField(default=3)),
         migrations.RunSQL(f"ALTER TABLE shop_book ALTER COLUMN size {action}", ""),
+        stage=Stage.PRE_DEPLOY,
     )
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
 def test_squash_of_a_migration_that_is_applied_in_part_is_refused(books: Books) -> None:
     books.deploy(n=IntegerField())
     books.insert(title="a", n=1)
-    books.add(*CONVERSION)
+    books.add(*CONVERT_N_TO_TEXT_LABEL, name="convert")
+
     migrate("--pre-deploy")
     books.project.add(
         "shop",
         "0002_squashed",
-        CONVERSION,
+        CONVERT_N_TO_TEXT_LABEL,
         dependencies=[("shop", "0001_step")],
-        replaces=[("shop", "0002_step")],
+        replaces=[("shop", "0002_convert")],
     )
-    with pytest.raises(CommandError, match="0002_step is only partially applied"):
+    with refused_with("squash-of-unfinished") as error:
         migrate()
+    assert "0002_convert is only partially applied" in str(error.value)
+
     books.project.path("shop", "0002_squashed").unlink()
     migrate()
     books.assert_same_as_django()
 
 
-def test_time_is_removed_without_time_zones(books: Books, settings: Any) -> None:
+def test_datetime_field_is_removed_without_use_tz(books: Books, settings: Any) -> None:
     settings.USE_TZ = False
     books.deploy(n=DateTimeField())
     books.insert(title="a", n="2020-01-01 00:00:00")
     books.add(migrations.RemoveField("Book", "n"))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     migrate()
+
     assert column("title") == ["a", "new"]
 
 
 @pytest.mark.parametrize("default", ["5% %s", 'it\'s "a" b\\c', "é日本"])
 @pytest.mark.parametrize(
-    ("kind", "options"), [(CharField, {"max_length": 20}), (TextField, {})]
+    ("field_class", "options"), [(CharField, {"max_length": 20}), (TextField, {})]
 )
 def test_default_outlasts_a_later_alteration(
-    books: Books, kind: Any, options: dict[str, Any], default: str
+    books: Books, field_class: Any, options: dict[str, Any], default: str
 ) -> None:
     """SQLite and MySQL have to repeat the default that an earlier command has set."""
     books.deploy()
     books.insert(title="a")
-    books.add(migrations.AddField("Book", "note", kind(default=default, **options)))
+    books.add(
+        migrations.AddField("Book", "note", field_class(default=default, **options))
+    )
+
     migrate("--pre-deploy")
     books.add(
         migrations.AlterField(
-            "Book", "note", kind(default=default, db_comment="Free text", **options)
+            "Book",
+            "note",
+            field_class(default=default, db_comment="Free text", **options),
         ),
         migrations.AlterField("Book", "title", char(30)),
     )
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('old release')")
+
     assert column("note") == [default, default]
 
 
@@ -513,8 +608,10 @@ def test_column_with_a_temporary_default_can_become_text(books: Books) -> None:
     books.insert(title="a", code="x")
     books.add(migrations.AlterField("Book", "code", TextField(default="5 %")))
     books.add(migrations.RemoveField("Book", "code"))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
+
     assert column("code") == ["x", "5 %"]
 
 
@@ -525,6 +622,9 @@ def test_column_of_a_postponed_removal_is_not_added_again(books: Books) -> None:
     migrate()
     books.add(migrations.RemoveField("Book", "isbn"))
     books.add(migrations.AddField("Book", "code", IntegerField(null=True)))
-    with pytest.raises(CommandError, match="uses the column code for its field isbn"):
+
+    with refused_with("taken-column") as error:
         migrate("--pre-deploy")
+
+    assert "uses the column code for its field isbn" in str(error.value)
     assert applied() == ["0001", "0002"]
