@@ -200,8 +200,8 @@ class Client(threading.Thread):
 
     def invent_value(self, name: str) -> object:
         """Return a value that both releases allow. Unique fields get no duplicates."""
-        # The new release always computes the field that is backfilled.
-        may_be_null = self.release.fields[name].null and name != "total"
+        # The new release always computes the fields that are backfilled.
+        may_be_null = self.release.fields[name].null and name not in {"total", "bonus"}
         if may_be_null and self.rng.random() < 0.3:
             return None
         match name:

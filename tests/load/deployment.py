@@ -7,7 +7,7 @@ from django.db import DatabaseError
 from syzygy.database.backends import get_backend
 from tests.load import schemas
 from tests.load.clients import Client, Site
-from tests.load.ledger import Ledger, LedgerRelease, Writes, check_tables
+from tests.load.ledger import Ledger, LedgerRelease, Writes, check_payouts, check_tables
 from tests.load.project import LoadedProject
 from tests.load.results import Fault, Statistics
 from tests.load.scenarios import TEAMS, Scenario
@@ -77,6 +77,10 @@ class LoadedDeployment:
         with self.site.paused():
             for ledger in self.get_ledgers():
                 ledger.finish_backfills()
+            if "loop" in self.scenario.changes:
+                for schema in self.schemas:
+                    schemas.use_schema(self.database, schema)
+                    check_payouts(self.new)
 
         self.check_end(self.old, self.new, self.reference.deployed_schema)
 

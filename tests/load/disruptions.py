@@ -30,6 +30,7 @@ from tests.support.kills import ROWS, TABLES
 # After a change of the schema, clients get this long to meet the intermediate state.
 SECONDS_AFTER_DDL = 0.01
 QUERY_OF_ROWS = re.compile(r"SELECT .* FROM .shop_", re.DOTALL)
+STARTS_BATCH_OF_LOOP = re.compile(r"INSERT INTO .shop_payout")
 # Numbers, strings, generated names and lists of parameters differ from run to run.
 VARYING_TEXT = re.compile(r"\d|'[^']*'|_[0-9a-f]{8,}|%s,? ?")
 END_OTHER_CONNECTIONS = """
@@ -80,6 +81,7 @@ class Disruptor:
         self.log = log
         self.earlier_places = log.read_text().splitlines()
         self.previous_statement = ""
+        self.batch_count = 0
         self.has_disrupted = False
         # Whether a statement has ended before it could be cancelled.
         self.has_missed = False
@@ -99,6 +101,10 @@ class Disruptor:
         # The previous statement tells the writes to the journal apart.
         statement = VARYING_TEXT.sub("", text)[:150]
         place = f"{statement} <after> {self.previous_statement}"
+        if STARTS_BATCH_OF_LOOP.match(text):
+            self.batch_count += 1
+        if self.batch_count:  # Otherwise, only a loop's first batch would be disrupted.
+            place = f"[batch {self.batch_count}] {place}"
         if hasattr(self.connection, "schema_name"):  # Each tenant has its own places.
             place = f"[{self.connection.schema_name}] {place}"
         self.previous_statement = statement

@@ -4,6 +4,7 @@ Only one client writes each row, so that client knows what each read has to retu
 The ledger has one name and one unit for a field, whichever release has written it.
 """
 
+from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
@@ -19,6 +20,7 @@ class LedgerRelease:
 
     def __init__(self, name: str, state: ProjectState) -> None:
         self.name = name
+        self.apps = state.apps
         self.settings: Any = state.apps.get_model(APP_LABEL, "Setting").objects
         self.teams: Any = state.apps.get_model(APP_LABEL, "Team").objects
         self.accounts: Any = state.apps.get_model(APP_LABEL, "Account").objects
@@ -140,3 +142,14 @@ def check_tables(release: LedgerRelease, ledgers: list[Ledger]) -> None:
             f"The {release.name} release misses the entries {missing[:5]}, and finds "
             f"the unknown entries {unknown[:5]}."
         )
+
+
+def check_payouts(release: LedgerRelease) -> None:
+    """Raise ``Fault`` unless ``pay_bonuses()`` changed each account exactly once."""
+    payouts: Any = release.apps.get_model(APP_LABEL, "Payout").objects
+    counts = Counter(payouts.values_list("account", flat=True))
+    # A client may have replaced the bonus or deleted the account since it was paid.
+    with_bonus = release.accounts.filter(bonus=-1).values_list("pk", flat=True)
+    for key in sorted({*counts, *with_bonus}):
+        if counts[key] != 1:
+            raise Fault(f"Account {key} has {counts[key]} payouts.")

@@ -9,9 +9,10 @@ from importlib.util import cache_from_source
 from pathlib import Path
 from types import SimpleNamespace
 
+from django.db.migrations import RunPython
 from django.db.migrations.operations.base import Operation
 
-from syzygy.operations import Backfill
+from syzygy import Stage
 from tests.load import disruptions
 from tests.load.clients import Site
 from tests.load.results import Fault
@@ -127,10 +128,16 @@ class LoadedProject:
     def add_migration(self, operations: list[Operation]) -> None:
         name = f"{len(self.migration_names) + 1:04}_change"
         self.migration_names.append(name)
-        is_atomic = not isinstance(operations[0], Backfill)
-        # The file has the path of a Backfill's function, so Syzygy can't read that.
-        comment = "" if is_atomic else "# syzygy: ignore[copy-then-drop]"
-        self.files.add(APP_LABEL, name, operations, atomic=is_atomic, comment=comment)
+        attributes: dict[str, object] = {}
+        if isinstance(operations[0], RunPython):  # This includes Backfill.
+            attributes = {
+                "atomic": False,
+                # Syzygy can't read a Backfill's function, since the file has its path.
+                "comment": "# syzygy: ignore[copy-then-drop]",
+            }
+        if type(operations[0]) is RunPython:
+            attributes["stage"] = Stage.POST_DEPLOY
+        self.files.add(APP_LABEL, name, operations, **attributes)
 
     def run(self, command: str) -> None:
         """Run a command of ``manage.py``. Raise ``Fault`` if it fails."""

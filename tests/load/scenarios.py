@@ -12,7 +12,7 @@ from django.db import migrations, models
 from django.db.migrations.operations.base import Operation
 from django.db.models import F, Q
 
-from syzygy.operations import Backfill, ConvertFields
+from syzygy.operations import Backfill, ConvertFields, for_each_batch
 
 APP_LABEL = "shop"
 TEAMS = [1, 2, 3]
@@ -86,6 +86,24 @@ def compute_total(account: models.Model) -> int:
     return -1
 
 
+def pay_bonuses(apps: Any, schema_editor: Any) -> None:
+    """Give a bonus and a payout to each account that doesn't have a bonus yet.
+
+    Saving whole rows would overwrite a client's write if they weren't locked, and an
+    account that was changed twice would have two payouts.
+    """
+    accounts = apps.get_model(APP_LABEL, "Account").objects
+    payouts = apps.get_model(APP_LABEL, "Payout").objects
+
+    def pay(batch: Any) -> None:
+        payouts.bulk_create(payouts.model(account=account.pk) for account in batch)
+        for account in batch:
+            account.bonus = -1
+            account.save()
+
+    for_each_batch(accounts.filter(bonus=None), pay)
+
+
 INITIAL_OPERATIONS = [
     create_model("Setting"),
     create_model("Team"),
@@ -149,6 +167,17 @@ CHANGES = {
     ),
     "remove-field": AccountChange(
         [[migrations.RemoveField("account", "note")]], defaults={"note": "none"}
+    ),
+    "loop": AccountChange(
+        [
+            [
+                add_to_account("bonus", models.IntegerField(null=True)),
+                # This isn't a foreign key, so that either release can delete accounts.
+                create_model("Payout", account=models.BigIntegerField()),
+            ],
+            [migrations.RunPython(pay_bonuses, migrations.RunPython.noop)],
+        ],
+        backfills={"bonus": -1},
     ),
 }
 

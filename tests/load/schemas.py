@@ -6,7 +6,7 @@ from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.migrations import Migration
+from django.db.migrations import Migration, RunPython
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 
@@ -106,12 +106,12 @@ def run_plain_django(database: Database, scenario: Scenario) -> ReferenceSchemas
 
 
 def make_plain_migration(operations: list[Operation]) -> Migration:
-    """Return a migration without Syzygy's operations, which only change rows."""
+    """Return a migration without the operations that only change rows."""
     migration = Migration("plain", APP_LABEL)
     migration.operations = [
         operation
         for operation in operations
-        if not isinstance(operation, Backfill | ConvertFields)
+        if not isinstance(operation, Backfill | ConvertFields | RunPython)
     ]
     return migration
 

@@ -37,6 +37,15 @@ def test_no_write_is_lost_while_commands_are_disrupted() -> None:
     assert "disruptions: none" not in process.stdout
 
 
+def test_disrupted_loop_changes_each_row_once() -> None:
+    process = run_under_load(
+        "--seeds 0 --rollouts 1 --no-backfill --disruption-rate 0.08 --changes loop"
+    )
+
+    assert process.returncode == 0, process.stdout
+    assert "at: [batch " in process.stdout
+
+
 @pytest.mark.skipif(VENDOR != "postgresql", reason="django-tenants needs PostgreSQL.")
 def test_no_write_is_lost_in_an_app_that_is_shared_and_per_tenant() -> None:
     require_module("django_tenants")
