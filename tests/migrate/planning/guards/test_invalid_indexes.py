@@ -3,162 +3,215 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from typing import Any
 
 import pytest
-from django.core.management import CommandError
-from django.db import IntegrityError
+from django.contrib.postgres.operations import AddIndexConcurrently
+from django.db import IntegrityError, migrations, models
+from django.db.models.functions import Cast
 
+from syzygy import Stage
 from tests.support.books import Books
-from tests.support.commands import migrate
-from tests.support.diagnostics import find_statements
+from tests.support.commands import migrate, run
+from tests.support.diagnostics import find_statements, refused_with
 from tests.support.interference import client
 from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
-from tests.support.sources import write
 from tests.support.sql import applied, execute, query, run_advised_sql
 
 pytestmark = only_postgresql
 
-BUILD = "CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS one ON shop_book (title)"
-QUOTED = 'create unique index concurrently "One.Title" on public."shop_book"(title)'
-HEAD = "from django.contrib.postgres import operations as pg"
-# The index fails on a title that isn't a number.
-ADD_INDEX = (
-    'pg.AddIndexConcurrently("book", models.Index('
-    'models.functions.Cast("title", models.IntegerField()), name="one"))'
+CREATE_UNIQUE_INDEX_ONE = (
+    "CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS one ON shop_book (title)"
 )
-FIND_INVALID = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
+
+
+FIND_INVALID_INDEXES = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
 FIND_WAITING_BUILD = """
     SELECT pid FROM pg_stat_progress_create_index
     WHERE datname = current_database() AND phase LIKE 'waiting%'
 """
 
 
-def run_sql(*statements: str) -> str:
-    return f"m.RunSQL({list(statements)!r}, '')"
-
-
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy()
-    books.insert(title="1")
-    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
-    return books
-
-
-def correct_rows() -> None:
-    execute("DELETE FROM shop_book WHERE title = 'a'")
-
-
-def fail(*arguments: str) -> str:
-    with pytest.raises(CommandError) as error:
-        migrate(*arguments)
-    return str(error.value)
-
-
 @pytest.mark.parametrize(
     "operation",
     [
-        run_sql(BUILD),
-        run_sql(BUILD.replace("one", "ONE")),
-        run_sql(QUOTED),
-        f"m.SeparateDatabaseAndState([{run_sql(BUILD)}])",
-        ADD_INDEX,
+        migrations.RunSQL([CREATE_UNIQUE_INDEX_ONE], ""),
+        migrations.RunSQL(
+            ["CREATE UNIQUE INDEX CONCURRENTLY IF NOT EXISTS ONE ON shop_book (title)"],
+            "",
+        ),
+        migrations.RunSQL(
+            [
+                'create unique index concurrently "One.Title" '
+                'on public."shop_book"(title)'
+            ],
+            "",
+        ),
+        migrations.SeparateDatabaseAndState(
+            [migrations.RunSQL([CREATE_UNIQUE_INDEX_ONE], "")]
+        ),
+        # This one fails because the title "a" isn't a number.
+        AddIndexConcurrently(
+            "book", models.Index(Cast("title", models.IntegerField()), name="one")
+        ),
     ],
     ids=["if not exists", "upper case", "quoted", "nested", "operation"],
 )
 def test_both_errors_have_the_sql_that_drops_the_index(
-    shop: Books, operation: str
+    books: Books, operation: Any
 ) -> None:
-    write(shop, 2, operation, "atomic = False", HEAD)
-    first = fail()
-    correct_rows()
-    second = fail()
+    """The build fails on the rows, and the retry is refused over its invalid index."""
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
+    books.add(operation, atomic=False)
+
+    first = run("migrate", status=1)
+    execute("DELETE FROM shop_book WHERE title = 'a'")
+    with refused_with("invalid-index") as refusal:
+        migrate()
+    second = str(refusal.value)
+
     assert "Nothing was changed." in second
     assert find_statements(first) == find_statements(second)
-    assert query(FIND_INVALID)
+    assert query(FIND_INVALID_INDEXES)
+
     run_advised_sql(first)
     migrate()
-    assert not query(FIND_INVALID)
-    shop.assert_same_as_django()
+    assert not query(FIND_INVALID_INDEXES)
+    books.assert_same_as_django()
 
 
-def test_pre_deploy_stops_only_for_a_build_that_it_runs(shop: Books) -> None:
+def test_pre_deploy_stops_only_for_a_build_that_it_runs(books: Books) -> None:
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
     with pytest.raises(IntegrityError):
-        execute(BUILD)
-    write(shop, 2, 'm.AddField("book", "pages", models.IntegerField(null=True))')
-    write(shop, 3, run_sql(BUILD), "atomic = False; stage = Stage.PRE_DEPLOY")
-    assert "DROP INDEX CONCURRENTLY public.one;" in fail("--pre-deploy")
+        execute(CREATE_UNIQUE_INDEX_ONE)  # This leaves an invalid index.
+    books.add(migrations.AddField("book", "pages", models.IntegerField(null=True)))
+    build = migrations.RunSQL([CREATE_UNIQUE_INDEX_ONE], "")
+    books.add(build, atomic=False, stage=Stage.PRE_DEPLOY)
+
+    with refused_with("invalid-index") as refusal:
+        migrate("--pre-deploy")
+    assert "DROP INDEX CONCURRENTLY public.one;" in str(refusal.value)
     assert applied() == ["0001"]
-    write(shop, 3, run_sql(BUILD), "atomic = False; stage = Stage.POST_DEPLOY")
+
+    books.correct(build, atomic=False, stage=Stage.POST_DEPLOY)
     migrate("--pre-deploy")
     assert applied() == ["0001", "0002"]
 
 
-def test_reverse_sql_is_not_repeated_over_its_index(shop: Books) -> None:
-    write(shop, 2, f"m.RunSQL('', {BUILD!r})", "atomic = False")
+def test_reverse_sql_is_not_repeated_over_its_index(books: Books) -> None:
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
+    books.add(migrations.RunSQL("", reverse_sql=CREATE_UNIQUE_INDEX_ONE), atomic=False)
     migrate()
-    fail("shop", "0001")
-    correct_rows()
-    run_advised_sql(fail("shop", "0001"))
+    run("migrate", "shop", "0001", status=1)
+    execute("DELETE FROM shop_book WHERE title = 'a'")
+    with refused_with("invalid-index") as refusal:
+        migrate("shop", "0001")
+    run_advised_sql(str(refusal.value))
+
     migrate("shop", "0001")
-    assert not query(FIND_INVALID)
+
+    assert not query(FIND_INVALID_INDEXES)
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        run_sql("DROP INDEX CONCURRENTLY IF EXISTS public.one", BUILD),
-        ", ".join([run_sql('DROP INDEX IF EXISTS two, "one"'), run_sql(BUILD)]),
-        run_sql(BUILD, "REINDEX INDEX CONCURRENTLY one"),
+        [
+            migrations.RunSQL(
+                [
+                    "DROP INDEX CONCURRENTLY IF EXISTS public.one",
+                    CREATE_UNIQUE_INDEX_ONE,
+                ],
+                "",
+            )
+        ],
+        [
+            migrations.RunSQL(['DROP INDEX IF EXISTS two, "one"'], ""),
+            migrations.RunSQL([CREATE_UNIQUE_INDEX_ONE], ""),
+        ],
+        [
+            migrations.RunSQL(
+                [CREATE_UNIQUE_INDEX_ONE, "REINDEX INDEX CONCURRENTLY one"], ""
+            )
+        ],
     ],
     ids=["own sql", "earlier operation", "reindex"],
 )
 def test_migration_that_repairs_the_index_is_repeated(
-    shop: Books, operations: str
+    books: Books, operations: list[Any]
 ) -> None:
-    write(shop, 2, operations, "atomic = False")
-    assert not find_statements(fail())
-    correct_rows()
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
+    books.add(*operations, atomic=False)
+    assert not find_statements(run("migrate", status=1))
+
+    execute("DELETE FROM shop_book WHERE title = 'a'")
     migrate()
-    assert not query(FIND_INVALID)
-    shop.assert_same_as_django()
+    assert not query(FIND_INVALID_INDEXES)
+    books.assert_same_as_django()
 
 
-def test_index_of_a_partitioned_table_may_be_invalid(shop: Books) -> None:
+def test_index_of_a_partitioned_table_may_be_invalid(books: Books) -> None:
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
     execute("CREATE TABLE log (n integer) PARTITION BY LIST (n)")
     execute("CREATE TABLE log_1 PARTITION OF log FOR VALUES IN (1)")
     parent = "CREATE INDEX IF NOT EXISTS log_n ON ONLY log (n)"
     execute(parent)
     child = "CREATE INDEX CONCURRENTLY log_1_n ON log_1 (n)"
     attach = "ALTER INDEX log_n ATTACH PARTITION log_1_n"
-    write(shop, 2, run_sql(parent, child, attach), "atomic = False")
+    books.add(migrations.RunSQL([parent, child, attach], ""), atomic=False)
+
     migrate()
-    assert not query(FIND_INVALID)
+
+    assert not query(FIND_INVALID_INDEXES)
 
 
-def test_index_that_is_being_built_is_not_to_be_dropped(shop: Books) -> None:
-    correct_rows()
-    write(shop, 2, run_sql(BUILD), "atomic = False")
+def test_index_that_is_being_built_is_not_to_be_dropped(books: Books) -> None:
+    """Another session is building the index, and is waiting for a third one."""
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
+    execute("DELETE FROM shop_book WHERE title = 'a'")
+    books.add(migrations.RunSQL([CREATE_UNIQUE_INDEX_ONE], ""), atomic=False)
+
     with (
         client() as builder,
         ThreadPoolExecutor() as pool,
         client("BEGIN", "UPDATE shop_book SET title = title"),
     ):
-        pool.submit(builder.execute, BUILD)
+        pool.submit(builder.execute, CREATE_UNIQUE_INDEX_ONE)
         wait_until(lambda: bool(query(FIND_WAITING_BUILD)))
-        message = fail()
+        message = run("migrate", status=1)
     assert "is still building public.one" in message
     assert "DROP" not in message
+
     migrate()
-    assert not query(FIND_INVALID)
+    assert not query(FIND_INVALID_INDEXES)
 
 
-def test_own_lock_timeout_does_not_lead_to_a_retry_over_the_index(shop: Books) -> None:
-    correct_rows()
-    write(shop, 2, run_sql("SET lock_timeout = '50ms'", BUILD), "atomic = False")
+def test_own_lock_timeout_does_not_lead_to_a_retry_over_the_index(books: Books) -> None:
+    books.deploy()
+    books.insert(title="1")
+    execute("INSERT INTO shop_book VALUES (8, 'a'), (9, 'a')")
+    execute("DELETE FROM shop_book WHERE title = 'a'")
+    books.add(
+        migrations.RunSQL(["SET lock_timeout = '50ms'", CREATE_UNIQUE_INDEX_ONE], ""),
+        atomic=False,
+    )
     with client("BEGIN", "UPDATE shop_book SET title = title"):
-        message = fail()
+        message = run("migrate", status=1)
     run_advised_sql(message)
+
     migrate()
-    assert not query(FIND_INVALID)
+
+    assert not query(FIND_INVALID_INDEXES)

@@ -10,7 +10,7 @@ from tests.support.books import Books
 from tests.support.commands import migrate, read_status, run
 from tests.support.sql import applied, column, execute
 
-NOTE = (
+REMOVE_PAGES_IS_OVERDUE_NOTE = (
     "note: An earlier deployment left shop.0002_remove_pages pending. Make sure your "
     "pipeline runs the post-deploy stage after each rollout."
 )
@@ -19,29 +19,27 @@ ADD_NULLABLE_TOTAL = migrations.AddField(
 )
 
 
-@pytest.fixture
-def unfinished(books: Books) -> Books:
-    """A release that removes "pages" has gone out, but nobody has run ``migrate``."""
+@pytest.mark.parametrize("options", [[], ["-v", "0"], ["--plan"]], ids=str)
+def test_next_release_prints_one_line(books: Books, options: list[str]) -> None:
     books.deploy(pages=models.IntegerField(default=0))
     books.insert(title="Emma", pages=474)
     books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
-    migrate("--pre-deploy")
-    return books
-
-
-@pytest.mark.parametrize("options", [[], ["-v", "0"], ["--plan"]], ids=str)
-def test_next_release_prints_one_line(unfinished: Books, options: list[str]) -> None:
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(ADD_NULLABLE_TOTAL)
 
     output = migrate("--pre-deploy", *options)
 
-    assert NOTE in output.splitlines()
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in output.splitlines()
     assert output.count("earlier deployment") == 1
     assert column("pages") == [474]
 
 
-def test_post_deploy_stage_after_the_rollout_catches_up(unfinished: Books) -> None:
-    unfinished.add(ADD_NULLABLE_TOTAL)
+def test_post_deploy_stage_after_the_rollout_catches_up(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(ADD_NULLABLE_TOTAL)
 
     first_output = migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('From the old release')")
@@ -50,52 +48,74 @@ def test_post_deploy_stage_after_the_rollout_catches_up(unfinished: Books) -> No
 
     assert first_output.endswith('Roll out the new release, then run "migrate".\n')
     assert "earlier deployment" not in second_output
-    assert unfinished.column_names() == {"id", "title", "total"}
+    assert books.column_names() == {"id", "title", "total"}
     assert column("total") == [None, None, 1]
 
 
-def test_json_plan_includes_the_note(unfinished: Books) -> None:
-    unfinished.add(ADD_NULLABLE_TOTAL)
+def test_json_plan_includes_the_note(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(ADD_NULLABLE_TOTAL)
 
     plan = json.loads(migrate("--pre-deploy", "--plan", "--format", "json"))
 
-    assert NOTE in [
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in [
         f"{item['level']}: {item['message']}" for item in plan["diagnostics"]
     ]
 
 
 def test_check_is_silent_and_previews_do_not_count_as_a_first_try(
-    unfinished: Books,
+    books: Books,
 ) -> None:
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(ADD_NULLABLE_TOTAL)
 
     check_output = run("migrate", "--pre-deploy", "--check", status=1)
     migrate("--pre-deploy", "--plan")
 
     assert not check_output
-    assert NOTE in migrate("--pre-deploy")
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
 
 
-def test_release_without_new_migrations_is_quiet(unfinished: Books) -> None:
+def test_release_without_new_migrations_is_quiet(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_second_pod_and_older_releases_are_quiet(unfinished: Books) -> None:
-    unfinished.add(ADD_NULLABLE_TOTAL, name="total")
-    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
-    assert NOTE in migrate("--pre-deploy")
+def test_second_pod_and_older_releases_are_quiet(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(ADD_NULLABLE_TOTAL, name="total")
+    books.add(migrations.RemoveField("Book", "title"), name="remove_title")
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
 
     second_pod = migrate("--pre-deploy")
-    unfinished.delete("0003_total", "0004_remove_title")
+    books.delete("0003_total", "0004_remove_title")
     old_release = migrate("--pre-deploy")
-    unfinished.delete("0002_remove_pages")
+    books.delete("0002_remove_pages")
     oldest_release = migrate("--pre-deploy")
 
     assert "earlier deployment" not in second_pod + old_release + oldest_release
 
 
-def test_retry_after_a_failure_is_quiet(unfinished: Books) -> None:
-    unfinished.project.add(
+def test_retry_after_a_failure_is_quiet(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.project.add(
         "press",
         "0001_empty_shelf",
         [migrations.RunSQL("DELETE FROM shelf")],
@@ -106,7 +126,7 @@ def test_retry_after_a_failure_is_quiet(unfinished: Books) -> None:
     execute("CREATE TABLE shelf (id integer)")
     retry = migrate("--pre-deploy")
 
-    assert NOTE in failure
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in failure
     assert "earlier deployment" not in retry
 
 
@@ -121,21 +141,29 @@ def test_failed_pre_deploy_stage_is_not_an_earlier_deployment(books: Books) -> N
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_each_later_release_lists_everything_that_is_overdue(unfinished: Books) -> None:
-    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
+def test_each_later_release_lists_everything_that_is_overdue(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(migrations.RemoveField("Book", "title"), name="remove_title")
     second_release = migrate("--pre-deploy")
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
     third_release = migrate("--pre-deploy")
 
-    assert NOTE in second_release
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in second_release
     assert (
         "left shop.0002_remove_pages, shop.0003_remove_title pending" in third_release
     )
 
 
-def test_finished_deployment_is_not_mentioned(unfinished: Books) -> None:
+def test_finished_deployment_is_not_mentioned(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
     migrate()
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
 
     assert "earlier deployment" not in migrate("--pre-deploy")
 
@@ -149,16 +177,24 @@ def test_deployment_that_postponed_nothing_is_not_mentioned(books: Books) -> Non
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_withdrawn_migration_is_not_mentioned(unfinished: Books) -> None:
-    unfinished.delete("0002_remove_pages")
-    unfinished.add(ADD_NULLABLE_TOTAL, name="total")
+def test_deleted_migration_is_not_mentioned(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.delete("0002_remove_pages")
+    books.add(ADD_NULLABLE_TOTAL, name="total")
 
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_rollback_is_quiet_and_leaves_the_migration_overdue(unfinished: Books) -> None:
+def test_rollback_is_quiet_and_leaves_the_migration_overdue(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
     old_release = read_status()["release"]["fingerprint"]
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
     migrate("--pre-deploy")
 
     first_output = migrate("--pre-deploy", "--rollback-to", old_release)
@@ -166,7 +202,7 @@ def test_rollback_is_quiet_and_leaves_the_migration_overdue(unfinished: Books) -
 
     assert "earlier deployment" not in first_output + second_output
     assert applied() == ["0001"]
-    assert NOTE in migrate("--pre-deploy")
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
 
 
 def test_rolled_back_deployment_is_not_mentioned(books: Books) -> None:
@@ -181,17 +217,27 @@ def test_rolled_back_deployment_is_not_mentioned(books: Books) -> None:
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_each_database_has_its_own_deployments(unfinished: Books) -> None:
+def test_each_database_has_its_own_deployments(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
     migrate("--pre-deploy", "--database", "other")
     migrate()
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
 
     assert "earlier deployment" not in migrate("--pre-deploy")
-    assert NOTE in migrate("--pre-deploy", "--database", "other")
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate(
+        "--pre-deploy", "--database", "other"
+    )
 
 
-def test_squashing_an_overdue_migration_does_not_make_it_new(unfinished: Books) -> None:
-    unfinished.add(
+def test_squashing_an_overdue_migration_does_not_make_it_new(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(
         migrations.RemoveField("Book", "pages"),
         replaces=[("shop", "0002_remove_pages")],
         dependencies=[("shop", "0001_step")],
@@ -201,31 +247,43 @@ def test_squashing_an_overdue_migration_does_not_make_it_new(unfinished: Books) 
 
 
 def test_squash_of_an_overdue_and_a_new_migration_is_noted_once(
-    unfinished: Books,
+    books: Books,
 ) -> None:
-    unfinished.add(migrations.RemoveField("Book", "title"), name="remove_title")
-    unfinished.add(
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    books.add(migrations.RemoveField("Book", "title"), name="remove_title")
+    books.add(
         migrations.RemoveField("Book", "pages"),
         migrations.RemoveField("Book", "title"),
         replaces=[("shop", "0002_remove_pages"), ("shop", "0003_remove_title")],
         dependencies=[("shop", "0001_step")],
     )
 
-    assert NOTE in migrate("--pre-deploy")
+    assert REMOVE_PAGES_IS_OVERDUE_NOTE in migrate("--pre-deploy")
     assert "earlier deployment" not in migrate("--pre-deploy")
 
 
-def test_lost_journal_does_not_stop_the_deployment(unfinished: Books) -> None:
+def test_lost_journal_does_not_stop_the_deployment(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
     execute("DROP TABLE syzygy_rollout")
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
 
     assert "earlier deployment" not in migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
 
 
-def test_unreadable_journal_is_reported_without_the_note(unfinished: Books) -> None:
+def test_unreadable_journal_is_reported_without_the_note(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(default=0))
+    books.insert(title="Emma", pages=474)
+    books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
+    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
     execute("UPDATE syzygy_rollout SET version = 99")
-    unfinished.add(ADD_NULLABLE_TOTAL)
+    books.add(ADD_NULLABLE_TOTAL)
 
     output = run("migrate", "--pre-deploy", status=1)
 

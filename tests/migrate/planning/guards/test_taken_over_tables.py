@@ -1,26 +1,25 @@
-"""A table whose model exists in the state only keeps its constraints in a rollback."""
+"""Rolling back a model that took over an existing table restores its constraints."""
 
 from __future__ import annotations
 
+import re
+
 import pytest
-from django.core.management import CommandError
 from django.db import migrations
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, BigAutoField, ForeignKey, ManyToManyField
 
 from tests.support.books import Books
 from tests.support.commands import migrate
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, execute
 
-REFUSAL = 'Nothing was changed.\n.* Run "migrate shop 0003_step" first'
 
-
-@pytest.fixture
-def original(books: Books) -> list[str]:
-    """The schema in which books have tags, with a join table that Django creates."""
+def deploy_books_with_tags(books: Books) -> None:
+    """Deploy a book, and a "tags" field whose join table Django creates (0002)."""
     books.deploy()
     books.insert(title="a")
     books.add(
@@ -28,10 +27,12 @@ def original(books: Books) -> list[str]:
         migrations.AddField("Book", "tags", ManyToManyField("shop.Tag")),
     )
     migrate()
-    return schema()
 
 
-def add_through_model(books: Books, table: str = "shop_book_tags") -> None:
+def take_over_join_table_with_link_model(
+    books: Books, name: str, table: str = "shop_book_tags"
+) -> None:
+    """Write a migration in which a ``Link`` model takes over the join table."""
     create = migrations.CreateModel(
         "Link",
         [
@@ -51,67 +52,80 @@ def add_through_model(books: Books, table: str = "shop_book_tags") -> None:
             f"ALTER TABLE {table} RENAME TO shop_book_tags",
         )
         renames.append(rename)
-    books.add(migrations.SeparateDatabaseAndState(renames, [create, alter]))
+    books.add(migrations.SeparateDatabaseAndState(renames, [create, alter]), name=name)
 
 
-def remove_key(books: Books) -> None:
-    books.add(migrations.AlterUniqueTogether("Link", set()))
-    books.add(migrations.RemoveField("Link", "tag"))
-
-
-def assert_rollback_is_refused() -> None:
+def assert_rollback_is_refused(code: str, *, advice: str) -> None:
+    """Assert that rolling back to the old release fails without changing anything."""
     before = schema(), applied()
-    with pytest.raises(CommandError, match=REFUSAL):
+    with refused_with(code) as refusal:
         migrate("--rollback-to", old_release())
+    assert re.search(f"Nothing was changed.\n.* {advice}", str(refusal.value))
     assert (schema(), applied()) == before
 
 
 @pytest.mark.parametrize(
-    ("commands", "has_first_stage"),
+    ("deploy_commands", "is_rollback_begun"),
     [([[]], False), ([["--pre-deploy"]], False), ([["--pre-deploy"], []], True)],
     ids=["one-stage", "pre-deployed", "rolled-back-in-two-stages"],
 )
 def test_rollback_is_refused_until_the_keys_of_a_join_table_are_restored(
-    books: Books, original: list[str], commands: list[list[str]], has_first_stage: bool
+    books: Books, deploy_commands: list[list[str]], is_rollback_begun: bool
 ) -> None:
-    add_through_model(books)
-    remove_key(books)
-    for arguments in commands:
+    deploy_books_with_tags(books)
+    original = schema()
+    take_over_join_table_with_link_model(books, name="link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
+
+    for arguments in deploy_commands:
         migrate(*arguments)
-    if has_first_stage:
+    if is_rollback_begun:
         migrate("--pre-deploy", "--rollback-to", old_release())
-    assert_rollback_is_refused()
-    migrate("shop", "0003_step")
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_link" first'
+    )
+
+    migrate("shop", "0003_link")
     migrate("--rollback-to", old_release())
     assert applied() == ["0001", "0002"]
     assert schema() == original
 
 
-def test_rollback_is_refused_for_a_renamed_join_table(
-    books: Books, original: list[str]
-) -> None:
-    add_through_model(books, table="shop_link")
-    remove_key(books)
+def test_rollback_is_refused_for_a_renamed_join_table(books: Books) -> None:
+    deploy_books_with_tags(books)
+    take_over_join_table_with_link_model(books, name="link", table="shop_link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
+
     migrate()
-    assert_rollback_is_refused()
+
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_link" first'
+    )
 
 
-def test_rollback_is_refused_while_rows_violate_a_restored_key(
-    books: Books, original: list[str]
-) -> None:
-    add_through_model(books)
-    remove_key(books)
+def test_rollback_is_refused_while_rows_violate_a_restored_key(books: Books) -> None:
+    deploy_books_with_tags(books)
+    original = schema()
+    take_over_join_table_with_link_model(books, name="link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
     migrate()
     execute("INSERT INTO shop_book_tags (book_id) VALUES (1)")
-    assert "tag_id" in migrate("shop", "0003_step")
-    assert_rollback_is_refused()
+    assert "tag_id" in migrate("shop", "0003_link")
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_link" first'
+    )
+
     execute("DELETE FROM shop_book_tags")
-    migrate("shop", "0003_step")
+    migrate("shop", "0003_link")
     migrate("--rollback-to", old_release())
     assert schema() == original
 
 
-def move_books(books: Books) -> None:
+def take_over_book_table_with_volume_model(books: Books, name: str) -> None:
+    """Write 0002 and 0003, in which ``Volume`` takes over the table of ``Book``."""
     fields = [("id", BigAutoField(primary_key=True)), ("title", char())]
     create = migrations.CreateModel("Volume", fields, {"db_table": "shop_book"})
     books.add(
@@ -119,58 +133,70 @@ def move_books(books: Books) -> None:
             state_operations=[migrations.DeleteModel("Book")]
         )
     )
-    books.add(migrations.SeparateDatabaseAndState(state_operations=[create]))
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[create]), name=name)
 
 
 def test_rollback_is_refused_until_a_moved_model_is_restored(books: Books) -> None:
     books.deploy()
     books.insert(title="a")
     original = schema()
-    move_books(books)
+    take_over_book_table_with_volume_model(books, name="volume")
     books.add(migrations.AlterModelOptions("Volume", {"ordering": ["id"]}))
     books.add(migrations.RemoveField("Volume", "title"))
+
     migrate()
-    assert_rollback_is_refused()
-    migrate("shop", "0003_step")
+    assert_rollback_is_refused(
+        "relaxed-table", advice='Run "migrate shop 0003_volume" first'
+    )
+
+    migrate("shop", "0003_volume")
     migrate("--rollback-to", old_release())
     assert schema() == original
 
 
-def test_through_model_with_a_new_field_is_rolled_back_at_once(
-    books: Books, original: list[str]
-) -> None:
-    add_through_model(books)
+def test_through_model_with_a_new_field_is_rolled_back_at_once(books: Books) -> None:
+    deploy_books_with_tags(books)
+    original = schema()
+    take_over_join_table_with_link_model(books, name="link")
     books.add(migrations.AddField("Link", "note", char(default="")))
+
     migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
+
     assert schema() == original
 
 
-def test_join_table_that_is_dropped_needs_no_keys(
-    books: Books, original: list[str]
-) -> None:
-    add_through_model(books)
-    remove_key(books)
+def test_join_table_that_is_dropped_needs_no_keys(books: Books) -> None:
+    deploy_books_with_tags(books)
+    take_over_join_table_with_link_model(books, name="link")
+    books.add(migrations.AlterUniqueTogether("Link", set()))
+    books.add(migrations.RemoveField("Link", "tag"))
+
     migrate()
     migrate("shop", "0001_step")
+
     assert applied() == ["0001"]
 
 
 def test_moved_table_that_is_dropped_needs_no_restoring(books: Books) -> None:
     books.deploy()
     books.insert(title="a")
-    move_books(books)
+    take_over_book_table_with_volume_model(books, name="volume")
     books.add(migrations.RemoveField("Volume", "title"))
+
     migrate()
     migrate("shop", "zero")
+
     assert applied() == []
 
 
-def test_temporary_change_of_another_table_stops_no_rollback(
-    books: Books, original: list[str]
-) -> None:
-    add_through_model(books)
+def test_temporary_change_of_another_table_stops_no_rollback(books: Books) -> None:
+    deploy_books_with_tags(books)
+    original = schema()
+    take_over_join_table_with_link_model(books, name="link")
     books.add(migrations.RemoveField("Book", "title"))
+
     migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
+
     assert schema() == original
