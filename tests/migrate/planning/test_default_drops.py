@@ -18,7 +18,7 @@ from tests.support.sql import query
 
 pytestmark = only_mysql
 
-FIELDS: dict[str, models.Field] = {
+FIELDS_WITH_DEFAULTS: dict[str, models.Field] = {
     "stock": models.IntegerField(default=1),
     "rating": models.IntegerField(default=2, null=True),
     "code": char(default="5%"),
@@ -33,23 +33,23 @@ FIELDS: dict[str, models.Field] = {
 }
 
 
-def pre_deploy_fields(books: Books, names: list[str]) -> None:
-    books.deploy()
-    books.insert(title="a")
-    for name in names:
-        books.add(migrations.AddField("Book", name, FIELDS[name]))
-    migrate("--pre-deploy")
-
-
-@pytest.mark.parametrize("names", [list(FIELDS), ["sequel"]], ids=["all", "relation"])
+@pytest.mark.parametrize(
+    "names", [list(FIELDS_WITH_DEFAULTS), ["sequel"]], ids=["all", "relation"]
+)
 def test_one_instant_statement_drops_the_defaults(
     books: Books, settings: Any, names: list[str]
 ) -> None:
-    pre_deploy_fields(books, names)
+    books.deploy()
+    books.insert(title="a")
+    for name in names:
+        books.add(migrations.AddField("Book", name, FIELDS_WITH_DEFAULTS[name]))
+    migrate("--pre-deploy")
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
+
     [step] = [step for step in migrate_as_planned("--wait", "0") if step["sql"]]
     [sql] = step["sql"]
+
     assert sql.endswith("ALGORITHM=INSTANT")
     assert all(f"shop_book.{name}" in step["description"] for name in names)
     books.assert_same_as_django()
@@ -57,10 +57,21 @@ def test_one_instant_statement_drops_the_defaults(
 
 
 def test_killed_command_completes_the_drop(books: Books) -> None:
-    pre_deploy_fields(books, ["stock", "rating", "blurb"])
+    """``migrate`` is killed and restarted before each of its changes in turn."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "stock", models.IntegerField(default=1)))
+    books.add(
+        migrations.AddField("Book", "rating", models.IntegerField(default=2, null=True))
+    )
+    blurb = models.TextField(default="", db_comment="100% true")
+    books.add(migrations.AddField("Book", "blurb", blurb))
+
+    migrate("--pre-deploy")
     run_killed(books.project, "--wait", "0")
     migrate_with_django()
     definition = "SHOW CREATE TABLE shop_book"
+
     assert query(definition) == query(definition, "other")
     assert read_status()["temporary"] == []
 
@@ -72,7 +83,10 @@ def test_default_stays_if_a_router_excludes_the_table(
         def allow_migrate(self, db: str, app_label: str, **hints: Any) -> bool:
             return app_label != "shop"
 
-    pre_deploy_fields(books, ["stock"])
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "stock", models.IntegerField(default=1)))
+    migrate("--pre-deploy")
     definition = query("SHOW CREATE TABLE shop_book")
     settings.DATABASE_ROUTERS = [Router()]
     migrate("--wait", "0")

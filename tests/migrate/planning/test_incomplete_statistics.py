@@ -1,4 +1,4 @@
-"""The wait says when the Performance Schema can't show what clients use."""
+"""``migrate --wait`` warns if the Performance Schema can't show what clients use."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 from django.core.checks import run_checks
-from django.core.management import CommandError
 from django.db import migrations
 from django.db.migrations.state import ProjectState
 from django.db.models import IntegerField
@@ -15,7 +14,7 @@ from django.db.models import IntegerField
 from syzygy.database.backends.mysql.digests import DIGESTS_TABLE
 from tests.support.changes import develop
 from tests.support.commands import migrate
-from tests.support.diagnostics import find_warnings
+from tests.support.diagnostics import find_warnings, refused_with
 from tests.support.fields import brand, char
 from tests.support.marks import only_mysql
 from tests.support.own_server import own_server
@@ -24,15 +23,19 @@ from tests.support.sql import execute
 
 pytestmark = only_mysql
 
-DIGESTS = 300
-REMOVAL = migrations.RemoveField("Brand", "note")
-ADDITION = migrations.AddField("Product", "size", IntegerField(default=1))
-CUT_OFF = "max_digest_length and performance_schema_max_digest_length both above 1024"
+DIGEST_TABLE_SIZE = 300
+REMOVE_BRAND_NOTE = migrations.RemoveField("Brand", "note")
+ADD_PRODUCT_SIZE_WITH_DEFAULT = migrations.AddField(
+    "Product", "size", IntegerField(default=1)
+)
+ADVICE_TO_RAISE_DIGEST_LENGTH = (
+    "max_digest_length and performance_schema_max_digest_length both above 1024"
+)
 
 
 @pytest.fixture(scope="module")
 def _server(_databases: None) -> Iterator[None]:
-    with own_server(f"--performance-schema-digests-size={DIGESTS}"):
+    with own_server(f"--performance-schema-digests-size={DIGEST_TABLE_SIZE}"):
         yield
 
 
@@ -41,8 +44,8 @@ def _few_apps(_server: None, settings: Any, database: None) -> None:
     settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
 
 
-def pre_deploy_wide_model(project: Project, operation: Any) -> Any:
-    """Begin a rollout, and return the old release's manager of a wide model."""
+def pre_deploy_with_50_column_product(project: Project, operation: Any) -> Any:
+    """Pre-deploy an operation, and return the old release's ``Product`` manager."""
     fields: dict[str, Any] = {
         f"Product.delivery_detail_{number}": IntegerField(null=True)
         for number in range(50)
@@ -57,19 +60,19 @@ def pre_deploy_wide_model(project: Project, operation: Any) -> Any:
     return products
 
 
-def find_blind_spots() -> list[str]:
-    """End the rollout, and return the warnings about the wait."""
+def migrate_and_find_cant_tell_warnings() -> list[str]:
+    """Run the post-deploy stage, and return the warnings about the wait."""
     output = migrate("--wait", "0.1")
     assert migrate("--check") == ""
     return [text for text in find_warnings(output) if "can't tell" in text]
 
 
-def read_joined(products: Any) -> None:
+def select_products_with_brands(products: Any) -> None:
     list(products.select_related("brand"))
 
 
-def filter_by_join(products: Any) -> None:
-    """The text has FROM, and is cut off in the conditions."""
+def filter_products_by_brand_note(products: Any) -> None:
+    """Send a query whose digest includes FROM, but is truncated in the conditions."""
     conditions = {f"delivery_detail_{number}": 1 for number in range(30)}
     list(products.filter(**conditions).filter(brand__note="a").values("pk"))
 
@@ -79,41 +82,52 @@ def create_product(products: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("operation", "serve", "is_blind"),
+    ("operation", "send_query", "warning_count"),
     [
-        (REMOVAL, read_joined, True),
-        (REMOVAL, filter_by_join, True),
-        (ADDITION, create_product, True),
+        (REMOVE_BRAND_NOTE, select_products_with_brands, 1),
+        (REMOVE_BRAND_NOTE, filter_products_by_brand_note, 1),
+        (ADD_PRODUCT_SIZE_WITH_DEFAULT, create_product, 1),
         # The INSERT is about another table, and a SELECT needs no default.
-        (REMOVAL, create_product, False),
-        (ADDITION, read_joined, False),
+        (REMOVE_BRAND_NOTE, create_product, 0),
+        (ADD_PRODUCT_SIZE_WITH_DEFAULT, select_products_with_brands, 0),
     ],
 )
-def test_query_that_is_cut_off_is_named_if_it_may_hide_a_use(
-    project: Project, operation: Any, serve: Callable[[Any], None], is_blind: bool
+def test_truncated_query_gets_a_warning_if_it_may_hide_a_use(
+    project: Project,
+    operation: Any,
+    send_query: Callable[[Any], None],
+    warning_count: int,
 ) -> None:
-    serve(pre_deploy_wide_model(project, operation))
-    warnings = find_blind_spots()
-    assert len(warnings) == int(is_blind)
-    assert all(CUT_OFF in line for line in warnings)
+    """With so many columns, each query is too long for MySQL's 1,024-byte digest."""
+    products = pre_deploy_with_50_column_product(project, operation)
+    send_query(products)
+
+    warnings = migrate_and_find_cant_tell_warnings()
+
+    assert len(warnings) == warning_count
+    assert all(ADVICE_TO_RAISE_DIGEST_LENGTH in line for line in warnings)
 
 
 def test_long_query_that_fits_is_no_reason_to_warn(project: Project) -> None:
-    products = pre_deploy_wide_model(project, REMOVAL)
+    products = pre_deploy_with_50_column_product(project, REMOVE_BRAND_NOTE)
     # Its digest has 1,010 of 1,024 bytes.
     execute("SELECT " + ", ".join(["id"] * 124) + " FROM shop_product")
     list(products.values(*(f"delivery_detail_{number}" for number in range(10))))
-    assert find_blind_spots() == []
+
+    assert migrate_and_find_cant_tell_warnings() == []
 
 
 def test_full_table_of_digests_is_named_in_the_same_warning(project: Project) -> None:
-    read_joined(pre_deploy_wide_model(project, REMOVAL))
-    for number in range(DIGESTS):
+    products = pre_deploy_with_50_column_product(project, REMOVE_BRAND_NOTE)
+    select_products_with_brands(products)
+    for number in range(DIGEST_TABLE_SIZE):
         execute(f"SELECT 1 AS name_{number}")
-    [warning] = find_blind_spots()
+
+    [warning] = migrate_and_find_cant_tell_warnings()
     assert "the digest table is full" in warning
     assert "performance_schema_digests_size" in warning
-    assert CUT_OFF in warning
+    assert ADVICE_TO_RAISE_DIGEST_LENGTH in warning
+
     messages = run_checks(
         tags=["database"], include_deployment_checks=True, databases=["default"]
     )
@@ -125,8 +139,13 @@ def test_with_longer_digests_the_wait_sees_the_column(
 ) -> None:
     variables = ["max-digest-length", "performance-schema-max-digest-length"]
     with own_server(*(f"--{name}=4096" for name in variables)):
-        products = pre_deploy_wide_model(project, REMOVAL)
-        read_joined(products)
-        monkeypatch.setattr("time.sleep", lambda seconds: read_joined(products))
-        with pytest.raises(CommandError, match=r"shop_brand\.note is still in use"):
+        products = pre_deploy_with_50_column_product(project, REMOVE_BRAND_NOTE)
+        select_products_with_brands(products)
+        monkeypatch.setattr(
+            "time.sleep", lambda seconds: select_products_with_brands(products)
+        )
+
+        with refused_with("still-in-use") as refusal:
             migrate("--wait", "0.1")
+
+    assert "shop_brand.note is still in use" in str(refusal.value)

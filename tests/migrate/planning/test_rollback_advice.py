@@ -19,11 +19,14 @@ def test_right_name_in_the_old_code_is_sent_to_the_newer_code(books: Books) -> N
     with override_settings(MIGRATION_RELEASE="v1"):
         books.deploy()
     books.insert(title="Emma")
-    books.add(migrations.AddField("Book", "pages", models.IntegerField(default=1)))
+    books.add(
+        migrations.AddField("Book", "pages", models.IntegerField(default=1)),
+        name="pages",
+    )
     with override_settings(MIGRATION_RELEASE="v2"):
         roll_out()
 
-    with override_settings(MIGRATION_RELEASE="v1"), without(books, "shop.0002_step"):
+    with override_settings(MIGRATION_RELEASE="v1"), without(books, "shop.0002_pages"):
         error = run("migrate", "--pre-deploy", "--rollback-to", "v1", status=2)
     with override_settings(MIGRATION_RELEASE="v2"):
         migrate("--pre-deploy", "--rollback-to", "v1")
@@ -38,15 +41,21 @@ def test_refusal_names_every_migration_of_a_reverted_feature(books: Books) -> No
     key = "id", models.BigAutoField(primary_key=True)
     books.project.add("press", "0001_post", [migrations.CreateModel("Post", [key])])
     books.deploy()
-    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
-    books.add(migrations.AddField("Book", "price", models.IntegerField(null=True)))
+    books.add(
+        migrations.AddField("Book", "pages", models.IntegerField(null=True)),
+        name="pages",
+    )
+    books.add(
+        migrations.AddField("Book", "price", models.IntegerField(null=True)),
+        name="price",
+    )
     likes = migrations.AddField("Post", "likes", models.IntegerField(null=True))
     books.project.add("press", "0002_likes", [likes])
     roll_out()
     execute("INSERT INTO shop_book (title, pages, price) VALUES ('Emma', 474, 9)")
     execute("INSERT INTO press_post (likes) VALUES (3)")
     with (
-        without(books, "shop.0002_step", "shop.0003_step", "press.0002_likes"),
+        without(books, "shop.0002_pages", "shop.0003_price", "press.0002_likes"),
         override_settings(MIGRATION_RELEASE="revert"),
     ):
         roll_out()
@@ -55,10 +64,11 @@ def test_refusal_names_every_migration_of_a_reverted_feature(books: Books) -> No
 
     with refused_with("rollback-of-older") as refusal:
         migrate("--pre-deploy", "--rollback-to", "revert")
+    # Follow the advice, which is to unapply only the newest migration.
     for command in re.findall(r"migrate (.*APP NAME)", str(refusal.value)):
-        migrate(*command.replace("APP NAME", "shop 0003_step").split())
+        migrate(*command.replace("APP NAME", "shop 0003_price").split())
 
-    names = "press.0002_likes, shop.0002_step, shop.0003_step"
+    names = "press.0002_likes, shop.0002_pages, shop.0003_price"
     assert f"would unapply {names}, which could" in str(refusal.value)
     assert query("SELECT * FROM shop_book") == [(1, "Emma", 474, 9)]
     assert query("SELECT likes FROM press_post") == [(3,)]
@@ -66,19 +76,25 @@ def test_refusal_names_every_migration_of_a_reverted_feature(books: Books) -> No
 
 def test_refusal_names_both_older_and_unrecorded_migrations(books: Books) -> None:
     books.deploy()
-    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
+    books.add(
+        migrations.AddField("Book", "pages", models.IntegerField(null=True)),
+        name="pages",
+    )
     roll_out()
-    with without(books, "shop.0002_step"), override_settings(MIGRATION_RELEASE="v2"):
+    with without(books, "shop.0002_pages"), override_settings(MIGRATION_RELEASE="v2"):
         roll_out()
-    books.add(migrations.AddField("Book", "price", models.IntegerField(null=True)))
+    books.add(
+        migrations.AddField("Book", "price", models.IntegerField(null=True)),
+        name="price",
+    )
     executor = MigrationExecutor(connection)
-    executor.migrate([("shop", "0003_step")])
+    executor.migrate([("shop", "0003_price")])
 
     with refused_with("rollback-of-unrecorded") as refusal:
         migrate("--pre-deploy", "--rollback-to", "v2")
 
-    assert "would unapply shop.0002_step, shop.0003_step," in str(refusal.value)
-    assert "no record of deploying shop.0003_step" in str(refusal.value)
+    assert "would unapply shop.0002_pages, shop.0003_price," in str(refusal.value)
+    assert "no record of deploying shop.0003_price" in str(refusal.value)
 
 
 def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -> None:
@@ -96,9 +112,12 @@ def test_pending_post_deploy_job_drops_the_restored_column_again(books: Books) -
 
 def test_revert_that_was_never_deployed_is_named_by_fingerprint(books: Books) -> None:
     books.deploy()
-    books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
+    books.add(
+        migrations.AddField("Book", "pages", models.IntegerField(null=True)),
+        name="pages",
+    )
     roll_out()
-    with without(books, "shop.0002_step"), override_settings(MIGRATION_RELEASE="v3"):
+    with without(books, "shop.0002_pages"), override_settings(MIGRATION_RELEASE="v3"):
         fingerprint = read_status()["release"]["fingerprint"]
 
     with refused_with("unknown-release"):

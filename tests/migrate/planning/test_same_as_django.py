@@ -1,4 +1,4 @@
-"""Whatever the order of a rollout, rows and schema end as plain Django leaves them."""
+"""Running migrations out of order leaves the same rows and schema as plain Django."""
 
 from __future__ import annotations
 
@@ -25,20 +25,18 @@ from django.db.models import (
 
 from syzygy.operations import Backfill
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate, run
 from tests.support.fields import char, money
 from tests.support.marks import both_pipelines
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
-NOOP = migrations.RunPython.noop
-
-POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
+N_IS_POSITIVE = CheckConstraint(condition=Q(n__gt=0), name="positive")
 # Each kind of constraint: the operation that adds it, and the one that removes it.
 CONSTRAINTS = {
     "check": (
-        migrations.AddConstraint("Book", POSITIVE),
+        migrations.AddConstraint("Book", N_IS_POSITIVE),
         migrations.RemoveConstraint("Book", "positive"),
     ),
     "unique-constraint": (
@@ -54,8 +52,8 @@ CONSTRAINTS = {
         migrations.AlterField("Book", "n", IntegerField()),
     ),
 }
-each_constraint = pytest.mark.parametrize(
-    ("add", "remove"), CONSTRAINTS.values(), ids=CONSTRAINTS
+each_kind_of_constraint = pytest.mark.parametrize(
+    ("add_constraint", "remove_constraint"), CONSTRAINTS.values(), ids=CONSTRAINTS
 )
 
 
@@ -63,7 +61,7 @@ def get_books(apps: Any, editor: Any) -> Any:
     return apps.get_model("shop", "Book").objects.using(editor.connection.alias)
 
 
-def mark_as_legacy(apps: Any, editor: Any) -> None:
+def set_null_plans_to_legacy(apps: Any, editor: Any) -> None:
     get_books(apps, editor).filter(plan=None).update(plan="legacy")
 
 
@@ -71,17 +69,17 @@ def create_book(apps: Any, editor: Any) -> None:
     get_books(apps, editor).create(title="by code")
 
 
-def delete_shelves(apps: Any, editor: Any) -> None:
+def delete_all_shelves(apps: Any, editor: Any) -> None:
     apps.get_model("shop", "Shelf").objects.using(
         editor.connection.alias
     ).all().delete()
 
 
-def copy_reference(apps: Any, editor: Any) -> None:
+def copy_reference_to_title(apps: Any, editor: Any) -> None:
     get_books(apps, editor).update(title=F("reference"))
 
 
-def make_reference() -> str:
+def make_random_reference() -> str:
     return uuid.uuid4().hex[:20]
 
 
@@ -92,10 +90,12 @@ def test_later_database_default_leaves_existing_rows_alone(
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "plan", char(null=True)))
-    books.add(migrations.RunPython(mark_as_legacy, NOOP))
+    books.add(migrations.RunPython(set_null_plans_to_legacy, migrations.RunPython.noop))
     books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
+
     migrate(*first_step)
     migrate()
+
     assert column("plan") == ["legacy"]
     books.assert_same_as_django()
 
@@ -107,7 +107,9 @@ def test_field_is_not_confused_with_a_later_one_of_its_name(books: Books) -> Non
     books.add(migrations.RenameField("Book", "a", "b"))
     books.add(migrations.AddField("Book", "a", char(null=True)))
     books.add(migrations.RemoveField("Book", "a"))
+
     migrate()
+
     books.assert_same_as_django()
 
 
@@ -118,13 +120,15 @@ def test_plain_migrate_fills_nulls_although_they_are_allowed_again(
     books.insert(title="a", note=None)
     books.add(migrations.AlterField("Book", "note", char(default="x")))
     books.add(migrations.AlterField("Book", "note", char(null=True)))
+
     migrate()
+
     assert column("note") == ["x"]
     books.assert_same_as_django()
 
 
 def test_loaded_migrations_are_not_modified(books: Books) -> None:
-    def write_all() -> list[str]:
+    def serialize_migrations() -> list[str]:
         on_disk = MigrationLoader(None).disk_migrations.values()
         return [
             MigrationWriter(each, include_header=False).as_string() for each in on_disk
@@ -136,23 +140,25 @@ def test_loaded_migrations_are_not_modified(books: Books) -> None:
     books.add(migrations.AlterField("Book", "size", IntegerField()))
     books.add(migrations.AlterField("Book", "code", char(unique=True)))
     books.add(migrations.AlterField("Book", "code", char(30, unique=True)))
-    for operation in CONSTRAINTS["check"]:
-        books.add(operation)
-    before = write_all()
+    books.add(migrations.AddConstraint("Book", N_IS_POSITIVE))
+    books.add(migrations.RemoveConstraint("Book", "positive"))
+    before = serialize_migrations()
     migrate("--pre-deploy")
     migrate()
-    assert write_all() == before
+    assert serialize_migrations() == before
     books.assert_same_as_django()
 
 
-def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
+def test_add_backfill_and_require_go_out_in_one_deployment(books: Books) -> None:
     books.deploy()
     books.insert(title="ada")
     books.add(migrations.AddField("Book", "slug", char(null=True)))
     books.add(Backfill("Book", "slug", F("title")), atomic=False)
     books.add(migrations.AlterField("Book", "slug", char(default="")))
+
     migrate("--pre-deploy")
     assert applied() == ["0001", "0002"]
+
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('bob')")
     migrate()
     assert column("slug") == ["ada", "bob"]
@@ -162,19 +168,19 @@ def test_add_backfill_and_require_go_out_in_one_rollout(books: Books) -> None:
 def test_postponed_migration_keeps_a_column_as_wide_as_a_later_one_makes_it(
     books: Books,
 ) -> None:
-    def price(digits: int, places: int, **options: Any) -> Any:
-        return DecimalField(max_digits=digits, decimal_places=places, **options)
-
-    books.deploy(price=price(6, 2))
-    books.add(migrations.AlterField("Book", "price", price(6, 2, unique=True)))
-    books.add(migrations.AlterField("Book", "price", price(8, 4, unique=True)))
+    """Applying the postponed UNIQUE doesn't round prices back to two places."""
+    books.deploy(price=money(6, 2))
+    books.add(migrations.AlterField("Book", "price", money(6, 2, unique=True)))
+    books.add(migrations.AlterField("Book", "price", money(8, 4, unique=True)))
     migrate("--pre-deploy")
     execute(
         "INSERT INTO shop_book (title, price) "
         "VALUES ('old', 1), ('old', 1), ('new', 1.2345)"
     )
     execute("DELETE FROM shop_book WHERE title = 'old'")
+
     migrate()
+
     assert [Decimal(str(value)) for value in column("price")] == [Decimal("1.2345")]
 
 
@@ -186,20 +192,20 @@ def test_new_field_becomes_required_while_the_old_release_inserts(books: Books) 
     books.add(migrations.AddField("Book", "size", IntegerField(null=True)))
     books.add(migrations.AlterField("Book", "size", IntegerField(default=3)))
 
-    def insert_before_validation(run: Any, sql: str, *args: Any) -> Any:
+    def insert_before_validation(send: Any, sql: str, *args: Any) -> Any:
         if "VALIDATE CONSTRAINT" in sql:
             execute("INSERT INTO shop_book (title) VALUES ('old')")
-        return run(sql, *args)
+        return send(sql, *args)
 
     with connection.execute_wrapper(insert_before_validation):
         migrate("--pre-deploy")
     assert set(column("size")) == {3}
 
 
-def add_shelf(books: Books, on_delete: Any) -> None:
-    """Deploy a book that stands on a shelf."""
+def deploy_book_on_a_shelf(books: Books, title: str, on_delete: Any) -> None:
+    """Deploy 0001 and 0002, with a book that has a foreign key to a shelf."""
     books.deploy()
-    books.insert(title="a")
+    books.insert(title=title)
     shelf = ForeignKey("shop.Shelf", on_delete, null=True)
     key = ("id", BigAutoField(primary_key=True))
     books.add(
@@ -214,23 +220,27 @@ def add_shelf(books: Books, on_delete: Any) -> None:
 def test_data_migration_does_not_cascade_along_a_field_whose_removal_it_overtakes(
     books: Books,
 ) -> None:
-    add_shelf(books, CASCADE)
+    deploy_book_on_a_shelf(books, title="a", on_delete=CASCADE)
     books.add(migrations.RemoveField("Book", "shelf"))
-    books.add(migrations.RunPython(delete_shelves, NOOP))
+    books.add(migrations.RunPython(delete_all_shelves, migrations.RunPython.noop))
+
     migrate("--pre-deploy")
-    assert applied() == ["0001", "0002", "0004"]
+
+    assert applied() == ["0001", "0002", "0004"]  # The removal is postponed.
     assert query("SELECT id FROM shop_shelf") == []
     assert column("title") == ["a"]
 
 
 @pytest.mark.skipif(not hasattr(models, "DB_CASCADE"), reason="It needs Django 6.1.")
-def test_database_does_not_cascade_along_a_field_that_the_new_release_lacks(
+def test_database_does_not_cascade_along_a_removed_field(
     books: Books,
 ) -> None:
-    add_shelf(books, vars(models)["DB_CASCADE"])
+    deploy_book_on_a_shelf(books, title="a", on_delete=vars(models)["DB_CASCADE"])
     books.add(migrations.RemoveField("Book", "shelf"))
+
     migrate("--pre-deploy")
     execute("DELETE FROM shop_shelf")
+
     assert column("title") == ["a"]
 
 
@@ -243,9 +253,11 @@ def test_data_migration_gets_the_default_of_the_migration_that_it_overtakes(
             "Book", "code", char(null=True, default="new", unique=True)
         )
     )
-    books.add(migrations.RunPython(create_book, NOOP))
+    books.add(migrations.RunPython(create_book, migrations.RunPython.noop))
+
     migrate("--pre-deploy")
     migrate()
+
     assert column("code") == ["new"]
     books.assert_same_as_django()
 
@@ -255,10 +267,14 @@ def test_data_migration_does_not_overtake_a_database_default_for_nulls(
 ) -> None:
     books.deploy(plan=char(null=True))
     books.insert(title="a", plan=None)
-    books.add(migrations.AlterField("Book", "plan", char(db_default="trial")))
-    books.add(migrations.RunPython(mark_as_legacy, NOOP))
-    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+    books.add(
+        migrations.AlterField("Book", "plan", char(db_default="trial")), name="default"
+    )
+    books.add(migrations.RunPython(set_null_plans_to_legacy, migrations.RunPython.noop))
+
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_default"):
         migrate("--pre-deploy")
+
     assert column("plan") == [None]
 
 
@@ -271,75 +287,93 @@ def test_data_migration_finds_the_values_of_a_new_unique_field(
     books.insert(title="a")
     books.insert(title="b")
     add = migrations.AddField(
-        "Book", "reference", char(unique=True, default=make_reference)
+        "Book", "reference", char(unique=True, default=make_random_reference)
     )
-    operations = [add, migrations.RunPython(copy_reference, NOOP)]
-    for migration in (
-        [operations] if is_one_migration else [operations[:1], operations[1:]]
-    ):
-        books.add(*migration)
+    copy = migrations.RunPython(copy_reference_to_title, migrations.RunPython.noop)
+    if is_one_migration:
+        books.add(add, copy)
+    else:
+        books.add(add)
+        books.add(copy)
+
     migrate(*first_step)
+
     assert column("title") == column("reference")
     assert len(set(column("title"))) == 2
 
 
-@each_constraint
-def test_constraint_that_the_same_rollout_removes_is_skipped(
-    books: Books, add: Any, remove: Any
+@each_kind_of_constraint
+def test_constraint_that_the_same_deployment_removes_is_skipped(
+    books: Books, add_constraint: Any, remove_constraint: Any
 ) -> None:
+    """The rows violate every kind of constraint, so adding one would fail."""
     books.deploy(n=IntegerField())
     books.insert(title="a", n=-1)
     books.insert(title="a", n=-1)
     before = schema()
-    books.add(add)
-    books.add(remove, migrations.AddField("Book", "note", char(null=True)))
-    skipped = "(skipped, because shop.0003_step removes the constraint)"
+    books.add(add_constraint)
+    books.add(
+        remove_constraint,
+        migrations.AddField("Book", "note", char(null=True)),
+        name="remove",
+    )
+    skipped = "(skipped, because shop.0003_remove removes the constraint)"
     assert skipped in migrate("--pre-deploy")
     assert skipped in migrate()
     assert applied() == ["0001", "0002", "0003"]
+
     migrate("--pre-deploy", "--rollback-to", old_release())
     migrate("--rollback-to", old_release())
     assert schema() == before
 
 
-@each_constraint
-def test_plain_migrate_skips_no_constraint(books: Books, add: Any, remove: Any) -> None:
+@each_kind_of_constraint
+def test_plain_migrate_does_not_skip_a_constraint(
+    books: Books, add_constraint: Any, remove_constraint: Any
+) -> None:
+    """The rows violate every kind of constraint, so adding one fails, as in Django."""
     books.deploy(n=IntegerField())
     books.insert(title="a", n=-1)
     books.insert(title="a", n=-1)
-    books.add(add)
-    books.add(remove)
-    with pytest.raises(CommandError, match=r"shop\.0002_step"):
+    books.add(add_constraint, name="add")
+    books.add(remove_constraint)
+
+    with pytest.raises(CommandError, match=r"shop\.0002_add"):
         migrate()
 
 
-@each_constraint
+@each_kind_of_constraint
 def test_constraint_is_not_skipped_across_a_data_migration(
-    books: Books, add: Any, remove: Any
+    books: Books, add_constraint: Any, remove_constraint: Any
 ) -> None:
     books.deploy(n=IntegerField())
-    books.add(add)
-    books.add(migrations.RunPython(create_book, NOOP))
-    books.add(remove)
+    books.add(add_constraint, name="add")
+    books.add(migrations.RunPython(create_book, migrations.RunPython.noop))
+    books.add(remove_constraint, name="remove")
+
     with pytest.raises(
         CommandError,
-        match=r"Deploy shop\.0002_step in an earlier release than shop\.0004",
+        match=r"Deploy shop\.0002_add in an earlier release than shop\.0004",
     ):
         migrate("--pre-deploy")
+
     assert applied() == ["0001"]
 
 
 def test_constraint_that_is_added_again_waits_for_the_rollout(books: Books) -> None:
     books.deploy(n=IntegerField())
-    add, remove = CONSTRAINTS["check"]
-    for operation in (add, remove, add):
-        books.add(operation)
+    positive = CheckConstraint(condition=Q(n__gt=0), name="positive")
+    books.add(migrations.AddConstraint("Book", positive))
+    books.add(migrations.RemoveConstraint("Book", "positive"))
+    books.add(migrations.AddConstraint("Book", positive))
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('old', -1)")
     execute("DELETE FROM shop_book")
     migrate()
+
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
+
     books.assert_same_as_django()
 
 
@@ -353,9 +387,11 @@ def test_field_is_renamed_in_python_and_then_removed(
     )
     books.add(keep_column, migrations.RenameField("Book", "pages", "length"))
     books.add(migrations.RemoveField("Book", "length"))
+
     migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
+
     execute("INSERT INTO shop_book (title) VALUES ('b')")
 
 
@@ -372,20 +408,25 @@ def test_postponed_field_may_have_a_name_that_a_postponed_migration_gives_it(
     books.add(
         migrations.AlterField("Book", "size", IntegerField(default=3, db_column="n"))
     )
+
     migrate("--pre-deploy")
     migrate()
+
     assert column("n") == [7]
     books.assert_same_as_django()
 
 
 def test_data_migration_does_not_overtake_a_rounding(books: Books) -> None:
-    """Django doubles 1.3. In the other order, 2.52 would be rounded to 2.5."""
-    books.deploy("'a', 1.26", price=money(6, 2))
-    books.add(migrations.AlterField("Book", "price", money(6, 1)))
+    """Django rounds 1.26 to 1.3 and doubles it. In the other order, it would be 2.5."""
+    books.deploy(price=money(6, 2))
+    books.execute_in_both("INSERT INTO shop_book (title, price) VALUES ('a', 1.26)")
+    books.add(migrations.AlterField("Book", "price", money(6, 1)), name="round")
     books.add(migrations.RunSQL("UPDATE shop_book SET price = price * 2", ""))
-    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_round"):
         migrate("--pre-deploy")
     assert [float(price) for price in column("price")] == [1.26]
+
     migrate()
     books.assert_same_as_django()
 
@@ -394,9 +435,13 @@ def test_data_migration_does_not_overtake_a_changed_database_default(
     books: Books,
 ) -> None:
     books.deploy(n=IntegerField(null=True, db_default=1))
-    books.add(migrations.AlterField("Book", "n", IntegerField(null=True, db_default=2)))
-    books.add(migrations.RunPython(create_book, NOOP))
-    with pytest.raises(CommandError, match=r"It depends on shop\.0002_step"):
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(null=True, db_default=2)),
+        name="default",
+    )
+    books.add(migrations.RunPython(create_book, migrations.RunPython.noop))
+
+    with pytest.raises(CommandError, match=r"It depends on shop\.0002_default"):
         migrate("--pre-deploy")
 
 
@@ -405,9 +450,11 @@ def test_nullable_text_loses_its_temporary_default(books: Books, kind: Any) -> N
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "note", kind(null=True, default="x")))
+
     migrate("--pre-deploy")
     migrate()
     books.assert_same_as_django()
+
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert column("note")[-1] is None
 
@@ -424,12 +471,14 @@ def test_temporary_change_keeps_what_sql_has_added(books: Books, sql: str) -> No
     books.insert(title="a", code="x")
     books.execute_in_both(sql)
     books.add(migrations.RemoveField("Book", "code"))
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
-def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> None:
+def test_temporary_change_keeps_a_column_that_is_not_in_the_model(books: Books) -> None:
     books.deploy(code=char())
     books.insert(title="a", code="x")
     books.execute_in_both(
@@ -439,8 +488,10 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
     # Django gives such names to its own indexes.
     books.execute_in_both("CREATE UNIQUE INDEX extra_0123abcd ON shop_book (extra)")
     books.add(migrations.RemoveField("Book", "code"))
+
     migrate("--pre-deploy")
     migrate()
+
     assert column("extra") == [7]
     books.assert_same_as_django()
 
@@ -459,19 +510,22 @@ def test_temporary_change_keeps_a_column_that_the_model_lacks(books: Books) -> N
         ),
     ],
 )
-def test_sizes_may_be_text(
+def test_field_sizes_may_be_strings(
     books: Books, first_step: list[str], field_class: Any, old: Any, new: Any
 ) -> None:
+    """Django accepts a size such as "30" as a string, so no command may fail on one."""
     books.deploy(n=field_class(null=True, **old))
     books.insert(title="a", n=1)
     # NOT NULL is postponed, so a larger size is a temporary change.
     books.add(migrations.AlterField("Book", "n", field_class(**new)))
     books.count_as_large()
-    check_migrations("--all")
+
+    run("check_migrations", "--all")
     migrate(*first_step, "--plan")
     migrate(*first_step)
     migrate()
     books.assert_same_as_django()
+
     migrate(*first_step, "--rollback-to", old_release())
 
 
@@ -488,6 +542,7 @@ def test_null_of_a_many_to_many_field_has_no_effect(
         migrations.AlterField("Book", "links", models.ManyToManyField("shop.Book"))
     )
     books.add(migrations.AlterField("Book", "links", nullable))
-    assert "NULL" not in check_migrations("--all")
+    assert "NULL" not in run("check_migrations", "--all")
+
     migrate("--pre-deploy")
     assert applied() == ["0001", "0002", "0003", "0004"]
