@@ -1,4 +1,4 @@
-"""After an error, no statement is skipped, and nothing harmful stays."""
+"""After an error, no statement is skipped, and nothing harmful is left behind."""
 
 from __future__ import annotations
 
@@ -37,10 +37,7 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
-REMOVE_N = migrations.RemoveField("Book", "n")
-DROP_N = "ALTER TABLE .shop_book. DROP COLUMN .n."
-FAIL = "INSERT INTO missing VALUES (1)"
-FIND_INVALID = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
+FIND_INVALID_INDEXES = "SELECT indexrelid::regclass FROM pg_index WHERE NOT indisvalid"
 CANCEL_WAITING_BUILD = """
     SELECT pg_cancel_backend(pid) FROM pg_stat_progress_create_index
     WHERE datname = current_database() AND phase LIKE 'waiting%'
@@ -49,6 +46,8 @@ CANCEL_WAITING_BUILD = """
 
 @contextmanager
 def killed_before(statement: str) -> Iterator[None]:
+    """Simulate a kill just before a statement that matches this regular expression."""
+
     def kill() -> None:
         raise SystemExit
 
@@ -58,12 +57,13 @@ def killed_before(statement: str) -> Iterator[None]:
 
 
 @only_mysql
-def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
+def test_canceled_statement_of_a_temporary_change_is_not_skipped(books: Books) -> None:
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "sequel", refer("shop.Book", default=1)))
     migrate()
     books.add(migrations.RemoveField("Book", "sequel"))
+
     # To allow NULL, Django drops the foreign key, alters the column, and adds the key.
     for _ in range(2):
         with (
@@ -78,32 +78,38 @@ def test_cancelled_statement_of_a_temporary_change_is_not_skipped(books: Books) 
         assert "MODIFY" in entry
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
+
     assert column("sequel_id") == [1, None]
 
 
 @only_mysql
 @pytest.mark.parametrize(
-    ("stage", "by_release"), [(["--pre-deploy"], True), ([], True), ([], False)]
+    ("stage", "by_release"),
+    [(["--pre-deploy"], True), ([], True), ([], False)],
+    ids=["--pre-deploy --rollback-to", "--rollback-to", "APP NAME"],
 )
 def test_rollback_does_not_complete_a_drop(
     books: Books, stage: list[str], by_release: bool
 ) -> None:
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=7)
-    books.add(REMOVE_N)
+    books.add(migrations.RemoveField("Book", "n"))
     migrate("--pre-deploy")
-    with killed_before(DROP_N):
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN .n."):
         migrate()
     target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
+
     migrate(*stage, *target)
+
     assert column("n") == [7]
     assert schema() == schema("other")
 
 
 @only_mysql
-def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
+def test_rollback_works_once_a_partial_drop_is_reversed_by_hand(
     books: Books,
 ) -> None:
+    """``migrate`` is killed after it drops the foreign key, but before the column."""
     # MySQL 9.6 rejects a new row that refers to its own generated key.
     books.deploy(sequel=refer("shop.Book", null=True, db_column="sequel"))
     books.insert(title="a", sequel=None)
@@ -111,8 +117,12 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
     books.add(migrations.RemoveField("Book", "sequel"))
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
-    with pytest.raises(CommandError, match="The drop itself hasn't run") as caught:
+
+    with refused_with("abandoned-drop") as caught:
         migrate("--rollback-to", old_release())
+    assert "The drop itself hasn't run" in str(caught.value)
+
+    # Restore the foreign key that the error lists.
     [name] = re.findall(r"-- ALTER TABLE .* DROP FOREIGN KEY (.*)", str(caught.value))
     key = "FOREIGN KEY (sequel) REFERENCES shop_book (id)"
     execute(f"ALTER TABLE shop_book ADD CONSTRAINT {name} {key}")
@@ -125,21 +135,31 @@ def test_rollback_turns_back_from_half_of_a_drop_when_that_is_reverted(
 @pytest.mark.parametrize(
     "operations",
     [
-        [REMOVE_N, migrations.RunSQL(FAIL, "")],
-        [migrations.RunSQL(["ALTER TABLE shop_book DROP n", FAIL], "")],
+        [
+            migrations.RemoveField("Book", "n"),
+            migrations.RunSQL("INSERT INTO missing VALUES (1)", ""),
+        ],
+        [
+            migrations.RunSQL(
+                ["ALTER TABLE shop_book DROP n", "INSERT INTO missing VALUES (1)"], ""
+            )
+        ],
     ],
     ids=["operation", "script"],
 )
 def test_rollback_does_not_overlook_a_finished_drop(
     books: Books, operations: list[Any]
 ) -> None:
+    """The migration drops "n" and then fails, so it isn't recorded as applied."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=7)
     books.add(*operations)
     with pytest.raises(CommandError, match="missing"):
         migrate()
+
     with refused_with("abandoned-drop") as caught:
         migrate("shop", "0001")
+
     assert "keep the data" not in str(caught.value)  # The column is gone.
 
 
@@ -153,10 +173,12 @@ def test_deployment_does_not_overlook_an_interrupted_rollback(books: Books) -> N
     )
     migrate()
     execute("UPDATE shop_book SET n = 7")
-    with killed_before(DROP_N):
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN .n."):
         migrate("shop", "0001")
+
     with refused_with("abandoned-drop"):
         migrate()
+
     assert column("n") == [7]
 
 
@@ -170,10 +192,12 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
     migrate()
     execute("UPDATE shop_book SET sequel_id = 1")
     books.add(migrations.RemoveField("Book", "sequel"))
+
     # Django has dropped the foreign key by then.
     with killed_before("ALTER TABLE .shop_book. DROP COLUMN"):
         migrate()
     migrate("--pre-deploy")
+
     assert column("sequel_id") == [1]
 
 
@@ -181,17 +205,27 @@ def test_newer_release_does_not_complete_a_drop_before_its_rollout(
 def test_old_release_does_not_complete_a_drop(books: Books) -> None:
     books.deploy(n=IntegerField(null=True), m=IntegerField(null=True))
     books.insert(title="a", n=7, m=8)
-    books.add(migrations.RemoveField("Book", "m"), REMOVE_N)
-    with killed_before(DROP_N):
+    books.add(
+        migrations.RemoveField("Book", "m"),
+        migrations.RemoveField("Book", "n"),
+        name="remove",
+    )
+    with killed_before("ALTER TABLE .shop_book. DROP COLUMN .n."):
         migrate()
-    books.project.path("shop", "0002_step").unlink()
+    books.delete("0002_remove")
+
     with refused_with("abandoned-drop"):
         migrate()
+
     assert column("n") == [7]
 
 
 @only_mysql
-@pytest.mark.parametrize("statement", [DROP_N, "DROP TRIGGER IF EXISTS \\w+(?<!_0)$"])
+@pytest.mark.parametrize(
+    "statement",
+    ["ALTER TABLE .shop_book. DROP COLUMN .n.", "DROP TRIGGER IF EXISTS \\w+(?<!_0)$"],
+    ids=["column", "later trigger"],
+)
 def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books: Books, statement: str
 ) -> None:
@@ -199,14 +233,17 @@ def test_interrupted_conversion_is_completed_before_it_is_rolled_back(
     books.insert(title="a", n=7)
     books.add(migrations.AddField("Book", "cents", IntegerField(null=True)))
     conversion = ConvertFields("Book", {"cents": F("n") * 100}, {"n": F("cents") / 100})
-    books.add(conversion, REMOVE_N)
+    books.add(conversion, migrations.RemoveField("Book", "n"))
     migrate("--pre-deploy")
     with killed_before(statement):
         migrate()
     execute("UPDATE shop_book SET cents = 900")
-    with pytest.raises(CommandError, match="repeat the interrupted command") as caught:
+
+    with refused_with("abandoned-drop") as caught:
         migrate("--pre-deploy", "--rollback-to", old_release())
+    assert "repeat the interrupted command" in str(caught.value)
     assert "keep the data" not in str(caught.value)  # The old column is stale.
+
     migrate()
     migrate("--pre-deploy", "--rollback-to", old_release())
     assert column("n") == [9]
@@ -219,14 +256,16 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 0)
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=7)
-    books.add(REMOVE_N)
+    books.add(migrations.RemoveField("Book", "n"))
     migrate("--pre-deploy")
     with (
         client("BEGIN", "SELECT title FROM shop_book"),
         pytest.raises(LockNotGranted),
     ):
         migrate()
+
     migrate("--pre-deploy", "--rollback-to", old_release())
+
     assert column("n") == [7]
 
 
@@ -249,17 +288,24 @@ def test_drop_that_never_got_its_lock_can_be_rolled_back(
 def test_foreign_key_is_checked_unless_its_column_is_empty(
     books: Books, operation: Any
 ) -> None:
+    """Each new key would refer to row 99, which doesn't exist."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=99)
     execute("CREATE TABLE shop_shelf (id integer PRIMARY KEY)")
     books.add(operation)
+
     with pytest.raises(CommandError, match="foreign key constraint fails"):
         migrate()
 
 
 @only_postgresql
-@pytest.mark.parametrize("code", ["program_limit_exceeded", "disk_full"])
-def test_failed_build_leaves_no_invalid_index(books: Books, code: str) -> None:
+@pytest.mark.parametrize(
+    ("code", "indexes_kept"), [("program_limit_exceeded", 0), ("disk_full", 1)]
+)
+def test_failed_build_leaves_no_invalid_index(
+    books: Books, code: str, indexes_kept: int
+) -> None:
+    """The first index is built, and the second one's function raises ``code``."""
     books.deploy(note=TextField())
     books.insert(title="a", note="")
     books.count_as_large()
@@ -273,18 +319,21 @@ def test_failed_build_leaves_no_invalid_index(books: Books, code: str) -> None:
             "Book", Index(Func("note", function="fail"), name="by_note")
         ),
     )
+
     with pytest.raises(CommandError, match=code):
         migrate()
-    assert not query(FIND_INVALID)
-    # After an interruption, the next run reuses the complete index.
+    assert not query(FIND_INVALID_INDEXES)
+
+    # A full disk is only an interruption, so the next run reuses the complete index.
     prebuilt = [line for line in schema() if "syzygy_ahead_" in line]
-    assert len(prebuilt) == (1 if code == "disk_full" else 0)
+    assert len(prebuilt) == indexes_kept
 
 
 @only_postgresql
-def test_cleanup_does_not_wait_for_ever(
+def test_cleanup_does_not_wait_forever(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A transaction blocks the canceled build and the drop of its invalid index."""
     monkeypatch.setattr("syzygy.migrate.online.prebuilt.CLEANUP_SECONDS", 0.1)
     books.deploy()
     books.insert(title="a")
@@ -309,7 +358,7 @@ def test_cleanup_does_not_wait_for_ever(
     # The invalid index that is left doesn't force the next build to take a long lock.
     assert "is locked while" not in migrate()
     assert applied() == ["0001", "0002"]
-    assert not query(FIND_INVALID)
+    assert not query(FIND_INVALID_INDEXES)
 
 
 @only_postgresql
@@ -322,6 +371,10 @@ def test_cleanup_does_not_wait_for_ever(
 def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     books: Books, statement: str, failing_call: int
 ) -> None:
+    """The first, second or third matching statement is canceled.
+
+    The table's file stays the same, which shows that neither run rewrote it.
+    """
     books.deploy(n=PositiveIntegerField())
     books.insert(title="a", n=1)
     books.count_as_large()
@@ -330,34 +383,48 @@ def test_interrupted_prebuilding_does_not_lead_to_a_rewrite(
     original_file = query(file_of_table)
     calls = count(1)
 
-    def cancel(execute: Any, sql: str, params: Any, *args: Any) -> Any:
+    def cancel_one_call(send: Any, sql: str, params: Any, *args: Any) -> Any:
         if re.match(statement, str(sql)) and next(calls) == failing_call:
             sql, params = (
                 "SELECT pg_cancel_backend(pg_backend_pid()), pg_sleep(9)",
                 None,
             )
-        return execute(sql, params, *args)
+        return send(sql, params, *args)
 
-    with connection.execute_wrapper(cancel), suppress(CommandError):
+    with connection.execute_wrapper(cancel_one_call), suppress(CommandError):
         migrate()
-    assert next(calls) > 1
+    assert next(calls) > 1  # The statement was sent at least once.
     migrate()
     assert query(file_of_table) == original_file
     books.assert_same_as_django()
 
 
-@pytest.mark.parametrize("code", [1317, 1927, 1969, 3024, 2006, 2013])
-def test_cancelled_statement_of_mysql_is_not_optional(code: int) -> None:
+@pytest.mark.parametrize(
+    "code",
+    [
+        1317,  # Query interrupted.
+        1927,  # Connection killed (MariaDB).
+        1969,  # Statement timeout (MariaDB).
+        3024,  # Statement timeout (MySQL).
+        2006,  # Server has gone away.
+        2013,  # Lost connection.
+    ],
+)
+def test_optional_block_does_not_swallow_a_canceled_mysql_statement(code: int) -> None:
     with pytest.raises(OperationalError), get_backend(connection).optional():
         raise OperationalError(code, "The statement has not finished.")
 
 
-@pytest.mark.parametrize("code", [1317, 2013, 1205, 1213])
-def test_error_of_mysql_that_may_pass_is_an_interruption(code: int) -> None:
+@pytest.mark.parametrize(
+    "code",
+    [1317, 2013, 1205, 1213],
+    ids=["interrupted", "lost connection", "lock timeout", "deadlock"],
+)
+def test_transient_mysql_error_is_an_interruption(code: int) -> None:
     assert is_interruption(OperationalError(code, "The statement has not finished."))
 
 
-def test_lost_connection_without_a_code_is_not_optional() -> None:
+def test_optional_block_does_not_swallow_a_lost_connection_without_a_code() -> None:
     error = OperationalError("The server has closed the connection.")
     assert is_interruption(error)
     with pytest.raises(OperationalError), get_backend(connection).optional():

@@ -1,4 +1,4 @@
-"""``migrate`` looks only at the tables and the database that it concerns."""
+"""``migrate`` only examines the tables and the database that a migration may touch."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from django.db import connection, connections, migrations, models
 from django.db.migrations.loader import MigrationLoader
 from django.test.utils import CaptureQueriesContext
 
+from syzygy import Stage
 from syzygy.database.journal.records import Entry, EntryKey, EntryKind, EntryStatus
 from syzygy.database.journal.tables import Journal
 from syzygy.migrate.steps.database import Database
@@ -26,48 +27,64 @@ from tests.support.marks import only_postgresql, only_servers
 from tests.support.rollbacks import old_release
 from tests.support.sql import applied, column, execute, query
 
-KEY = "id", models.BigAutoField(primary_key=True)
-ADD_STOCK = migrations.AddField("Book", "stock", models.IntegerField(default=1))
+PRIMARY_KEY = "id", models.BigAutoField(primary_key=True)
 
 
-def read_nothing(apps: Any, schema_editor: Any) -> None:
-    """Stand for Python code of unknown duration."""
+def python_of_unknown_duration(apps: Any, schema_editor: Any) -> None:
+    """Do nothing, though Syzygy can't know how long that takes."""
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    """Provide a table of books without rows, and a review of no book."""
+def deploy_no_books_and_one_review(books: Books) -> None:
+    """Apply 0001, which creates ``Book``, and 0002, which creates ``Review``.
+
+    A book has a nullable integer "n", and a review has a nullable key to a book.
+    """
     books.deploy(n=models.IntegerField(null=True))
     book = "book", models.ForeignKey("shop.Book", models.CASCADE, null=True)
-    books.add(migrations.CreateModel("Review", [KEY, book]))
+    books.add(migrations.CreateModel("Review", [PRIMARY_KEY, book]))
     migrate()
     execute("INSERT INTO shop_review (id) VALUES (1)")
-    return books
 
 
 @only_postgresql
 def test_locked_table_that_only_refers_to_the_changed_one_delays_nothing(
-    shop: Books,
+    books: Books,
 ) -> None:
-    shop.add(ADD_STOCK, migrations.AlterModelOptions("Review", {"ordering": ["id"]}))
-    shop.add_pre_deploy(migrations.RunPython(read_nothing, read_nothing))
-    shop.add_pre_deploy(migrations.RunSQL("UPDATE shop_book SET title = 'a'", ""))
-    shop.add(migrations.RemoveField("Book", "n"))
+    """No command waits for shop_review, which has a foreign key to shop_book."""
+    deploy_no_books_and_one_review(books)
+    books.add(
+        migrations.AddField("Book", "stock", models.IntegerField(default=1)),
+        migrations.AlterModelOptions("Review", {"ordering": ["id"]}),
+    )
+    books.add(
+        migrations.RunPython(python_of_unknown_duration, python_of_unknown_duration),
+        stage=Stage.PRE_DEPLOY,
+    )
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET title = 'a'", ""),
+        stage=Stage.PRE_DEPLOY,
+    )
+    books.add(migrations.RemoveField("Book", "n"))
+
     with client("BEGIN", "LOCK TABLE shop_review"):
-        # Fail instead of waiting for ever.
+        # Fail instead of waiting forever.
         execute("SET statement_timeout = '20s'")
         for arguments in (["--pre-deploy"], ["--status"], []):
             migrate(*arguments)
         for stage in (["--pre-deploy"], []):
             migrate(*stage, "--rollback-to", old_release())
         execute("RESET statement_timeout")
+
     assert applied() == ["0001", "0002"]
 
 
 @only_servers
-def test_unrelated_table_is_not_measured(shop: Books) -> None:
-    shop.count_as_large()
-    shop.add(ADD_STOCK)
+def test_unrelated_table_is_not_measured(books: Books) -> None:
+    """Every query for the size of a table is about shop_book."""
+    deploy_no_books_and_one_review(books)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", models.IntegerField(default=1)))
+
     with CaptureQueriesContext(connection) as queries:
         migrate("--pre-deploy")
         migrate()
@@ -77,7 +94,7 @@ def test_unrelated_table_is_not_measured(shop: Books) -> None:
             assert "shop_book" in sql
 
 
-REACHING: dict[str, list[Any]] = {
+CHANGES_THAT_LOCK_REVIEWS: dict[str, list[Any]] = {
     "type of a key": [
         migrations.AlterField(
             "Book", "id", models.CharField(max_length=30, primary_key=True)
@@ -108,109 +125,134 @@ REACHING: dict[str, list[Any]] = {
 
 
 @only_postgresql
-@pytest.mark.parametrize("case", REACHING)
+@pytest.mark.parametrize("case", CHANGES_THAT_LOCK_REVIEWS)
 def test_long_lock_on_a_table_that_is_reached_is_refused(
-    shop: Books, settings: Any, case: str
+    books: Books, settings: Any, case: str
 ) -> None:
-    shop.count_as_large()
+    """Each change locks shop_review without being an operation on that model."""
+    deploy_no_books_and_one_review(books)
+    books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add(migrations.CreateModel("Shelf", [KEY]))
-    shop.add_pre_deploy(
-        *REACHING[case], migrations.RunPython(read_nothing, read_nothing)
+    books.add(migrations.CreateModel("Shelf", [PRIMARY_KEY]))
+    books.add(
+        *CHANGES_THAT_LOCK_REVIEWS[case],
+        migrations.RunPython(python_of_unknown_duration, python_of_unknown_duration),
+        stage=Stage.PRE_DEPLOY,
     )
+
     with pytest.raises(CommandError, match="shop_review is locked"):
         migrate()
+
     assert applied() == ["0001", "0002"]
 
 
 @only_postgresql
 def test_long_lock_through_a_renamed_target_of_a_key_is_refused(
-    shop: Books, settings: Any
+    books: Books, settings: Any
 ) -> None:
+    deploy_no_books_and_one_review(books)
     key = models.ForeignKey(
         "shop.Book", models.CASCADE, to_field="n", null=True, related_name="+"
     )
     unique = models.IntegerField(null=True, unique=True)
-    shop.add(
+    books.add(
         migrations.AlterField("Book", "n", unique),
         migrations.AddField("Review", "other", key),
     )
     migrate()
-    shop.count_as_large()
+    books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add_pre_deploy(
+    books.add(
         migrations.RenameField("Book", "n", "code"),
         migrations.AlterField(
             "Book", "code", models.BigIntegerField(null=True, unique=True)
         ),
+        stage=Stage.PRE_DEPLOY,
     )
+
     with pytest.raises(CommandError, match="shop_review"):
         migrate()
+
     assert applied() == ["0001", "0002", "0003"]
 
 
 @only_postgresql
 def test_long_lock_on_a_table_that_the_command_has_filled_is_refused(
-    shop: Books, settings: Any
+    books: Books, settings: Any
 ) -> None:
-    shop.count_as_large()
+    deploy_no_books_and_one_review(books)
+    books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
-    shop.add(migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('a')", ""))
-    shop.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)", ""))
+    books.add(migrations.RunSQL("INSERT INTO shop_book (title) VALUES ('a')", ""))
+    books.add(migrations.RunSQL("CREATE INDEX by_n ON shop_book (n)", ""))
+
     with pytest.raises(CommandError, match="shop_book is locked"):
         migrate()
+
     assert applied() == ["0001", "0002", "0003"]
 
 
-REVIEW = "book", models.ForeignKey("shop.Review", models.CASCADE)
-UNMANAGED = migrations.AlterModelOptions("Review", {"managed": False})
-BEST = migrations.AddField("Book", "best", REVIEW[1])
-RELATED = migrations.AddField(
-    "Book", "related", models.ManyToManyField("shop.Book", db_table="shop_review")
-)
-# The last operation of each reaches the table of the reviews.
-INDIRECT: dict[str, list[Any]] = {
+KEY_TO_REVIEW = models.ForeignKey("shop.Review", models.CASCADE)
+ADD_BEST_KEY_TO_REVIEW = migrations.AddField("Book", "best", KEY_TO_REVIEW)
+# In each case, the last operation touches shop_review.
+CHANGES_THAT_TOUCH_REVIEWS_INDIRECTLY: dict[str, list[Any]] = {
     "reverse SQL": [migrations.RunSQL("", "CREATE INDEX i ON shop_review (id)")],
     "table of a new model": [
-        migrations.CreateModel("Note", [KEY], {"db_table": "shop_review"})
+        migrations.CreateModel("Note", [PRIMARY_KEY], {"db_table": "shop_review"})
     ],
-    "key of a new model": [migrations.CreateModel("Note", [KEY, REVIEW])],
+    "key of a new model": [
+        migrations.CreateModel("Note", [PRIMARY_KEY, ("book", KEY_TO_REVIEW)])
+    ],
     "new name": [migrations.AlterModelTable("Book", "shop_review")],
-    "managed again": [UNMANAGED, migrations.AlterModelOptions("Review", {})],
-    "removed key": [BEST, migrations.RemoveField("Book", "best")],
-    "key of a deleted model": [BEST, migrations.DeleteModel("Book")],
-    "join table": [RELATED],
+    "managed again": [
+        migrations.AlterModelOptions("Review", {"managed": False}),
+        migrations.AlterModelOptions("Review", {}),
+    ],
+    "removed key": [ADD_BEST_KEY_TO_REVIEW, migrations.RemoveField("Book", "best")],
+    "key of a deleted model": [ADD_BEST_KEY_TO_REVIEW, migrations.DeleteModel("Book")],
+    "join table": [
+        migrations.AddField(
+            "Book",
+            "related",
+            models.ManyToManyField("shop.Book", db_table="shop_review"),
+        )
+    ],
 }
 
 
 @pytest.fixture
-def large_reviews(shop: Books) -> Database:
-    """Provide a database in which only the table of the reviews is large."""
+def database_with_large_reviews(books: Books) -> Database:
+    """Return a database in which only ``shop_review`` counts as large."""
+    deploy_no_books_and_one_review(books)
     database = Database(Journal(connection))
-    shop.monkeypatch.setattr(
+    books.monkeypatch.setattr(
         database.backend.catalog, "is_large", lambda table: table == "shop_review"
     )
     return database
 
 
 @only_servers
-def test_table_that_is_reached_indirectly_is_measured(large_reviews: Database) -> None:
-    for case, (*earlier, last) in INDIRECT.items():
+def test_table_that_is_reached_indirectly_is_measured(
+    database_with_large_reviews: Database,
+) -> None:
+    for case, (*earlier, last) in CHANGES_THAT_TOUCH_REVIEWS_INDIRECTLY.items():
         state = MigrationLoader(None).project_state()
         for operation in earlier:
             operation.state_forwards("shop", state)
         migration = migrations.Migration("0003_step", "shop")
         migration.operations = [last]
-        assert may_touch_large_table(large_reviews, [migration], state), case
+        assert may_touch_large_table(database_with_large_reviews, [migration], state), (
+            case
+        )
 
 
 @only_servers
 def test_table_that_a_temporary_change_reaches_is_measured(
-    large_reviews: Database,
+    database_with_large_reviews: Database,
 ) -> None:
     state = MigrationLoader(None).project_state()
-    BEST.state_forwards("shop", state)
-    journal = large_reviews.journal
+    ADD_BEST_KEY_TO_REVIEW.state_forwards("shop", state)
+    journal = database_with_large_reviews.journal
     for kind, table, name, definition in [
         (EntryKind.DROPPED_NOT_NULL, "shop_review", "id", {}),
         (EntryKind.DROPPED_FOREIGN_KEY, "shop_book", "best_id", {}),
@@ -220,16 +262,20 @@ def test_table_that_a_temporary_change_reaches_is_measured(
         key = EntryKey(kind, table, name)
         entry = Entry(key, ("shop", "0003_step"), definition, EntryStatus.DONE)
         entry = journal.add_entry(entry)
-        assert has_change_of_large_table(large_reviews, state), kind
+        assert has_change_of_large_table(database_with_large_reviews, state), kind
         journal.delete_entry(entry)
 
 
 @only_servers
-def test_table_that_the_plan_renames_keeps_its_size(shop: Books, settings: Any) -> None:
-    shop.count_as_large()
+def test_table_that_the_plan_renames_keeps_its_size(
+    books: Books, settings: Any
+) -> None:
+    deploy_no_books_and_one_review(books)
+    books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     database = Database(Journal(connection))
     database.forecast.renamed_tables["reviews"] = "shop_review"
+
     assert database.exceeds_lock_limit("reviews")
 
 
@@ -237,8 +283,8 @@ def test_table_that_the_plan_renames_keeps_its_size(shop: Books, settings: Any) 
 
 
 @pytest.fixture
-def reports() -> Iterator[dict[str, Any]]:
-    """Provide the settings of an alias that isn't loaded."""
+def reports_alias() -> Iterator[dict[str, Any]]:
+    """Configure a "reports" alias for the "other" database, without loading it."""
     connections.settings["reports"] = dict(connections.settings["other"])
     yield connections.settings["reports"]
     for loaded in connections.all(initialized_only=True):
@@ -248,31 +294,39 @@ def reports() -> Iterator[dict[str, Any]]:
     del connections.settings["reports"]
 
 
-def test_other_alias_is_not_loaded(books: Books, reports: dict[str, Any]) -> None:
+def test_other_alias_is_not_loaded(books: Books, reports_alias: dict[str, Any]) -> None:
     books.deploy()
     execute("INSERT INTO shop_book (title) VALUES ('a')")
     books.count_as_large()
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", models.IntegerField(default=1)))
+
     for arguments in (["--plan"], ["--pre-deploy"], ["--status"], []):
         migrate(*arguments)
     assert run_checks(tags=["syzygy"], databases=["default"]) == []
+
     loaded = [each.alias for each in connections.all(initialized_only=True)]
     assert "reports" not in loaded
     assert column("stock") == [1]
 
 
-def insert_report() -> int:
+def insert_book_through_reports_alias() -> int:
     execute("INSERT INTO shop_book (title) VALUES ('report')", "reports")
     return 1
 
 
 def test_plan_refuses_writes_on_an_alias_that_code_loads(
-    books: Books, reports: dict[str, Any]
+    books: Books, reports_alias: dict[str, Any]
 ) -> None:
+    """The callable default inserts a row into "other", through the "reports" alias."""
     books.deploy()
     books.add(
-        migrations.AddField("Book", "stock", models.IntegerField(default=insert_report))
+        migrations.AddField(
+            "Book",
+            "stock",
+            models.IntegerField(default=insert_book_through_reports_alias),
+        )
     )
     assert "would run INSERT" in migrate("--pre-deploy", "--plan")
     assert query("SELECT * FROM shop_book", "other") == []
-    insert_report()
+
+    insert_book_through_reports_alias()  # Writes work again afterward.
