@@ -9,6 +9,7 @@ from django.db import connection, migrations, models
 from django.db.migrations.operations.base import Operation
 from django.db.models import F, Q
 from django.db.models.functions import Abs, Cast
+from django.test import override_settings
 
 from syzygy import Stage
 from syzygy.operations import ConvertFields
@@ -398,6 +399,42 @@ def test_new_field_may_be_named_like_a_value_in_a_constraint(books: Books) -> No
     assert find_codes(run("check_migrations"), "error", "warning") == []
 
 
+def test_plain_migrate_is_refused_too(books: Books) -> None:
+    books.deploy(
+        size=models.IntegerField(null=True), options={"indexes": [INDEX_ON_SIZE]}
+    )
+    books.insert(title="Emma", size=3)
+    before = schema()
+    books.add(*convert_size_to_text())
+
+    with refused_with("lost-index"):
+        migrate()
+
+    assert schema() == before
+    assert column("size") == [3]
+
+
+def test_deployment_that_has_begun_can_be_finished(books: Books) -> None:
+    """A version of Syzygy without this check has run the pre-deploy stage."""
+    books.deploy(size=models.IntegerField(db_column="a"))
+    books.add(migrations.AddIndex("book", INDEX_ON_SIZE))
+    migrate()
+    books.add(
+        migrations.RenameField("book", "size", "old_size"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+        name="reuse_size",
+        stage=Stage.POST_DEPLOY,
+    )
+    ignored = {"shop.0003_reuse_size": ["lost-index"]}
+    with override_settings(MIGRATION_IGNORED_CHECKS=ignored):
+        migrate("--pre-deploy")
+    assert applied() == ["0001", "0002"]
+
+    migrate()
+
+    assert applied() == ["0001", "0002", "0003"]
+
+
 def test_deployed_history_is_reported_but_blocks_nothing(books: Books) -> None:
     """A version of Syzygy without this check has applied the migration."""
     books.deploy(
@@ -407,7 +444,8 @@ def test_deployed_history_is_reported_but_blocks_nothing(books: Books) -> None:
         migrations.RenameField("book", "size", "old_size"),
         migrations.AddField("book", "size", models.IntegerField(null=True)),
     )
-    migrate()
+    with override_settings(MIGRATION_IGNORED_CHECKS={"shop.0002_step": ["lost-index"]}):
+        migrate()
 
     assert "error[lost-index]" in run("check_migrations", "--all", status=1)
     run("check", "--tag", "migrations")
