@@ -89,9 +89,11 @@ def without_auth(settings: Any) -> None:
 def books(
     project: Project, database: None, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> Books:
-    from tests.support.books import Books  # Requires django.setup().
+    # These modules require django.setup().
+    from tests.support.books import Books
+    from tests.support.templates import APPS
 
-    settings.INSTALLED_APPS = ["syzygy", "tests.shop", "tests.press"]
+    settings.INSTALLED_APPS = list(APPS)
     return Books(project, monkeypatch)
 
 
