@@ -1,7 +1,7 @@
 """Run management commands in separate processes.
 
 Importing Django takes longer than most commands do, so a single server process imports
-it once and then forks for each command.
+it once and then forks for each command. See ``tests.support.fork_server``.
 """
 
 from __future__ import annotations
@@ -23,60 +23,7 @@ from tests.support import ROOT
 
 # Django's __main__.py, which is equivalent to manage.py.
 MANAGE = f"{Path(django.__file__).parent}/__main__.py"
-# The fork server's source code. It prints each child's process ID, and writes the
-# child's exit code to a file named after that ID.
-PROGRAM = """
-import atexit, functools, gc, importlib, json, os, runpy, signal, sys
-import django.contrib.auth, django.db.models.sql.compiler, django.urls
-import django.views.csrf, sqlparse
-for module in sys.argv[2:]:
-    importlib.import_module(module)
-from syzygy.management.commands import (
-    backfill, check_migrations, makemigrations, migrate, rehearse
-)
-# Preload the modules that the commands only import when they run.
-import syzygy.autodetector.announcing, syzygy.autodetector.rewriting
-import syzygy.management.migrate_handler
-# Repeat this from tests/settings.py, since some projects have their own settings.
-from syzygy import conf
-conf.NEWEST_TESTED_DJANGO = max(conf.NEWEST_TESTED_DJANGO, django.VERSION[:2])
-# Cache parsing as tests/conftest.py does. The first call compiles the lexer's patterns.
-sqlparse.parse = functools.cache(sqlparse.parse)
-sqlparse.parse("SELECT 1")
-
-def note(*_):
-    try:
-        while (found := os.waitpid(-1, os.WNOHANG))[0]:
-            with open(f"{sys.argv[1]}/{found[0]}", "w") as file:
-                print(os.waitstatus_to_exitcode(found[1]), file=file)
-    except ChildProcessError:
-        pass
-
-# Avoid garbage collections, which would copy all the memory pages that the processes
-# share. The collections that run when a process exits take longer than most commands.
-gc.freeze()
-gc.set_threshold(50_000)
-atexit.register(gc.freeze)
-signal.signal(signal.SIGCHLD, note)
-for line in sys.stdin:
-    if child := os.fork():
-        print(child, flush=True)
-        continue
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    environment, root, folder, outputs, sys.argv = json.loads(line)
-    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
-    for number, path in enumerate(outputs, start=1):
-        os.dup2(os.open(path, os.O_WRONLY | os.O_APPEND), number)
-    os.environ.clear()
-    os.environ.update(environment)
-    os.chdir(folder)
-    sys.path[:0] = [folder, *environment.get("PYTHONPATH", "").split(os.pathsep)]
-    if environment.get("SYZYGY_TEST_TRANSCRIPT"):  # The settings may be a project's.
-        sys.path.append(root)
-        importlib.import_module("tests.support.transcripts").start()
-    runpy.run_path(sys.argv[0], run_name="__main__")
-    sys.exit()
-"""
+FORK_SERVER = Path(__file__).with_name("fork_server.py")
 
 
 def wait_until(condition: Callable[[], object], seconds: float = 60) -> None:
@@ -134,13 +81,13 @@ class ForkServer:
         assert self._server.stdout
         for path in outputs:
             path.touch()
-        job = (
-            environment,
-            str(ROOT),
-            str(folder or Path.cwd()),
-            [*map(str, outputs)],
-            [script, *arguments],
-        )
+        job = {
+            "command": [script, *arguments],
+            "environment": environment,
+            "folder": str(folder or Path.cwd()),
+            "outputs": [str(path) for path in outputs],
+            "root": str(ROOT),
+        }
         print(json.dumps(job), file=self._server.stdin, flush=True)
         return Process(int(self._server.stdout.readline()), self._codes)
 
@@ -157,9 +104,11 @@ def fork_server() -> Iterator[ForkServer]:
     with (
         tempfile.TemporaryDirectory() as codes,
         subprocess.Popen(
-            [python, "-P", "-c", PROGRAM, codes, *modules],
+            [python, "-P", FORK_SERVER, codes, *modules],
             env={
-                key: value for key, value in os.environ.items() if key[:6] != "DJANGO"
+                key: value
+                for key, value in os.environ.items()
+                if not key.startswith("DJANGO")
             },
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
