@@ -1,4 +1,4 @@
-# Attach the files of a tag to a GitHub release. Nothing goes to PyPI.
+# When a tag is pushed, build the package and attach it to a GitHub release. It isn't uploaded to PyPI.
 name: Release
 on: {push: {tags: ["*"]}}
 permissions: {}
@@ -8,7 +8,7 @@ jobs:
     permissions: {contents: read}
     uses: ./.github/workflows/tests.yml
 
-  # A checkout needs a token if the repository is private, so this job hands the source to the next one.
+  # Checking out a private repository takes a token, so do it here and pass the source to the build job.
   source:
     needs: tests
     runs-on: ubuntu-latest
@@ -27,7 +27,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: source, path: source.tar, if-no-files-found: error}
 
-  # The build runs code from PyPI, so it gets no access to the repository.
+  # The build runs code from PyPI, so it doesn't have access to the repository.
   build:
     needs: source
     runs-on: ubuntu-latest
@@ -41,7 +41,7 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: dist, path: dist, if-no-files-found: error}
 
-  # Only this job may write, so it runs no code of the project or from PyPI.
+  # This is the only job with write access, so it doesn't run any code from the project or from PyPI.
   release:
     needs: build
     runs-on: ubuntu-latest
