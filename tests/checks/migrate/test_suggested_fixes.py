@@ -1,60 +1,63 @@
-"""Careful migrations aren't refused, and the way on that a refusal names works."""
+"""Careful migrations aren't rejected, and the fixes that errors suggest work."""
 
 import re
+from collections.abc import Callable
 from unittest.mock import patch
 
 import pytest
-from django.core.management import CommandError, call_command
-from django.db import IntegrityError, connection
-from django.db.migrations import CreateModel
+from django.db import IntegrityError, connection, migrations, models
 from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import IntegerField
 
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, read_status, refusal
-from tests.support.diagnostics import find_diagnostics
+from tests.support.commands import migrate, read_status, refusal, run
+from tests.support.diagnostics import find_diagnostics, refused_with
 from tests.support.marks import both_pipelines, only_servers
+from tests.support.pasting import paste_into_migration
 from tests.support.rollbacks import old_release
 from tests.support.schema import schema
-from tests.support.sources import remove, write
+from tests.support.sources import write
 from tests.support.sql import applied, column, execute, query
-
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "pages")'
-ALLOW_NULL = (
-    "MODIFY pages int NULL" if VENDOR == "mysql" else "ALTER pages DROP NOT NULL"
-)
-
-
-@pytest.fixture
-def shop(books: Books) -> Books:
-    books.deploy(pages=IntegerField())
-    books.insert(title="a", pages=3)
-    return books
 
 
 @only_servers
-@pytest.mark.parametrize("change", [ALLOW_NULL, "ALTER COLUMN pages SET DEFAULT 0"])
 @pytest.mark.parametrize(
-    "template",
+    "make_pages_optional",
     [
-        'm.SeparateDatabaseAndState([m.RunSQL("{}", "")], [{}])',
-        'm.RunSQL("{}", "", state_operations=[{}])',
+        "MODIFY pages int NULL" if VENDOR == "mysql" else "ALTER pages DROP NOT NULL",
+        "ALTER COLUMN pages SET DEFAULT 0",
     ],
+    ids=["nullable", "default"],
+)
+@pytest.mark.parametrize(
+    "combine",
+    [
+        lambda sql, state: migrations.SeparateDatabaseAndState(
+            [migrations.RunSQL(sql, "")], [state]
+        ),
+        lambda sql, state: migrations.RunSQL(sql, "", state_operations=[state]),
+    ],
+    ids=["SeparateDatabaseAndState", "state_operations"],
 )
 def test_removal_that_keeps_its_column_blocks_nothing(
-    shop: Books, template: str, change: str
+    books: Books,
+    combine: Callable[[str, Operation], Operation],
+    make_pages_optional: str,
 ) -> None:
-    write(
-        shop,
-        2,
-        template.format("ALTER TABLE shop_book ALTER title SET DEFAULT ''", DROP),
-    )
+    """The field is only removed from the state, while SQL alters the table."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    removal = migrations.RemoveField("book", "pages")
+
+    # If the SQL is about another column, the migration is postponed.
+    books.add(combine("ALTER TABLE shop_book ALTER title SET DEFAULT ''", removal))
     assert "after the rollout:\n  shop.0002_step" in migrate("--pre-deploy", "--plan")
-    write(shop, 2, template.format(f"ALTER TABLE shop_book {change}", DROP))
-    write(shop, 3, ADD)
+
+    # If it makes "pages" optional, both releases can insert after either stage.
+    books.correct(combine(f"ALTER TABLE shop_book {make_pages_optional}", removal))
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
     for arguments in (["--pre-deploy"], []):
         migrate(*arguments)
         execute("INSERT INTO shop_book (title, pages) VALUES ('old', 3)")
@@ -63,158 +66,232 @@ def test_removal_that_keeps_its_column_blocks_nothing(
 
 
 @pytest.mark.parametrize(
-    "constraint",
+    "make_unique",
     [
-        'm.AddConstraint("shelf", models.UniqueConstraint(fields=["n"], name="one"))',
-        'm.AlterUniqueTogether("shelf", {("n",)})',
+        migrations.AddConstraint(
+            "shelf", models.UniqueConstraint(fields=["n"], name="one")
+        ),
+        migrations.AlterUniqueTogether("shelf", {("n",)}),
     ],
+    ids=["constraint", "unique_together"],
 )
-def test_new_table_overtakes_with_its_constraint(shop: Books, constraint: str) -> None:
-    write(shop, 2, 'm.RunSQL("CREATE UNIQUE INDEX one_size ON shop_book (pages)", "")')
-    fields = '("id", models.AutoField(primary_key=True)), ("n", models.IntegerField())'
-    write(shop, 3, f'm.CreateModel("Shelf", [{fields}]), {constraint}')
+def test_new_table_and_its_constraint_run_ahead_of_a_postponed_migration(
+    books: Books, make_unique: Operation
+) -> None:
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(
+        migrations.RunSQL("CREATE UNIQUE INDEX one_size ON shop_book (pages)", "")
+    )
+    books.add(
+        migrations.CreateModel(
+            "Shelf",
+            [("id", models.AutoField(primary_key=True)), ("n", models.IntegerField())],
+        ),
+        make_unique,
+    )
+
     migrate("--pre-deploy")
     assert applied() == ["0001", "0003"]
     with pytest.raises(IntegrityError):
         execute("INSERT INTO shop_shelf (n) VALUES (1), (1)")
+
     migrate()
-    shop.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 def test_shared_key_names_the_comment_for_a_table_without_duplicates(
-    shop: Books,
+    books: Books,
 ) -> None:
-    write(shop, 2, 'm.AddField("book", "n", models.IntegerField(default=0))')
-    unique = 'm.AlterUniqueTogether("book", {("n",)})'
-    write(shop, 3, unique)
-    [comment] = re.findall(r'"(# syzygy: .*?)"', refusal())
-    write(shop, 3, unique, comment)
+    """Every row gets the same value, but there's only one, so both stages succeed."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(migrations.AddField("book", "n", models.IntegerField(default=0)))
+    books.add(migrations.AlterUniqueTogether("book", {("n",)}), name="unique")
+
+    [suggested_comment] = re.findall(r'"(# syzygy: .*?)"', refusal())
+    paste_into_migration(books, "0003_unique", suggested_comment)
+
     migrate("--pre-deploy")
     migrate()
 
 
-def test_generated_field_is_replaced_with_the_printed_lines(shop: Books) -> None:
-    add = (
-        'm.AddField("book", "sides", models.GeneratedField(db_persist=True, '
-        'expression=models.F("pages") * {}, output_field=models.IntegerField()))'
+def test_generated_field_is_replaced_with_the_printed_lines(books: Books) -> None:
+    def add_sides(factor: int) -> Operation:
+        field = models.GeneratedField(
+            expression=models.F("pages") * factor,
+            output_field=models.IntegerField(),
+            db_persist=True,
+        )
+        return migrations.AddField("book", "sides", field)
+
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(add_sides(factor=1))
+    migrate()
+    books.add(
+        migrations.RemoveField("book", "sides"), add_sides(factor=2), name="double"
     )
-    write(shop, 2, add.format(1))
-    migrate()
-    operations = f'm.RemoveField("book", "sides"), {add.format(2)}'
-    write(shop, 3, operations)
+
     message = refusal()
-    assert "lose the data in the old field" not in message
-    lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
-    write(shop, 3, operations, "\n    ".join(lines))
-    assert not find_diagnostics(check_migrations(), "error")
+    printed_lines = re.findall(r"(?m)^ +(# syzygy.*|stage = .*)$", message)
+    paste_into_migration(books, "0003_double", "\n".join(printed_lines))
+    report = run("check_migrations")
     migrate("--pre-deploy")
+
+    assert "lose the data in the old field" not in message
+    assert not find_diagnostics(report, "error")
     assert column("sides") == [6]
 
 
 @pytest.mark.parametrize(
-    "operation", ["m.RunPython(print{})", 'm.RunSQL("SELECT 1"{})']
+    "template",
+    [
+        "migrations.RunPython(print, {reverse})",
+        'migrations.RunSQL("SELECT 1", {reverse})',
+    ],
+    ids=["python", "sql"],
 )
 def test_advised_reverse_needs_only_the_usual_import(
-    shop: Books, operation: str
+    books: Books, template: str
 ) -> None:
-    write(shop, 2, operation.format(""))
-    [argument] = re.findall(r"reverse_\w+=\S+", check_migrations())
-    write(
-        shop,
-        2,
-        operation.format(f", {argument}"),
-        head="from django.db import migrations",
-    )
+    """Pasting the suggested argument is enough for a rollback to succeed."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    write(books, 2, template.format(reverse=""))
+
+    [suggested_argument] = re.findall(r"reverse_\w+=\S+", run("check_migrations"))
+    write(books, 2, template.format(reverse=suggested_argument))
+
     migrate()
     migrate("--rollback-to", old_release())
 
 
-@pytest.mark.parametrize("by_release", [True, False])
-@pytest.mark.parametrize("operation", [DROP, ADD.replace("total", "size")])
+@pytest.mark.parametrize("by_release", [True, False], ids=["release", "migration"])
+@pytest.mark.parametrize(
+    "operation",
+    [
+        migrations.RemoveField("book", "pages"),
+        migrations.AddField("book", "size", models.IntegerField(null=True)),
+    ],
+    ids=["removal", "addition"],
+)
 def test_release_with_a_migration_and_its_squash_is_rolled_back(
-    shop: Books, operation: str, by_release: bool
+    books: Books, operation: Operation, by_release: bool
 ) -> None:
-    write(shop, 2, ADD)
+    """The new release adds migration 3 and squashes it with the deployed one."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
     migrate()
-    before, old = schema(), read_status()["release"]["name"]
-    write(shop, 3, operation)
-    squash = "shop 0002 0003 --noinput --squashed-name both"
-    call_command("squashmigrations", *squash.split(), verbosity=0)
+    old_schema = schema()
+    old_name = read_status()["release"]["name"]
+    target = ["--rollback-to", old_name] if by_release else ["shop", "0002_step"]
+    books.add(operation)
+    run("squashmigrations", "shop", "0002", "0003", "--noinput", "--squashed-name=both")
+
+    # Deploy and roll back twice. The old release inserts a row during each rollback.
     for _ in range(2):
         migrate("--pre-deploy")
         migrate()
-        assert schema() != before
-        target = ["--rollback-to", old] if by_release else ["shop", "0002_step"]
+        assert schema() != old_schema
         migrate(*target, "--pre-deploy")
         execute("INSERT INTO shop_book (title, pages, total) VALUES ('old', 1, 1)")
         migrate(*target)
-        assert schema() == before
+        assert schema() == old_schema
+
     assert column("total") == [None, 1, 1]
 
 
-def add_press(shop: Books, dependency: str) -> None:
-    """Write the migration of another app, which needs nothing of the shop."""
-    shop.project.path("press", "0001_initial").unlink(missing_ok=True)
-    shop.project.forget("press", "0001_initial")
-    shop.project.add(
+def write_press_migration(books: Books, depends_on: str) -> None:
+    """Write or replace press.0001_initial, which creates an unrelated table."""
+    books.project.path("press", "0001_initial").unlink(missing_ok=True)
+    books.project.forget("press", "0001_initial")
+    books.project.add(
         "press",
         "0001_initial",
-        [CreateModel("Press", [("id", IntegerField(primary_key=True))])],
-        dependencies=[("shop", dependency)],
+        [
+            migrations.CreateModel(
+                "Press", [("id", models.IntegerField(primary_key=True))]
+            )
+        ],
+        dependencies=[("shop", depends_on)],
     )
 
 
-@pytest.fixture
-def squashed_shop(shop: Books) -> Books:
-    """Migrations 2 and 3 are applied and squashed, and a fourth follows the squash."""
-    write(shop, 2, ADD)
-    write(shop, 3, ADD.replace("total", "size"))
+def apply_and_squash_0002_and_0003(books: Books) -> None:
+    """Squash two applied migrations as "0002_both", and add an empty "0004_step"."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
+    books.add(migrations.AddField("book", "size", models.IntegerField(null=True)))
     migrate()
-    squash = "shop 0002 0003 --noinput --squashed-name both"
-    call_command("squashmigrations", *squash.split(), verbosity=0)
-    shop.project.add("shop", "0004_step", [], dependencies=[("shop", "0002_both")])
-    return shop
+    run("squashmigrations", "shop", "0002", "0003", "--noinput", "--squashed-name=both")
+    books.add(dependencies=[("shop", "0002_both")])
 
 
 @both_pipelines
 @pytest.mark.parametrize("dependency", ["0002_both", "0004_step"])
 def test_target_within_a_squash_drops_no_table_that_django_keeps(
-    squashed_shop: Books, dependency: str, first_step: list[str]
+    books: Books, dependency: str, first_step: list[str]
 ) -> None:
-    add_press(squashed_shop, dependency)
+    """Another app depends on the squash ("0002_both") or on a migration after it."""
+    apply_and_squash_0002_and_0003(books)
+    write_press_migration(books, depends_on=dependency)
     migrate()
     execute("INSERT INTO press_press VALUES (1)")
     before = schema()
-    with pytest.raises(CommandError, match=r"also unapply press\.0001_initial"):
+
+    with refused_with("dependent-of-squash") as error:
         migrate("shop", "0002_step", *first_step)
+    assert "also unapply press.0001_initial" in str(error.value)
     assert schema() == before
-    add_press(squashed_shop, "0002_step")
+
+    # Once it depends on the target instead, the rollback leaves it alone.
+    write_press_migration(books, depends_on="0002_step")
     migrate("shop", "0002_step", *first_step)
     migrate("shop", "0002_step")
     assert applied() == ["0001", "0001", "0002", "0002"]
     assert query("SELECT id FROM press_press") == [(1,)]
 
 
-@pytest.mark.parametrize("dependency", ["0002_both", "0003_step"])
-def test_other_app_is_reverted_on_request_or_as_in_django(
-    squashed_shop: Books, dependency: str
-) -> None:
-    add_press(squashed_shop, dependency)
+def test_app_that_depends_on_a_squash_has_to_be_unapplied_first(books: Books) -> None:
+    apply_and_squash_0002_and_0003(books)
+    write_press_migration(books, depends_on="0002_both")  # That's the squash.
     migrate()
-    if dependency == "0002_both":
-        with pytest.raises(CommandError, match='"migrate press NAME"'):
-            migrate("shop", "0002_step")
-        migrate("press", "zero")
+
+    with refused_with("dependent-of-squash") as error:
+        migrate("shop", "0002_step")
+    migrate("press", "zero")
     migrate("shop", "0002_step")
+
+    assert '"migrate press NAME"' in str(error.value)
     assert "press_press" not in connection.introspection.table_names()
 
 
-def test_table_of_a_model_is_not_advised_to_be_dropped(shop: Books) -> None:
-    write(shop, 2, DROP)
+def test_app_that_depends_on_a_replaced_migration_is_unapplied_with_it(
+    books: Books,
+) -> None:
+    apply_and_squash_0002_and_0003(books)
+    write_press_migration(books, depends_on="0003_step")
+    migrate()
+
+    migrate("shop", "0002_step")
+
+    assert "press_press" not in connection.introspection.table_names()
+
+
+def test_advice_does_not_drop_a_table_that_a_model_still_uses(books: Books) -> None:
+    """The migration files are deleted between the stages, but the model remains."""
+    books.deploy(pages=models.IntegerField())
+    books.insert(title="a", pages=3)
+    books.add(migrations.RemoveField("book", "pages"))
     migrate("--pre-deploy")
-    models = MigrationLoader(None).project_state()
-    remove(shop, 1, 2)
-    with patch.object(ProjectState, "from_apps", return_value=models):
+    current_models = MigrationLoader(None).project_state()
+    books.delete("0001_step", "0002_step")
+
+    with patch.object(ProjectState, "from_apps", return_value=current_models):
         output = migrate()
+
     assert "won't be cleaned up" in output
     assert "DROP TABLE" not in output

@@ -25,8 +25,15 @@ def read_labels_and_migrations(output: str) -> list[tuple[str, str]]:
 def test_warnings_are_ordered_by_check_and_not_by_migration(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Deploy a release that triggers many kinds of warning at once.
+
+    The result lists each warning with the name of the migration that it points to.
+    They follow the order of the checks, whatever order the migrations are in.
+    """
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda label: label == "press")
+
+    # The old release has five models, one of them in a third-party app.
     key = "id", models.BigAutoField(primary_key=True)
     books.project.add(
         "press",
@@ -49,6 +56,7 @@ def test_warnings_are_ordered_by_check_and_not_by_migration(
     )
     books.deploy(pages=models.IntegerField(null=True))
 
+    # The new release changes all of them.
     author = models.ForeignKey("shop.Author", models.CASCADE, null=True)
     books.add(migrations.AddField("Book", "author", author), name="add_author")
     books.add(migrations.RenameModel("Shelf", "Rack"), name="rename_shelf")
