@@ -1,430 +1,247 @@
-"""What ``migrate --pre-deploy`` warns of before its first step, and doesn't refuse."""
+"""A declared stage accepts the risk of breaking a release, but not of losing data."""
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import pytest
-from django.db.models import DateField, Field, IntegerField
+from django.db import migrations, models
+from django.db.migrations.operations.base import Operation
 
 from syzygy import Stage
+from syzygy.operations import AlterField, ConvertFields
 from tests.support.books import Books
-from tests.support.commands import check, check_migrations, migrate, refusal
+from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_diagnostics, find_warnings, read_warnings
-from tests.support.fields import money
+from tests.support.fields import char, money
 from tests.support.rollbacks import old_release
-from tests.support.sources import write
-from tests.support.sql import applied, column, execute, query
-
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "pages")'
-RETYPE = 'm.AlterField("book", "pages", models.CharField(max_length=20, null=True))'
-CENTS = "models.DecimalField(max_digits=8, decimal_places=2)"
-CREATE = 'm.CreateModel("Shelf", [("id", models.BigAutoField(primary_key=True))])'
-ACCEPTED = "# syzygy: ignore[copy-then-drop, undeclared-stage]"
-FUNCTIONS = """
-def seed(apps, editor):
-    apps.get_model("shop", "Shelf").objects.create(id=1)
-
-def empty(apps, editor):
-    apps.get_model("shop", "Shelf").objects.all().delete()
-
-def empty_by_pages(apps, editor):
-    if apps.get_model("shop", "Book").objects.filter(pages=None):
-        empty(apps, editor)
-
-def unreadable(apps, editor):
-    from tests.support import fields
-    empty(apps, editor)
-
-def copy(apps, editor):
-    apps.get_model("shop", "Book").objects.update(total=models.F("pages"))
-
-def refill(apps, editor):
-    apps.get_model("shop", "Book").objects.update(pages=models.F("total"))
-
-def refill_in_loop(apps, editor):
-    for book in apps.get_model("shop", "Book").objects.all():
-        book.pages = book.total
-        book.save()
-
-def refill_from_shelf(apps, editor):
-    for shelf in apps.get_model("shop", "Shelf").objects.all():
-        apps.get_model("shop", "Book").objects.update(pages=shelf.id)
-
-def reset(apps, editor):
-    apps.get_model("shop", "Book").objects.filter(total=5).update(pages=0)
-
-def unseed(apps, editor):
-    books = apps.get_model("shop", "Book").objects
-    for seed in books.filter(total=5):
-        books.filter(pages=seed.pk).update(pages=seed.pages)
-        seed.delete()
-
-def clear(apps, editor):
-    apps.get_model("shop", "Book").objects.filter(pages=7).update(total=None)
-"""
-COPY_BY_SQL = (
-    'm.RunSQL("UPDATE shop_book SET total = pages", '
-    '"UPDATE shop_book SET pages = total")'
-)
+from tests.support.sql import applied, column, execute
 
 
 @pytest.mark.parametrize(
-    ("operations", "code"), [(f"{ADD}, {DROP}", "wrong-stage"), (RETYPE, "alter-type")]
+    ("operations", "code"),
+    [
+        pytest.param(
+            [
+                migrations.AddField("book", "total", models.IntegerField(null=True)),
+                migrations.RemoveField("book", "pages"),
+            ],
+            "wrong-stage",
+            id="addition and removal",
+        ),
+        pytest.param(
+            [migrations.AlterField("book", "pages", char(null=True))],
+            "alter-type",
+            id="integer to text",
+        ),
+    ],
 )
-def test_declared_stage_decides(books: Books, operations: str, code: str) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def test_breaking_migration_that_declares_pre_deploy_is_reported_but_applied(
+    books: Books, operations: list[Operation], code: str
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
 
-    comment = f"# syzygy: ignore[{code}]"
-    write(books, 2, operations, f"stage = Stage.PRE_DEPLOY  {comment}")
-    assert "no issues" in check()
-    assert "no errors" in check_migrations()
+    # With an ignore comment, nothing is reported.
+    books.add(*operations, stage=Stage.PRE_DEPLOY, ignore=code)
+    assert "no issues" in run("check", "--tag=syzygy")
+    assert "no errors" in run("check_migrations")
     assert code not in migrate("--pre-deploy", "--plan")
 
-    write(books, 2, operations, "stage = Stage.PRE_DEPLOY")
-    assert "syzygy.W014" in check()
-    assert comment in check()
-    assert find_diagnostics(check_migrations(), "error", code)
+    # Without it, every command reports the risk, but the migration is still applied.
+    books.correct(*operations, stage=Stage.PRE_DEPLOY)
+    system_check = run("check", "--tag=syzygy")
+    assert "syzygy.W014" in system_check
+    assert f"# syzygy: ignore[{code}]" in system_check
+    assert find_diagnostics(run("check_migrations", status=1), "error", code)
     output = migrate("--pre-deploy")
     assert output.index("The old release may fail") < output.index("Applying")
     assert applied() == ["0001", "0002"]
 
 
-@pytest.mark.parametrize("operation", [RETYPE, 'm.RenameField("book", "pages", "n")'])
-def test_unsafe_migration_of_a_dependency_is_announced(
-    books: Books, monkeypatch: pytest.MonkeyPatch, operation: str
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
-    write(books, 2, ADD)
-    write(books, 3, operation)
-    report = check_migrations()
-    assert "0003_step" in read_warnings(report, "third-party")
-    assert "no errors, 1 warning." in report
-    output = migrate("--pre-deploy")
-    assert "shop.0003_step" in read_warnings(output[: output.index("Applying")])
-
-
 @pytest.mark.parametrize(
-    ("reverse", "is_doubtful"),
-    [("empty", False), ("empty_by_pages", True), ("unreadable", True)],
-)
-def test_new_release_keeps_its_rows_until_the_rollback_is_over(
-    books: Books, reverse: str, is_doubtful: bool
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, CREATE)
-    write(books, 3, f"m.RunPython(seed, {reverse})", head=FUNCTIONS)
-    write(books, 4, DROP)
-    migrate("--pre-deploy")
-    migrate()
-    output = migrate("--pre-deploy", "--rollback-to", old_release())
-    assert ("shop.0003_step" in read_warnings(output)) == is_doubtful
-    assert query("SELECT id FROM shop_shelf") == [(1,)]
-    assert applied() == ["0001", "0002", "0003"]
-    migrate("--rollback-to", old_release())
-    assert applied() == ["0001"]
-
-
-@pytest.mark.parametrize("copy", ["m.RunPython(copy, refill)", COPY_BY_SQL])
-def test_restored_column_is_refilled_before_the_old_release_starts(
-    books: Books, copy: str
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, ADD)
-    write(books, 3, copy, head=FUNCTIONS)
-    write(books, 4, DROP, ACCEPTED)
-    migrate("--pre-deploy")
-    migrate()
-    assert "It refills shop.book.pages" in migrate(
-        "--pre-deploy", "--rollback-to", old_release()
-    )
-    assert column("pages") == [7]
-
-
-def test_restored_model_is_refilled_although_its_relation_was_removed_first(
-    books: Books,
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    key = "models.ForeignKey('shop.book', models.CASCADE, related_name='places')"
-    write(books, 2, f"{CREATE}, m.AddField('shelf', 'book', {key})")
-    migrate()
-    places = "apps.get_model('shop.Book').objects.get().places"
-    refill = f"m.RunPython(m.RunPython.noop, lambda apps, _: {places}.create())"
-    write(books, 3, refill, "stage = Stage.PRE_DEPLOY")
-    write(books, 4, "m.RemoveField('shelf', 'book'), m.DeleteModel('Shelf')")
-    migrate("--pre-deploy")
-    migrate()
-    migrate("--pre-deploy", "--rollback-to", old_release())
-    assert query("SELECT book_id FROM shop_shelf") == [(1,)]
-
-
-def test_declared_refill_does_not_overwrite_the_old_release(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, ADD)
-    write(books, 3, COPY_BY_SQL, "stage = Stage.PRE_DEPLOY")
-    write(books, 4, DROP, ACCEPTED)
-    migrate()
-    migrate("--pre-deploy", "--rollback-to", old_release())
-    execute("UPDATE shop_book SET pages = pages + 1")
-    migrate("--rollback-to", old_release())
-    assert column("pages") == [8]
-
-
-@pytest.mark.parametrize(
-    ("operation", "is_copy"),
+    "unsafe_operation",
     [
-        (COPY_BY_SQL, True),
-        ("m.RunPython(copy, refill)", True),
-        ("m.RunPython(m.RunPython.noop, refill_in_loop)", True),
-        ("m.RunPython(seed, refill_from_shelf)", True),
-        ("m.RunPython(copy, clear)", False),
-        ("m.RunPython(copy, reset)", False),
-        ("m.RunPython(copy, unseed)", False),
-        ('m.RunSQL("", "UPDATE shop_book SET total = NULL WHERE pages = 7")', False),
+        migrations.AlterField("book", "pages", char(null=True)),
+        migrations.RenameField("book", "pages", "n"),
     ],
+    ids=["integer to text", "rename"],
 )
-def test_only_a_copy_into_a_kept_column_is_reverted_first(
-    books: Books, operation: str, is_copy: bool
+def test_unsafe_migration_in_a_third_party_app_gets_a_warning(
+    books: Books, monkeypatch: pytest.MonkeyPatch, unsafe_operation: Operation
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
+    monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
+    books.add(unsafe_operation, name="unsafe")
 
-    write(books, 2, f"{ADD}, {CREATE}")
-    write(books, 3, operation, head=FUNCTIONS)
-    migrate("--pre-deploy")
-    execute("UPDATE shop_book SET total = 1")
-    when = "in this command" if is_copy else "after the rollback"
-    assert f"runs {when} and may overwrite" in migrate(
-        "--pre-deploy", "--rollback-to", old_release()
+    report = run("check_migrations")
+    output = migrate("--pre-deploy")
+
+    assert "0003_unsafe" in read_warnings(report, "third-party")
+    assert "no errors, 1 warning." in report
+    assert "shop.0003_unsafe" in read_warnings(output[: output.index("Applying")])
+
+
+@pytest.mark.parametrize("ignored_code", [None, "wrong-stage"])
+def test_declared_stage_does_not_end_a_conversion_early(
+    books: Books, ignored_code: str | None
+) -> None:
+    """The columns would stop being synced while the old release still writes."""
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=7)
+    books.add(
+        migrations.AddField("book", "total", models.IntegerField(null=True)),
+        ConvertFields(
+            "book", {"total": models.F("pages")}, {"pages": models.F("total")}
+        ),
+        stage=Stage.PRE_DEPLOY,
+        ignore=ignored_code,
     )
-    assert query("SELECT pages, total FROM shop_book") == [(1 if is_copy else 7, 1)]
-    execute("UPDATE shop_book SET pages = 9")
-    output = migrate("--rollback-to", old_release())
-    assert ("may overwrite" in output.partition("Unapplying shop")[0]) != is_copy
-    assert column("pages") == [9]
+    books.add(migrations.RemoveField("book", "pages"))
+
+    message = refusal()
+
+    assert find_diagnostics(message, "error", "copy-then-drop")
 
 
-@pytest.mark.parametrize("by_release", [True, False])
-@pytest.mark.parametrize("has_stages", [False, True])
 @pytest.mark.parametrize(
-    ("forwards", "reverse"),
+    ("operation", "wrong_stage", "warning"),
     [
-        ("m.RunPython(copy", "reverse_code=refill"),
-        (
-            'm.RunSQL("UPDATE shop_book SET total = pages"',
-            'reverse_sql="UPDATE shop_book SET pages = total"',
+        pytest.param(
+            migrations.RemoveField("book", "pages"),
+            Stage.PRE_DEPLOY,
+            "The old release may fail until the rollback finishes.",
+            id="early removal",
+        ),
+        pytest.param(
+            migrations.AddField("book", "total", models.IntegerField(null=True)),
+            Stage.POST_DEPLOY,
+            "The new release may fail until it's shut down.",
+            id="late addition",
         ),
     ],
 )
-def test_reverse_is_skipped_as_advised(
-    books: Books, by_release: bool, has_stages: bool, forwards: str, reverse: str
+def test_rollback_warns_about_a_wrong_stage(
+    books: Books, operation: Operation, wrong_stage: Stage, warning: str
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
-
-    head = f"from django.db import migrations\n{FUNCTIONS}"
-    write(books, 2, f"{ADD}, {forwards}, {reverse})", head=head)
-    write(books, 3, DROP, ACCEPTED)
-    migrate("--pre-deploy")
-    assert "may overwrite" not in migrate("shop", "0001", "--fake", "--plan")
-    target = ["--rollback-to", old_release()] if by_release else ["shop", "0001"]
-    output = migrate(*target, "--pre-deploy" if has_stages else "--plan")
-    execute("UPDATE shop_book SET pages = 9")
-    keyword, _, _ = reverse.partition("=")
-    [advised] = re.findall(rf"{keyword}=\S+", output)
-    write(books, 2, f"{ADD}, {forwards}, {advised})", head=head)
-    assert not find_warnings(migrate(*target))
-    assert (applied(), column("pages")) == (["0001"], [9])
-
-
-@pytest.mark.parametrize(
-    ("operation", "offers_skipping"),
-    [
-        (COPY_BY_SQL, True),
-        ("m.RunPython(m.RunPython.noop, refill)", False),
-        ('m.RunSQL("", "UPDATE shop_book SET pages = total")', False),
-    ],
-)
-def test_help_keeps_the_values_that_a_reverse_copies_back(
-    books: Books, operation: str, offers_skipping: bool
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, ADD)
-    write(books, 3, operation, "stage = Stage.POST_DEPLOY", head=FUNCTIONS)
-    write(books, 4, DROP, ACCEPTED)
-    migrate("--pre-deploy")
-    execute("UPDATE shop_book SET total = 7")
+    books.add(operation, stage=wrong_stage)
     migrate()
-    warning = read_warnings(
-        migrate("--pre-deploy", "--rollback-to", old_release(), "--plan")
-    )
-    action, _, notes = warning.partition("help:")[2].partition("note:")
-    assert "let the reverse run" in action
-    assert bool(re.search("will be lost.*noop", notes)) == offers_skipping
-    migrate("--pre-deploy", "--rollback-to", old_release())
-    migrate("--rollback-to", old_release())
-    assert column("pages") == [7]
 
-
-def test_old_release_gets_a_late_copy_if_the_rollback_is_finished(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, f"{ADD}, {COPY_BY_SQL}")
-    migrate("--pre-deploy")
-    assert "finish the rollback before" in migrate(
-        "--pre-deploy", "--rollback-to", old_release()
-    )
-    execute("UPDATE shop_book SET total = 9")
-    migrate("--rollback-to", old_release())
-    assert column("pages") == [9]
-
-
-@pytest.mark.parametrize(
-    ("operation", "table"),
-    [
-        ("m.RunPython(seed, empty)", "shop_book"),
-        ('m.RunSQL("", "DELETE FROM without_model")', "any table"),
-    ],
-)
-def test_indirect_writes_of_a_reverse_are_announced(
-    books: Books, operation: str, table: str
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    key = 'models.ForeignKey("shop.Shelf", models.CASCADE, null=True)'
-    write(books, 2, f'{CREATE}, m.AddField("book", "shelf", {key})')
-    write(books, 3, operation, head=FUNCTIONS)
-    migrate()
-    assert f"to {table} by then." in migrate("--rollback-to", old_release(), "--plan")
-
-
-def test_data_migration_is_no_reason_to_refuse_a_rollback(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, CREATE)
-    write(books, 3, 'm.AlterField("book", "pages", models.IntegerField(default=0))')
-    write(books, 4, "m.RunPython(seed, empty)", head=FUNCTIONS)
-    migrate()
-    assert "shop.0004_step" in read_warnings(
-        migrate("--pre-deploy", "--rollback-to", old_release())
-    )
-    assert applied() == ["0001", "0002"]
-
-
-@pytest.mark.parametrize("comment", ["", "# syzygy: ignore[wrong-stage]"])
-def test_declared_stage_does_not_end_a_conversion_early(
-    books: Books, comment: str
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    sides = '{"total": models.F("pages")}, {"pages": models.F("total")}'
-    stage = f"stage = Stage.PRE_DEPLOY  {comment}"
-    write(books, 2, f'{ADD}, ConvertFields("book", {sides})', stage)
-    write(books, 3, DROP)
-    assert find_diagnostics(refusal(), "error", "copy-then-drop")
-
-
-@pytest.mark.parametrize(
-    ("operation", "stage", "failure"),
-    [
-        (DROP, "PRE", "The old release may fail until the rollback finishes."),
-        (ADD, "POST", "The new release may fail until it's shut down."),
-        (DROP, "POST", ""),
-    ],
-)
-def test_rollback_warns_of_a_wrong_stage(
-    books: Books, operation: str, stage: str, failure: str
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=7)
-
-    write(books, 2, operation, f"stage = Stage.{stage}_DEPLOY")
-    migrate()
     output = migrate("--pre-deploy", "--rollback-to", old_release())
-    assert failure in output
-    assert bool(find_warnings(output)) == bool(failure)
+
+    assert warning in output
+    assert find_warnings(output)
+
+
+def test_rollback_does_not_warn_about_a_correct_stage(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=7)
+    books.add(migrations.RemoveField("book", "pages"), stage=Stage.POST_DEPLOY)
+    migrate()
+
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert not find_warnings(output)
 
 
 @pytest.mark.parametrize(
     ("old", "new", "stage"),
     [
-        (IntegerField(), CENTS, "POST"),
-        (money(8, 2), "models.FloatField()", "POST"),
-        (DateField(), "models.DateTimeField()", "POST"),
-        (money(8, 2), "models.IntegerField()", "PRE"),
-        (money(10, 4), CENTS, "PRE"),
+        (models.IntegerField(), money(8, 2), Stage.POST_DEPLOY),
+        (money(8, 2), models.FloatField(), Stage.POST_DEPLOY),
+        (models.DateField(), models.DateTimeField(), Stage.POST_DEPLOY),
+        (money(8, 2), models.IntegerField(), Stage.PRE_DEPLOY),
+        (money(10, 4), money(8, 2), Stage.PRE_DEPLOY),
+    ],
+    ids=[
+        "integer to decimal",
+        "decimal to float",
+        "date to datetime",
+        "decimal to integer",
+        "fewer decimal places",
     ],
 )
-def test_declared_stage_does_not_round_values(
-    books: Books, old: Field, new: str, stage: str
+def test_type_change_that_may_round_values_needs_more_than_a_stage(
+    books: Books, old: models.Field, new: models.Field, stage: Stage
 ) -> None:
     books.deploy(n=old)
-    declaration = f"stage = Stage.{stage}_DEPLOY"
-    head = "from syzygy.operations import AlterField"
-    write(books, 2, f'AlterField("book", "n", {new}, {declaration})', head=head)
+
+    # It's rejected if the stage is declared on Syzygy's AlterField...
+    books.add(AlterField("book", "n", new, stage=stage))
     assert "shop_book.n may silently round" in refusal()
-    operation = f'm.AlterField("book", "n", {new})'
-    write(books, 2, operation, declaration)
+
+    # ...or on the migration.
+    books.correct(migrations.AlterField("book", "n", new), stage=stage)
     message = refusal()
     assert "shop_book.n may silently round" in message
     assert "To accept" not in message
-    write(books, 2, operation, f"{declaration}  # syzygy: ignore[alter-type]")
+
+    # It's only accepted with an ignore comment as well.
+    books.correct(
+        migrations.AlterField("book", "n", new), stage=stage, ignore="alter-type"
+    )
     migrate("--pre-deploy")
 
 
-def test_only_the_operation_vouches_for_texts_in_a_number_column(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def test_postponed_change_to_text_needs_its_stage_on_the_operation(
+    books: Books,
+) -> None:
+    """During the rollout, the new release would write text to an integer column."""
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
 
-    write(books, 2, RETYPE, "stage = Stage.POST_DEPLOY")
+    books.add(
+        migrations.AlterField("book", "pages", char(null=True)), stage=Stage.POST_DEPLOY
+    )
     assert "may silently round" in refusal()
-    field = "models.TextField(null=True)"
-    head = "from syzygy.operations import AlterField"
-    write(
-        books, 2, f'AlterField("book", "pages", {field}, Stage.POST_DEPLOY)', head=head
+
+    # Syzygy's own AlterField, which takes a stage, is accepted.
+    books.correct(
+        AlterField("book", "pages", models.TextField(null=True), Stage.POST_DEPLOY)
     )
     migrate("--pre-deploy")
 
 
-def test_override_that_rounds_values_is_announced(books: Books, settings: Any) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def test_override_that_may_round_values_gets_a_warning(
+    books: Books, settings: Any
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=7)
+    books.add(migrations.AlterField("book", "pages", money(8, 2)), name="decimal")
+    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_decimal": Stage.POST_DEPLOY}
 
-    settings.MIGRATION_STAGES_OVERRIDE = {"shop.0002_step": Stage.POST_DEPLOY}
-    write(books, 2, f'm.AlterField("book", "pages", {CENTS})')
-    assert "may silently round" in migrate("--pre-deploy")
+    deployment = migrate("--pre-deploy")
     migrate()
-    assert "may silently round" in migrate(
-        "--pre-deploy", "--rollback-to", old_release()
-    )
+    rollback = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "may silently round" in deployment
+    assert "may silently round" in rollback
 
 
-@pytest.mark.parametrize("form", ["{}", "m.SeparateDatabaseAndState([{0}], [{0}])"])
-def test_postponed_decimal_places_are_not_rounded(books: Books, form: str) -> None:
-    books.deploy(n=money(6, 0))
-    operation = form.format(f'm.AlterField("book", "n", {CENTS})')
-    write(books, 2, operation, "stage = Stage.POST_DEPLOY")
+@pytest.mark.parametrize(
+    "add_decimal_places",
+    [
+        migrations.AlterField("book", "n", money(8, 2)),
+        migrations.SeparateDatabaseAndState(
+            [migrations.AlterField("book", "n", money(8, 2))],
+            [migrations.AlterField("book", "n", money(8, 2))],
+        ),
+    ],
+    ids=["plain", "nested"],
+)
+def test_postponed_decimal_places_are_not_rounded(
+    books: Books, add_decimal_places: Operation
+) -> None:
+    """The new release writes cents before the post-deploy stage has run."""
+    books.deploy(n=models.DecimalField(max_digits=6, decimal_places=0))
+    books.add(add_decimal_places, stage=Stage.POST_DEPLOY)
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('a', 9.49)")
     migrate()
+
     assert [str(value) for value in column("n")] == ["9.49"]

@@ -1,184 +1,268 @@
-"""The log of a deployment and of a rollback names what can cost rows."""
+"""Deployments and rollbacks warn about rows that may be lost, missed or rejected."""
 
 import re
-from io import StringIO
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from django.core.management import CommandError, call_command
-from django.db.migrations import RenameModel
+from django.core.management import CommandError
+from django.db import migrations, models
 from django.db.migrations.loader import MigrationLoader
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import IntegerField
 
+from syzygy import Stage
+from syzygy.operations import Backfill
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_queries, read_warnings
 from tests.support.fields import money
 from tests.support.marks import only_postgresql
 from tests.support.rollbacks import old_release
-from tests.support.sources import write
 from tests.support.sql import column, execute, query
 
-CODE = "[undeclared-stage]"
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-FILL = 'm.RunSQL("UPDATE shop_book SET pages = id", "")'
-WILL_FAIL = "will fail because of existing rows."
-REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
-UNIQUE = 'm.AlterUniqueTogether("book", {("title",)})'
-CREATE = 'm.CreateModel("Shelf", [("id", models.IntegerField(primary_key=True))])'
-CHECK = 'models.CheckConstraint(condition=models.Q(pages__gt=1), name="valid")'
-POST = "stage = Stage.POST_DEPLOY"
-
-
-def plan_and_run(*arguments: str) -> list[str]:
-    return [
-        migrate("--pre-deploy", "--plan", *arguments),
-        migrate("--pre-deploy", *arguments),
-    ]
+CREATE_SHELF_MODEL = migrations.CreateModel(
+    "Shelf", [("id", models.IntegerField(primary_key=True))]
+)
 
 
 def test_data_migrations_without_a_stage_share_one_warning(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    fill = migrations.RunSQL("UPDATE shop_book SET pages = id", "")
+    unique = migrations.AlterUniqueTogether("book", {("pages",)})
+    books.add(fill, name="fill")
+    books.add(CREATE_SHELF_MODEL)
+    books.add(fill, unique, name="unique", atomic=False)
 
-    write(books, 2, FILL)
-    write(books, 3, CREATE)
-    write(books, 4, f"{FILL}, {UNIQUE.replace('title', 'pages')}", "atomic = False")
-    assert "will see uncorrected rows" in check_migrations()
-    for output in plan_and_run():
-        assert output.count(CODE) == 1
-        assert re.search(r"shop.0002_step: .*\n.* writes after", read_warnings(output))
-        assert re.search(r"shop.0004_step: .*\n.* uncorrected", read_warnings(output))
-    assert CODE not in migrate()
+    report = run("check_migrations")
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+    post_deploy = migrate()
+
+    assert "will see uncorrected rows" in report
+    for output in (plan, pre_deploy):
+        assert output.count("[undeclared-stage]") == 1
+        # Each migration is followed by a line with its own risk.
+        warning = read_warnings(output)
+        assert re.search(r"shop.0002_fill: .*\n.* writes after", warning)
+        assert re.search(r"shop.0004_unique: .*\n.* uncorrected", warning)
+    assert "[undeclared-stage]" not in post_deploy
 
 
 @pytest.mark.parametrize(
-    ("operations", "attributes"),
+    ("operation", "attributes"),
     [
-        (FILL, "stage = Stage.PRE_DEPLOY"),
-        (FILL, "# syzygy: ignore[undeclared-stage]"),
-        ('m.RunSQL("CREATE INDEX by_pages ON shop_book (pages)")', ""),
-        ('m.RunSQL("INSERT INTO shop_shelf VALUES (1)")', ""),
-        ('Backfill("book", "pages", 1)', "atomic = False"),
+        (
+            migrations.RunSQL("UPDATE shop_book SET pages = id", ""),
+            {"stage": Stage.PRE_DEPLOY},
+        ),
+        (
+            migrations.RunSQL("UPDATE shop_book SET pages = id", ""),
+            {"ignore": "undeclared-stage"},
+        ),
+        (migrations.RunSQL("CREATE INDEX by_pages ON shop_book (pages)"), {}),
+        (migrations.RunSQL("INSERT INTO shop_shelf VALUES (1)"), {}),
+        (Backfill("book", "pages", 1), {"atomic": False}),
     ],
     ids=["declared", "ignored", "schema", "new-table", "backfill"],
 )
-def test_other_migration_gets_no_warning(
-    books: Books, operations: str, attributes: str
+def test_migration_that_needs_no_declared_stage_gets_no_warning(
+    books: Books, operation: Operation, attributes: dict[str, Any]
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    books.add(CREATE_SHELF_MODEL)
+    books.add(operation, **attributes)
 
-    write(books, 2, CREATE)
-    write(books, 3, operations, attributes)
-    assert CODE not in migrate("--pre-deploy")
+    assert "[undeclared-stage]" not in migrate("--pre-deploy")
 
 
-def test_renamed_model_is_warned_of(books: Books, settings: Any) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def test_renamed_model_gets_one_warning_about_its_content_type(
+    books: Books, settings: Any
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
-
     settings.INSTALLED_APPS += ["django.contrib.contenttypes"]
     migrate()
-    state = MigrationLoader(None).project_state()
-    RenameModel("Book", "Work").state_forwards("shop", state)
-    state.models["shop", "work"].options["db_table"] = "shop_book"
-    written = StringIO()
-    with patch.object(ProjectState, "from_apps", return_value=state):
-        call_command("makemigrations", "shop", interactive=False, stdout=written)
-    for output in [written.getvalue(), *plan_and_run()]:
+    # In the models, rename Book to Work but keep its table.
+    new_models = MigrationLoader(None).project_state()
+    migrations.RenameModel("Book", "Work").state_forwards("shop", new_models)
+    new_models.models["shop", "work"].options["db_table"] = "shop_book"
+
+    with patch.object(ProjectState, "from_apps", return_value=new_models):
+        written = run("makemigrations", "shop", "--noinput")
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+
+    for output in (written, plan, pre_deploy):
         assert output.count("permanently broken") == 1
-    assert re.search(r"Stages:\n  either +shop\.0002", written.getvalue())
+    assert re.search(r"Stages:\n  either +shop\.0002", written)
 
 
-@pytest.mark.parametrize("is_dropped", [True, False])
-@pytest.mark.parametrize("reverse", ["", "UPDATE shop_book SET pages = total"])
-def test_rollback_warns_if_it_would_drop_the_only_copy(
-    books: Books, reverse: str, is_dropped: bool
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def move_pages_to_total(books: Books, reverse_sql: str) -> None:
+    """Write migrations that add "total", copy "pages" into it and drop "pages"."""
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
+    books.add(
+        migrations.RunSQL("UPDATE shop_book SET total = pages", reverse_sql),
+        stage=Stage.PRE_DEPLOY,
+        ignore="copy-then-drop",
+    )
+    books.add(migrations.RemoveField("book", "pages"))
+
+
+def test_rollback_warns_if_it_would_drop_the_only_copy(books: Books) -> None:
+    """Nothing refills "pages", so dropping "total" would lose the values."""
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    move_pages_to_total(books, reverse_sql=migrations.RunSQL.noop)
+    migrate("--pre-deploy")
+    migrate()
 
-    write(books, 2, ADD)
-    accepted = "stage = Stage.PRE_DEPLOY  # syzygy: ignore[copy-then-drop]"
-    write(
-        books,
-        3,
-        f'm.RunSQL("UPDATE shop_book SET total = pages", "{reverse}")',
-        accepted,
-    )
-    write(books, 4, 'm.RemoveField("book", "pages")')
+    plan = migrate("--pre-deploy", "--rollback-to", old_release(), "--plan")
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "only copy" in plan
+    assert "only copy" in output
+    assert column("pages") == [None, None]
+    assert column("total") == [1, None]  # The values can still be saved.
+
+
+@pytest.mark.parametrize(
+    ("reverse_sql", "is_dropped"),
+    [
+        ("", False),
+        ("UPDATE shop_book SET pages = total", False),
+        ("UPDATE shop_book SET pages = total", True),
+    ],
+    ids=["not dropped yet", "not dropped yet, copied back", "dropped, copied back"],
+)
+def test_rollback_does_not_warn_if_the_old_column_gets_its_values(
+    books: Books, reverse_sql: str, is_dropped: bool
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+    move_pages_to_total(books, reverse_sql)
     migrate("--pre-deploy")
     if is_dropped:
         migrate()
-    outputs = plan_and_run("--rollback-to", old_release())
-    is_lost = column("pages") != [1, None]
-    assert is_lost == (is_dropped and not reverse)
-    assert ["only copy" in output for output in outputs] == [is_lost, is_lost]
-    assert column("total") == [1, None]  # They can still be saved.
+
+    plan = migrate("--pre-deploy", "--rollback-to", old_release(), "--plan")
+    output = migrate("--pre-deploy", "--rollback-to", old_release())
+
+    assert "only copy" not in plan
+    assert "only copy" not in output
+    assert column("pages") == [1, None]
+    assert column("total") == [1, None]
 
 
-@pytest.mark.parametrize("restriction", [REQUIRE, UNIQUE])
-def test_rows_that_will_stop_migrate_are_announced(
-    books: Books, restriction: str
+@pytest.mark.parametrize(
+    "restriction",
+    [
+        migrations.AlterField("book", "pages", models.IntegerField()),
+        migrations.AlterUniqueTogether("book", {("title",)}),
+    ],
+    ids=["NULL pages", "duplicate title"],
+)
+def test_pre_deploy_warns_about_rows_that_will_make_post_deploy_fail(
+    books: Books, restriction: Operation
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    # This backfill doesn't help, because it's for another column.
+    books.add(migrations.AddField("book", "total", models.IntegerField(null=True)))
+    books.add(Backfill("book", "total", 1), atomic=False)
+    books.add(restriction, name="restrict")
 
-    write(books, 2, ADD)
-    write(books, 3, 'Backfill("book", "total", 1)', "atomic = False")
-    write(books, 4, restriction)
-    for output in plan_and_run():
-        assert f"{WILL_FAIL}\n  --> shop.0004_step" in read_warnings(output)
-        [sql] = find_queries(output)
-        assert len(query(sql)) == 1
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+
+    warning = "will fail because of existing rows.\n  --> shop.0004_restrict"
+    for output in (plan, pre_deploy):
+        assert warning in read_warnings(output)
+        [suggested_query] = find_queries(output)
+        assert len(query(suggested_query)) == 1
     with pytest.raises(CommandError):
         migrate()
 
 
-@pytest.mark.parametrize(
-    ("correction", "attributes", "notes"),
-    [
-        ('Backfill("book", "pages", 1)', "atomic = False", []),
-        (FILL, POST, ["note"]),
-        (REQUIRE.replace("()", "(default=1)"), "", ["note"]),
-    ],
-    ids=["backfill", "data-migration", "default"],
-)
-def test_rows_that_are_corrected_first_get_no_warning(
-    books: Books, correction: str, attributes: str, notes: list[str]
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
+def test_nulls_that_a_backfill_replaces_are_not_reported(books: Books) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    books.add(Backfill("book", "pages", 1), atomic=False)
+    books.add(
+        migrations.AlterField("book", "pages", models.IntegerField()),
+        stage=Stage.POST_DEPLOY,
+    )
 
-    write(books, 2, correction, attributes)
-    write(books, 3, REQUIRE, POST)
-    for output in plan_and_run():
-        assert re.findall(r"(\w+): .* will fail", output) == notes
-        assert ("NULL in pages" in output) == bool(notes)
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
     migrate()
+
+    for output in (plan, pre_deploy):
+        assert "will fail" not in output
+        assert "NULL in pages" not in output
+
+
+@pytest.mark.parametrize(
+    ("correction", "attributes"),
+    [
+        (
+            migrations.RunSQL("UPDATE shop_book SET pages = id", ""),
+            {"stage": Stage.POST_DEPLOY},
+        ),
+        (migrations.AlterField("book", "pages", models.IntegerField(default=1)), {}),
+    ],
+    ids=["data-migration", "default"],
+)
+def test_nulls_that_may_be_corrected_first_get_a_note_instead_of_a_warning(
+    books: Books, correction: Operation, attributes: dict[str, Any]
+) -> None:
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+    books.add(correction, **attributes)
+    books.add(
+        migrations.AlterField("book", "pages", models.IntegerField()),
+        stage=Stage.POST_DEPLOY,
+    )
+
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+    migrate()
+
+    for output in (plan, pre_deploy):
+        levels = re.findall(r"(\w+): .* will fail", output)
+        assert levels == ["note"]
+        assert "NULL in pages" in output
 
 
 def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
     books: Books,
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
-
     execute("INSERT INTO shop_book (title, pages) VALUES ('b', 1)")
-    write(books, 2, 'Backfill("book", "pages", models.F("id"))', "atomic = False")
-    write(books, 3, REQUIRE.replace("()", "(unique=True)"), POST)
-    for output in plan_and_run():
-        assert re.search(r"will fail.*\n  --> shop.0003_step", output)
+    books.add(Backfill("book", "pages", models.F("id")), atomic=False)
+    books.add(
+        migrations.AlterField("book", "pages", models.IntegerField(unique=True)),
+        name="unique",
+        stage=Stage.POST_DEPLOY,
+    )
+
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+
+    for output in (plan, pre_deploy):
+        assert re.search(r"will fail.*\n  --> shop.0003_unique", output)
         assert (
             "1 duplicate value in shop_book violates the uniqueness of pages" in output
         )
@@ -188,47 +272,74 @@ def test_duplicates_are_named_although_a_backfill_replaces_the_nulls(
 
 
 def test_backfill_of_a_foreign_key_counts_for_its_column(books: Books) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    """Filling "first" satisfies a constraint on "first_id", so no rows are listed."""
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    key = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    not_null = models.CheckConstraint(
+        condition=models.Q(first_id__isnull=False), name="valid"
+    )
+    books.add(migrations.AddField("book", "first", key))
+    books.add(Backfill("book", "first", models.F("id")), atomic=False)
+    books.add(migrations.AddConstraint("book", not_null))
 
-    key = 'models.ForeignKey("shop.Book", models.CASCADE, null=True)'
-    write(books, 2, f'm.AddField("book", "first", {key})')
-    write(books, 3, 'Backfill("book", "first", models.F("id"))', "atomic = False")
-    check = CHECK.replace("pages__gt=1", "first_id__isnull=False")
-    write(books, 4, f'm.AddConstraint("book", {check})')
-    assert "To find" not in migrate("--pre-deploy")
+    output = migrate("--pre-deploy")
     migrate()
 
+    assert "To find" not in output
 
-@pytest.mark.parametrize(
-    "template",
-    [
-        'm.RunSQL("SELECT 1", "", state_operations=[m.AddConstraint("book", {})])',
-        pytest.param('AddConstraintNotValid("book", {})', marks=only_postgresql),
-    ],
-    ids=["state", "not-valid"],
-)
-def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
-    books: Books, template: str
+
+def test_constraint_that_is_only_in_the_state_is_not_said_to_stop_migrate(
+    books: Books,
 ) -> None:
-    books.deploy(pages=IntegerField(null=True))
+    books.deploy(pages=models.IntegerField(null=True))
     books.insert(title="a", pages=1)
     books.insert(title="a", pages=None)
+    violated = models.CheckConstraint(condition=models.Q(pages__gt=1), name="valid")
+    add_constraint = migrations.AddConstraint("book", violated)
+    books.add(
+        migrations.RunSQL("SELECT 1", "", state_operations=[add_constraint]),
+        stage=Stage.POST_DEPLOY,
+    )
 
-    head = "from django.contrib.postgres.operations import AddConstraintNotValid"
-    write(books, 2, template.format(CHECK), POST, head if "Valid" in template else "")
-    for output in plan_and_run():
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
+    migrate()
+
+    for output in (plan, pre_deploy):
         assert "note: Existing rows may violate" in output
         assert "stop" not in output
+
+
+@only_postgresql
+def test_constraint_that_is_not_validated_is_not_said_to_stop_migrate(
+    books: Books,
+) -> None:
+    # This module requires psycopg.
+    from django.contrib.postgres.operations import AddConstraintNotValid
+
+    books.deploy(pages=models.IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    books.insert(title="a", pages=None)
+    violated = models.CheckConstraint(condition=models.Q(pages__gt=1), name="valid")
+    books.add(AddConstraintNotValid("book", violated), stage=Stage.POST_DEPLOY)
+
+    plan = migrate("--pre-deploy", "--plan")
+    pre_deploy = migrate("--pre-deploy")
     migrate()
+
+    for output in (plan, pre_deploy):
+        assert "note: Existing rows may violate" in output
+        assert "stop" not in output
 
 
 def test_rounded_values_are_not_said_to_stop_migrate(books: Books) -> None:
-    books.deploy("'a', 1.25", price=money(5, 2))
-    field = "models.DecimalField(max_digits=4, decimal_places=1)"
-    write(books, 2, f'm.AlterField("book", "price", {field})')
+    books.deploy("'a', 1.25", price=money(digits=5, places=2))
+    books.add(migrations.AlterField("book", "price", money(digits=4, places=1)))
+
     output = migrate("--pre-deploy")
-    assert "will round some existing values" in output
-    assert WILL_FAIL not in output
     migrate()
+
+    assert "will round some existing values" in output
+    assert "will fail because of existing rows." not in output

@@ -1,94 +1,133 @@
-"""Each offer to accept an error deploys, and costs only what it says."""
+"""If you accept an offer to override an error, it only costs what the offer says."""
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-from django.db import DatabaseError
+from django.db import DatabaseError, migrations, models
 from django.db.migrations.loader import MigrationLoader
-from django.db.models import IntegerField
+from django.db.migrations.operations.base import Operation
 
+from syzygy import Stage
 from syzygy.checks.workarounds import OFFERED_CODES
+from syzygy.operations import Backfill
 from tests.support.books import Books, migrate_with_django
-from tests.support.commands import check_migrations, migrate, refusal
+from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import find_diagnostics, read_offer
+from tests.support.fields import char
+from tests.support.pasting import paste_into_migration, paste_offer
 from tests.support.schema import schema
-from tests.support.sources import write
 
-PRE_DEPLOY = "stage = Stage.PRE_DEPLOY"
-POST_DEPLOY = "stage = Stage.POST_DEPLOY"
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "notes")'
-RENAME = 'm.RenameField("book", "pages", "total")'
-RETYPE = 'm.AlterField("book", "notes", models.CharField(max_length=20, null=True))'
-OTHER_COLUMN = 'models.IntegerField(null=True, db_column="total")'
-RENAME_BY_SQL = (
-    f'm.RunSQL("ALTER TABLE shop_book RENAME COLUMN pages TO total", "", [{RENAME}])'
+ADD_NULLABLE_TOTAL = migrations.AddField(
+    "book", "total", models.IntegerField(null=True)
 )
-ADD_AND_DROP = (
-    'm.RunSQL("ALTER TABLE shop_book ADD total integer NULL; '
-    f'ALTER TABLE shop_book DROP notes", "", [{ADD}, {DROP}])'
-)
-COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
-DROP_SOURCE = 'm.RemoveField("book", "pages")'
-REQUIRE = 'm.AlterField("book", "notes", models.IntegerField())'
-UNIQUE = 'm.AlterUniqueTogether("book", {("notes",)})'
+REMOVE_NOTES = migrations.RemoveField("book", "notes")
+RENAME_PAGES = migrations.RenameField("book", "pages", "total")
+MAKE_NOTES_NOT_NULL = migrations.AlterField("book", "notes", models.IntegerField())
 
-# What a test can observe, and the words with which an offer has to announce it.
-OLD_FAILS = "old release (may fail|fails)|reject the old release's writes"
-NEW_FAILS = "new release may fail"
-WRITES_LOST = "may be lost"
+# The words that an offer has to use for the release that it breaks.
+WORDING = {
+    "old": "old release (may fail|fails)|reject the old release's writes",
+    "new": "new release may fail",
+}
 
 
 @dataclass(frozen=True)
 class Offer:
-    """A rollout that is refused with a code, and the price of accepting it."""
+    """Migrations that are rejected with ``code``, and who fails if they're accepted."""
 
     code: str
-    # Each migration is its operations, followed by its attributes if it has any.
-    files: list[str]
-    price: str
-    # The new release's names for the model Book and for its field "pages".
-    model: str = "Book"
-    field: str = "pages"
+    # Each file is a list of operations.
+    files: list[list[Operation]]
+    failing_release: str = "old"
+    attributes: dict[str, Any] = field(default_factory=dict)
+    # The new release's names for the Book model and its "pages" field.
+    new_model: str = "Book"
+    new_field: str = "pages"
 
 
 OFFERS = [
-    Offer("adds-and-drops", [ADD_AND_DROP], OLD_FAILS),
+    Offer(
+        "adds-and-drops",
+        [
+            [
+                migrations.RunSQL(
+                    "ALTER TABLE shop_book ADD total integer NULL; "
+                    "ALTER TABLE shop_book DROP notes",
+                    "",
+                    [ADD_NULLABLE_TOTAL, REMOVE_NOTES],
+                )
+            ]
+        ],
+    ),
     Offer(
         "ambiguous-plan",
-        [DROP, 'm.RunSQL("CREATE VIEW titles AS SELECT 1 AS number", "")'],
-        OLD_FAILS,
+        [
+            [REMOVE_NOTES],
+            [migrations.RunSQL("CREATE VIEW titles AS SELECT 1 AS number", "")],
+        ],
     ),
-    Offer("ambiguous-stage", [f"{ADD}, {DROP}"], OLD_FAILS),
-    Offer("ambiguous-stage", [f"{ADD}, {REQUIRE}"], OLD_FAILS),
+    Offer("ambiguous-stage", [[ADD_NULLABLE_TOTAL, REMOVE_NOTES]]),
+    Offer("ambiguous-stage", [[ADD_NULLABLE_TOTAL, MAKE_NOTES_NOT_NULL]]),
     Offer(
         "copy-then-drop",
-        [f"{ADD}, {COPY}\n{PRE_DEPLOY}", DROP_SOURCE],
-        WRITES_LOST,
-        field="total",
+        [
+            [
+                ADD_NULLABLE_TOTAL,
+                migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+                migrations.RemoveField("book", "pages"),
+            ]
+        ],
+        new_field="total",
     ),
     Offer(
-        "copy-then-drop", [f"{ADD}, {COPY}, {DROP_SOURCE}"], OLD_FAILS, field="total"
+        "rename-by-sql",
+        [
+            [
+                migrations.RunSQL(
+                    "ALTER TABLE shop_book RENAME COLUMN pages TO total",
+                    "",
+                    [RENAME_PAGES],
+                )
+            ]
+        ],
+        new_field="total",
     ),
-    Offer("rename-by-sql", [RENAME_BY_SQL], OLD_FAILS, field="total"),
     Offer(
-        "rename-column", [f'm.AlterField("book", "pages", {OTHER_COLUMN})'], OLD_FAILS
+        "rename-column",
+        [
+            [
+                migrations.AlterField(
+                    "book", "pages", models.IntegerField(null=True, db_column="total")
+                )
+            ]
+        ],
     ),
-    Offer("rename-field", [RENAME], OLD_FAILS, field="total"),
-    Offer("rename-field", [f"{RENAME}\n{POST_DEPLOY}"], NEW_FAILS, field="total"),
-    Offer("rename-model", ['m.RenameModel("Book", "Work")'], OLD_FAILS, model="Work"),
-    Offer("rename-table", ['m.AlterModelTable("book", "works")'], OLD_FAILS),
-    Offer("wrong-stage", [f"{DROP}\n{PRE_DEPLOY}"], OLD_FAILS),
-    Offer("wrong-stage", [f"{ADD}\n{POST_DEPLOY}"], NEW_FAILS),
+    Offer("rename-field", [[RENAME_PAGES]], new_field="total"),
+    Offer(
+        "rename-field",
+        [[RENAME_PAGES]],
+        attributes={"stage": Stage.POST_DEPLOY},
+        failing_release="new",
+        new_field="total",
+    ),
+    Offer("rename-model", [[migrations.RenameModel("Book", "Work")]], new_model="Work"),
+    Offer("rename-table", [[migrations.AlterModelTable("book", "works")]]),
+    Offer("wrong-stage", [[REMOVE_NOTES]], attributes={"stage": Stage.PRE_DEPLOY}),
+    Offer(
+        "wrong-stage",
+        [[ADD_NULLABLE_TOTAL]],
+        attributes={"stage": Stage.POST_DEPLOY},
+        failing_release="new",
+    ),
 ]
 
 
-class PageWriter:
-    """Writes the pages of books, and notes each successful write in a ledger."""
+class Release:
+    """A release that uses the current models and logs successful writes in a ledger."""
 
     def __init__(self, ledger: dict[str, int], model: str, field: str) -> None:
         apps = MigrationLoader(None).project_state().apps
@@ -127,21 +166,13 @@ class PageWriter:
         return dict(self.books.values_list("title", self.field))
 
 
-@pytest.fixture
-def shop(books: Books) -> Books:
-    rows = [f"'{title}', 1, 1" for title in "abcde"]
-    books.deploy(*rows, pages=IntegerField(null=True), notes=IntegerField(null=True))
-    return books
-
-
-def write_with_offer(
-    shop: Books, files: list[str], pasted: dict[int, str] | None = None
-) -> None:
-    """Write the migrations, with the lines that an offer has for them."""
-    for number, file in enumerate(files, start=2):
-        operations, _, attributes = file.partition("\n")
-        lines = (pasted or {}).get(number, "")
-        write(shop, number, operations, f"{attributes}\n{lines}")
+def deploy_books_a_to_e(books: Books) -> None:
+    """Create five books, titled "a" to "e", whose "pages" and "notes" are 1."""
+    books.deploy(
+        *(f"'{title}', 1, 1" for title in "abcde"),
+        pages=models.IntegerField(null=True),
+        notes=models.IntegerField(null=True),
+    )
 
 
 def test_each_offered_code_is_tested() -> None:
@@ -149,77 +180,174 @@ def test_each_offered_code_is_tested() -> None:
 
 
 @pytest.mark.parametrize("offer", OFFERS, ids=lambda offer: offer.code)
-def test_offer_deploys_at_the_printed_price(shop: Books, offer: Offer) -> None:
-    ledger = dict.fromkeys("abcde", 1)
-    old = PageWriter(ledger, "Book", "pages")
-    write_with_offer(shop, offer.files)
-    errors = check_migrations()
-    if offer.price == WRITES_LOST:
-        # The finding itself has the comment for its operation, and nothing repeats it.
-        [comment] = re.findall(r"# syzygy: ignore\[copy-then-drop.*", errors)
-        printed_price, edits = errors, {3: comment}
-    else:
-        printed_price, edits = read_offer(errors)
-    assert find_diagnostics(errors, "error", offer.code)
-    write_with_offer(shop, offer.files, edits)
-    assert "no errors" in check_migrations()
-    new = PageWriter(ledger, offer.model, offer.field)
+def test_accepted_offer_only_breaks_the_release_that_it_names(
+    books: Books, offer: Offer
+) -> None:
+    """Each example is an unsafe change, such as a rename. No writes may be lost."""
+    deploy_books_a_to_e(books)
+    pages_by_title = dict.fromkeys("abcde", 1)  # Successful writes update this.
+    old = Release(pages_by_title, "Book", "pages")
+    for operations in offer.files:
+        books.add(*operations, **offer.attributes)
 
+    # Paste the lines that the error offers.
+    report = run("check_migrations", status=1)
+    assert find_diagnostics(report, "error", offer.code)
+    consequences, edits = read_offer(report)
+    paste_offer(books, edits)
+    assert "no errors" in run("check_migrations")
+
+    # Deploy while both releases write.
+    new = Release(pages_by_title, offer.new_model, offer.new_field)
     migrate("--pre-deploy")
     old.write(inserted="f", updated="a", deleted="b")
     new.write(inserted="g", updated="c", deleted="d")
     migrate("--wait=0")
 
-    observed = {
-        OLD_FAILS: old.has_failed,
-        NEW_FAILS: new.has_failed,
-        WRITES_LOST: new.read() != ledger,
-    }
-    assert [price for price in observed if observed[price]] == [offer.price]
-    assert re.search(offer.price, printed_price)
-    assert new.read().keys() == ledger.keys()
+    assert re.search(WORDING[offer.failing_release], consequences)
+    assert old.has_failed == (offer.failing_release == "old")
+    assert new.has_failed == (offer.failing_release == "new")
+    assert new.read() == pages_by_title
     migrate_with_django()
     assert schema() == schema("other")
 
 
-WITHOUT_OFFER = {
-    "add-unique-field": [
-        'm.AddField("book", "code", models.IntegerField(default=0, unique=True))'
-    ],
-    "alter-type": [RETYPE],
-    "atomic-backfill": [RENAME, 'Backfill("book", "notes", 1)'],
-    "empty-backfill": [RENAME, 'Backfill("book", "title", "a")\natomic = False'],
-    "nulls-not-filled": [ADD, 'm.AlterField("book", "total", models.IntegerField())'],
-    "shared-key": [
-        'm.AddField("book", "code", models.IntegerField(default=0)), '
-        'm.AlterUniqueTogether("book", {("code",)})'
-    ],
-    "undeclared-stage": ['m.RunSQL("UPDATE shop_book SET notes = 1", "")', REQUIRE],
-}
+def test_accepted_copy_loses_values_as_announced_but_breaks_no_release(
+    books: Books,
+) -> None:
+    deploy_books_a_to_e(books)
+    pages_by_title = dict.fromkeys("abcde", 1)  # Successful writes update this.
+    old = Release(pages_by_title, "Book", "pages")
+    books.add(
+        migrations.AddField("book", "total", models.IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+        stage=Stage.PRE_DEPLOY,
+    )
+    books.add(migrations.RemoveField("book", "pages"), name="remove_pages")
+
+    # Paste the one comment that the error offers.
+    report = run("check_migrations", status=1)
+    assert find_diagnostics(report, "error", "copy-then-drop")
+    [comment] = re.findall(r"# syzygy: ignore\[copy-then-drop.*", report)
+    paste_into_migration(books, "0003_remove_pages", comment)
+    assert "no errors" in run("check_migrations")
+
+    # Deploy while both releases write.
+    new = Release(pages_by_title, "Book", "total")
+    migrate("--pre-deploy")
+    old.write(inserted="f", updated="a", deleted="b")
+    new.write(inserted="g", updated="c", deleted="d")
+    migrate("--wait=0")
+
+    assert "may be lost" in report
+    assert not old.has_failed
+    assert not new.has_failed
+    assert new.read() != pages_by_title
+    assert new.read().keys() == pages_by_title.keys()
+    migrate_with_django()
+    assert schema() == schema("other")
 
 
-@pytest.mark.parametrize("code", WITHOUT_OFFER)
-def test_other_error_has_only_its_fix(shop: Books, code: str) -> None:
-    write_with_offer(shop, WITHOUT_OFFER[code])
-    report = check_migrations()
+@pytest.mark.parametrize(
+    ("code", "files"),  # Each file is its operations and its attributes.
+    [
+        (
+            "add-unique-field",
+            [
+                (
+                    [
+                        migrations.AddField(
+                            "book", "code", models.IntegerField(default=0, unique=True)
+                        )
+                    ],
+                    {},
+                )
+            ],
+        ),
+        (
+            "alter-type",
+            [([migrations.AlterField("book", "notes", char(null=True))], {})],
+        ),
+        (
+            "atomic-backfill",
+            [([RENAME_PAGES], {}), ([Backfill("book", "notes", 1)], {})],
+        ),
+        (
+            "empty-backfill",
+            [
+                ([RENAME_PAGES], {}),
+                ([Backfill("book", "title", "a")], {"atomic": False}),
+            ],
+        ),
+        (
+            "nulls-not-filled",
+            [
+                ([ADD_NULLABLE_TOTAL], {}),
+                ([migrations.AlterField("book", "total", models.IntegerField())], {}),
+            ],
+        ),
+        (
+            "shared-key",
+            [
+                (
+                    [
+                        migrations.AddField(
+                            "book", "code", models.IntegerField(default=0)
+                        ),
+                        migrations.AlterUniqueTogether("book", {("code",)}),
+                    ],
+                    {},
+                )
+            ],
+        ),
+        (
+            "undeclared-stage",
+            [
+                ([migrations.RunSQL("UPDATE shop_book SET notes = 1", "")], {}),
+                ([MAKE_NOTES_NOT_NULL], {}),
+            ],
+        ),
+    ],
+)
+def test_error_that_has_to_be_fixed_comes_without_an_offer(
+    books: Books, code: str, files: list[tuple[list[Operation], dict[str, Any]]]
+) -> None:
+    deploy_books_a_to_e(books)
+    for operations, attributes in files:
+        books.add(*operations, **attributes)
+
+    report = run("check_migrations", status=1)
+
     assert find_diagnostics(report, "error", code)
-    assert "To accept" not in report + refusal()
+    assert "To accept" not in report
+    assert "To accept" not in refusal()
 
 
 def test_no_offer_if_a_constraint_gap_remains(books: Books) -> None:
-    options = {"unique_together": {("title", "notes")}}
-    field = IntegerField(null=True)
-    books.deploy(options=options, pages=field, notes=field.clone())
-    write_with_offer(books, [RENAME, 'm.AlterUniqueTogether("book", set())', UNIQUE])
+    """The rename alone would get an offer, but accepting it wouldn't be enough."""
+    books.deploy(
+        options={"unique_together": {("title", "notes")}},
+        pages=models.IntegerField(null=True),
+        notes=models.IntegerField(null=True),
+    )
+    books.add(migrations.RenameField("book", "pages", "total"))
+    books.add(migrations.AlterUniqueTogether("book", set()))
+    books.add(migrations.AlterUniqueTogether("book", {("notes",)}))
+
     message = refusal()
+
     assert find_diagnostics(message, "error", "constraint-gap")
     assert "To accept these risks" not in message
 
 
-def test_third_party_app_gets_no_offer_for_another_error(
-    shop: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
+def test_third_party_app_gets_no_offer_for_a_unique_field_with_one_default(
+    books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    deploy_books_a_to_e(books)
     monkeypatch.setattr("syzygy.conf.is_third_party", lambda app_label: True)
     settings.MIGRATION_THIRD_PARTY_STAGES_FALLBACK = None
-    write_with_offer(shop, WITHOUT_OFFER["add-unique-field"])
+    books.add(
+        migrations.AddField("book", "code", models.IntegerField(default=0, unique=True))
+    )
+
     assert "To accept" not in refusal()
