@@ -9,32 +9,22 @@ from tests.support.books import Books
 from tests.support.sources import write
 from tests.support.sql import column
 
-# Syzygy doesn't read cached functions, so it can't tell which fields this one uses.
-HELPER = "import functools\n@functools.cache\ndef shout(text): return text.upper()"
-HEAD = """
-from acme.text import shout
-
-def code(apps, editor):
-    books = apps.get_model("shop", "Book").objects
-    for book in books.all():
-        books.filter(pk=book.pk).update(title=shout(book.title))
-"""
-SETTINGS = "mysite/settings.py"
-TEXT = "acme/text.py"
-OTHER = "acme/other.py"
+SETTINGS_FILE = "mysite/settings.py"
+HELPER_FILE = "acme/text.py"
+OTHER_FILE = "acme/other.py"
 
 
 @pytest.mark.parametrize(
     ("checkout", "distributions", "is_library"),
     [
-        ([SETTINGS], [[TEXT]], True),
-        ([SETTINGS], [[TEXT, "acme/__init__.py"]], True),
-        ([], [[SETTINGS], [TEXT], [OTHER]], True),
-        ([SETTINGS, TEXT], [], False),
-        ([SETTINGS, TEXT], [[OTHER]], False),
+        ([SETTINGS_FILE], [[HELPER_FILE]], True),
+        ([SETTINGS_FILE], [[HELPER_FILE, "acme/__init__.py"]], True),
+        ([], [[SETTINGS_FILE], [HELPER_FILE], [OTHER_FILE]], True),
+        ([SETTINGS_FILE, HELPER_FILE], [], False),
+        ([SETTINGS_FILE, HELPER_FILE], [[OTHER_FILE]], False),
         # The order in which distributions are found must not matter.
-        ([], [[SETTINGS, TEXT], [OTHER]], False),
-        ([], [[OTHER], [SETTINGS, TEXT]], False),
+        ([], [[SETTINGS_FILE, HELPER_FILE], [OTHER_FILE]], False),
+        ([], [[OTHER_FILE], [SETTINGS_FILE, HELPER_FILE]], False),
     ],
     ids=[
         "namespace-library",
@@ -49,13 +39,30 @@ OTHER = "acme/other.py"
 def test_helper_is_a_possible_copy_unless_it_is_in_a_library(
     books: Books, checkout: list[str], distributions: list[list[str]], is_library: bool
 ) -> None:
+    """A migration calls an untraceable helper, and the next one drops a field.
+
+    ``checkout`` lists the files in the project's folder, and ``distributions`` lists
+    those of each installed package. The helper is only trusted if it's installed
+    separately from the project's settings.
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-    write(books, 2, "m.RunPython(code)", "stage = Stage.PRE_DEPLOY", HEAD)
-    write(books, 3, 'm.RemoveField("book", "pages")')
+    code = """
+from acme.text import shout
+
+def code(apps, editor):
+    books = apps.get_model("shop", "Book").objects
+    for book in books.all():
+        books.filter(pk=book.pk).update(title=shout(book.title))
+"""
+    write(books, 2, "migrations.RunPython(code)", "stage = Stage.PRE_DEPLOY", head=code)
+    write(books, 3, 'migrations.RemoveField("book", "pages")')
+
+    # Syzygy doesn't read cached functions, so it can't tell which fields this one uses.
+    helper = "import functools\n@functools.cache\ndef shout(text): return text.upper()"
     project = books.project
     installed = project.folder / "site-packages"
-    sources = {SETTINGS: "from tests.settings import *", TEXT: HELPER}
+    sources = {SETTINGS_FILE: "from tests.settings import *", HELPER_FILE: helper}
     files = {project.folder / name: sources[name] for name in checkout}
     for number, names in enumerate(distributions):
         files |= {installed / name: sources.get(name, "") for name in names}
@@ -70,5 +77,6 @@ def test_helper_is_a_possible_copy_unless_it_is_in_a_library(
         DJANGO_SETTINGS_MODULE="mysite.settings",
         PYTHONPATH=f"{project.environment()['PYTHONPATH']}{os.pathsep}{installed}",
     )
+
     assert ("error[copy-then-drop]" in done.stderr) != is_library, done.stderr
     assert column("title") == (["A"] if is_library else ["a"])

@@ -1,46 +1,59 @@
-"""A copy of what the same rollout drops."""
+"""``copy-then-drop`` rejects a deployment that copies data and drops its source."""
 
 from __future__ import annotations
 
 import py_compile
-import re
 from typing import Any
 
 import pytest
-from django.db.migrations import RunSQL
+from django.db import migrations
+from django.db.migrations.operations.base import Operation
 from django.db.models import IntegerField
 
+from syzygy import Stage
+from syzygy.operations import Backfill
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, refusal
-from tests.support.diagnostics import find_diagnostics, find_places, find_warnings
+from tests.support.commands import migrate, refusal, run
+from tests.support.diagnostics import (
+    find_diagnostics,
+    find_places,
+    find_warnings,
+)
+from tests.support.pasting import paste
+from tests.support.relations import create, link_to
 from tests.support.sources import write
 from tests.support.sql import column, execute
 
-PRE = "stage = Stage.PRE_DEPLOY"
-POST = "stage = Stage.POST_DEPLOY"
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "pages")'
-COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
-CREATE_NOTE = """m.CreateModel("Note", [
+# Tests of traced Python code write their migrations as text, from these pieces.
+ADD_NULLABLE_TOTAL = (
+    'migrations.AddField("book", "total", models.IntegerField(null=True))'
+)
+REMOVE_PAGES = 'migrations.RemoveField("book", "pages")'
+COPY_PAGES_TO_TOTAL = 'migrations.RunSQL("UPDATE shop_book SET total = pages", "")'
+CREATE_TAG = """migrations.CreateModel("Tag", [
+    ("id", models.BigAutoField(primary_key=True)),
+])"""
+CREATE_NOTE_WITH_BOOK_KEY = """migrations.CreateModel("Note", [
     ("id", models.BigAutoField(primary_key=True)),
     ("item", models.ForeignKey("shop.book", models.CASCADE, related_name="notes")),
     ("size", models.IntegerField(null=True)),
 ])"""
-FUNCTIONS = '''
-from dataclasses import dataclass
-from functools import cache, partial
-from types import ModuleType
-from typing import NamedTuple
-from django.db import transaction
-
-FIELD = "pages"
-
+FUNCTION_THAT_COPIES_PAGES = """
 def books(apps):
     return apps.get_model("shop", "Book").objects.all()
 
 def copy(apps, editor):
     for book in books(apps).filter(notes=None):
         book.notes.create(size=book.pages)
+"""
+FUNCTIONS_THAT_READ_PAGES = (
+    FUNCTION_THAT_COPIES_PAGES
+    + """
+from functools import partial
+from types import ModuleType
+from django.db import transaction
+
+FIELD = "pages"
 
 @transaction.atomic
 def by_constant(apps, editor):
@@ -75,21 +88,26 @@ moving.move = copy
 def by_module(apps, editor):
     moving.move(apps, editor)
 
-def takes_module(module, apps, editor):
-    module.move(apps, editor)
-
 class Copier:
     name = "pages"
 
     def run(self, apps, editor):
         books(apps).values(self.name)
 
-class Copy(m.operations.base.Operation):
+class Copy(migrations.operations.base.Operation):
     def state_forwards(self, app_label, state):
         pass
 
     def database_forwards(self, app_label, editor, before, after):
         copy(before.apps, editor)
+"""
+)
+FUNCTIONS_THAT_LEAVE_PAGES_ALONE = (
+    FUNCTION_THAT_COPIES_PAGES
+    + '''
+from dataclasses import dataclass
+from typing import NamedTuple
+from django.db import transaction
 
 def other_field(apps, editor):
     """It leaves the pages alone."""
@@ -144,6 +162,26 @@ def uses_generated_methods(apps, editor):
 def twice(apps, editor):
     books(apps).values_list()
 
+def twice(apps, editor):
+    books(apps).update(title="")
+'''
+)
+UNTRACEABLE_FUNCTIONS = (
+    FUNCTION_THAT_COPIES_PAGES
+    + """
+from functools import cache, partial
+from types import ModuleType
+from django.db import transaction
+
+moving = ModuleType("moving")
+moving.move = copy
+
+def takes_module(module, apps, editor):
+    module.move(apps, editor)
+
+def twice(apps, editor):
+    books(apps).values_list()
+
 first_of_two = twice
 
 def twice(apps, editor):
@@ -157,10 +195,6 @@ exec("def without_source(apps, editor): pass")
 
 def imports(apps, editor):
     from tests.support import fields
-
-def imports_and_copies(apps, editor):
-    from . import helpers
-    copy(apps, editor)
 
 def formats_name(apps, editor):
     for ending in ["es"]:
@@ -208,7 +242,7 @@ def cached(apps):
 def uses_cached(apps, editor):
     cached(apps)
 
-class Move(m.RunPython):
+class Move(migrations.RunPython):
     def __init__(self):
         super().__init__(self.forwards)
 
@@ -217,101 +251,120 @@ class Move(m.RunPython):
 
     def move(self, apps):
         copy(apps, None)
-'''
-LOOP = (
-    "DO $$ DECLARE r record; BEGIN FOR r IN SELECT id, pages AS n FROM shop_book LOOP "
-    "INSERT INTO shop_note (item_id, size) VALUES (r.id, r.n); END LOOP; END $$"
+"""
 )
-UNREADABLE = [
-    "m.RunPython(imports)",
-    "m.RunPython(formats_name)",
-    "m.RunPython(joins_name)",
-    "m.RunPython(joins_result)",
-    "m.RunPython(formats_argument)",
-    "m.RunPython(formats_beginning)",
-    "m.RunPython(formats_sql)",
-    "m.RunPython(takes_all_fields)",
-    "m.RunPython(takes_whole_rows)",
-    "m.RunPython(decorated_takes_whole_rows)",
-    "m.RunPython(first_of_two)",
-    "m.RunPython(without_source)",
-    "m.RunPython(reverse_code=lambda *_: 0, code=lambda a, _: books(a).values_list())",
-    "m.RunPython(lambda a, _: books(a).values_list(), lambda *_: 0)",
-    "m.RunPython(serializes)",
-    "m.RunPython(takes_all_models)",
-    "m.RunPython(calls_procedure)",
-    "m.RunPython(imports_by_name)",
-    "m.RunPython(uses_cached)",
-    "m.RunPython(partial(takes_module, moving))",
-    "Move()",
-    "Backfill('book', 'title', from_row='moving.title', stage='pre_deploy')",
-    f"m.RunSQL({LOOP!r})",
-    "m.RunSQL('CALL move()')",
-    "m.RunSQL('SELECT move()')",
-    "m.RunSQL('INSERT INTO archive SELECT * FROM shop_book')",
-]
+
+
+def run_python_selecting(model: str, lookup: str) -> str:
+    """Return the source of a ``RunPython`` that calls ``values(lookup)`` on a model."""
+    rows = f"apps.get_model('shop.{model}').objects.values('{lookup}')"
+    return f"migrations.RunPython(lambda apps, _: {rows})"
+
+
+def create_label_joining_tag_and_book(key_options: str, meta: dict[str, str]) -> str:
+    """Return the source that creates ``Label(tag, work, size)``.
+
+    ``work`` is its key to ``Book``, and ``key_options`` are for its key to ``Tag``.
+    """
+    return f"""migrations.CreateModel("Label", [
+        ("id", models.BigAutoField(primary_key=True)),
+        ("tag", models.ForeignKey("shop.tag", models.CASCADE, {key_options})),
+        ("work", models.ForeignKey("shop.book", models.CASCADE, related_name="+")),
+        ("size", models.IntegerField(null=True)),
+    ], {meta})"""
 
 
 @pytest.mark.parametrize(
     ("copy", "drop"),
     [
-        ("m.RunPython(copy)", DROP),
-        ("m.RunPython(by_constant)", DROP),
-        ("m.RunPython(by_relation)", DROP),
-        ("m.RunPython(by_dictionary)", DROP),
-        ("m.RunPython(by_default)", DROP),
-        ("m.RunPython(by_keyword)", DROP),
-        ("m.RunPython(by_nested_function)", DROP),
-        ("m.RunPython(by_class)", DROP),
-        ("m.RunPython(by_module)", DROP),
-        ("m.RunPython(Copier().run)", DROP),
-        ("Copy()", DROP),
-        ("m.RunPython(partial(by_arguments, 'book', 'pages'))", DROP),
-        ("m.RunPython(lambda *args: copy(*args))", DROP),
-        ("m.RunPython(other_field)", "m.DeleteModel('Note'), m.DeleteModel('Book')"),
-        ("Backfill('book', 'title', models.F('pages'), stage='pre_deploy')", DROP),
-        (f"m.SeparateDatabaseAndState([{COPY}])", DROP),
-        (COPY, "m.RunSQL('ALTER TABLE shop_book DROP COLUMN pages')"),
-        (COPY, "m.RunSQL('DROP TABLE shop_book')"),
-        (COPY, f"m.SeparateDatabaseAndState([{DROP}])"),
-        (COPY, f"m.SeparateDatabaseAndState(state_operations=[{DROP}])"),
+        ("migrations.RunPython(copy)", REMOVE_PAGES),
+        ("migrations.RunPython(by_constant)", REMOVE_PAGES),
+        ("migrations.RunPython(by_relation)", REMOVE_PAGES),
+        ("migrations.RunPython(by_dictionary)", REMOVE_PAGES),
+        ("migrations.RunPython(by_default)", REMOVE_PAGES),
+        ("migrations.RunPython(by_keyword)", REMOVE_PAGES),
+        ("migrations.RunPython(by_nested_function)", REMOVE_PAGES),
+        ("migrations.RunPython(by_class)", REMOVE_PAGES),
+        ("migrations.RunPython(by_module)", REMOVE_PAGES),
+        ("migrations.RunPython(Copier().run)", REMOVE_PAGES),
+        ("Copy()", REMOVE_PAGES),
+        ("migrations.RunPython(partial(by_arguments, 'book', 'pages'))", REMOVE_PAGES),
+        ("migrations.RunPython(lambda *args: copy(*args))", REMOVE_PAGES),
+        (
+            "migrations.RunPython(lambda apps, _: books(apps).update(title=''))",
+            "migrations.DeleteModel('Note'), migrations.DeleteModel('Book')",
+        ),
+        (
+            "Backfill('book', 'title', models.F('pages'), stage='pre_deploy')",
+            REMOVE_PAGES,
+        ),
+        (f"migrations.SeparateDatabaseAndState([{COPY_PAGES_TO_TOTAL}])", REMOVE_PAGES),
+        (
+            COPY_PAGES_TO_TOTAL,
+            "migrations.RunSQL('ALTER TABLE shop_book DROP COLUMN pages')",
+        ),
+        (COPY_PAGES_TO_TOTAL, "migrations.RunSQL('DROP TABLE shop_book')"),
+        (COPY_PAGES_TO_TOTAL, f"migrations.SeparateDatabaseAndState([{REMOVE_PAGES}])"),
+        (
+            COPY_PAGES_TO_TOTAL,
+            f"migrations.SeparateDatabaseAndState(state_operations=[{REMOVE_PAGES}])",
+        ),
     ],
 )
 def test_drop_after_a_copy_is_refused(books: Books, copy: str, drop: str) -> None:
+    """Each ``copy`` reaches, in a different way, the data that ``drop`` removes."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write(books, 2, f"{CREATE_NOTE}, {copy}", PRE, FUNCTIONS)
+    write(
+        books,
+        2,
+        f"{CREATE_NOTE_WITH_BOOK_KEY}, {copy}",
+        "stage = Stage.PRE_DEPLOY",
+        head=FUNCTIONS_THAT_READ_PAGES,
+    )
     write(books, 3, drop)
-    for message in (check_migrations(), refusal()):
+
+    for message in (run("check_migrations", status=1), refusal()):
         assert find_diagnostics(message, "error", "copy-then-drop")
-        for way_out in ("ConvertFields", "three-releases", "ignore[copy-then-drop]"):
-            assert way_out in message
-
-
-RELATIONS = """
-    m.AddField("book", "links", models.ManyToManyField("shop.note", "linked")),
-    m.CreateModel("Novel", [
-        ("book_ptr", models.OneToOneField(
-            "shop.book", models.CASCADE, parent_link=True, primary_key=True
-        )),
-    ], bases=("shop.book",)),
-"""
-COPY_LINKS = "m.RunSQL('INSERT INTO archive SELECT note_id FROM shop_book_links')"
-READ = "m.RunPython(lambda apps, _: apps.get_model('shop.{}').objects.values('{}'))"
+        for advice in ("ConvertFields", "three-releases", "ignore[copy-then-drop]"):
+            assert advice in message
 
 
 @pytest.mark.parametrize(
     ("copy", "drop"),
     [
-        (COPY_LINKS, "m.RemoveField('book', 'links')"),
-        (COPY_LINKS, "m.RunSQL('DROP TABLE shop_book_links')"),
-        (READ.format("Note", "linked"), "m.RemoveField('book', 'links')"),
-        (READ.format("Note", "item_id"), "m.RemoveField('note', 'item')"),
-        (READ.format("Book", "notes__size"), "m.RemoveField('note', 'size')"),
-        (READ.format("Novel", "pages"), DROP),
-        (READ.format("Book_links", "note"), "m.RemoveField('book', 'links')"),
-        (READ.format("Book", "id").replace("values", "get().get_pages_display"), DROP),
+        (
+            "migrations.RunSQL("
+            "'INSERT INTO archive SELECT note_id FROM shop_book_links')",
+            "migrations.RemoveField('book', 'links')",
+        ),
+        (
+            "migrations.RunSQL("
+            "'INSERT INTO archive SELECT note_id FROM shop_book_links')",
+            "migrations.RunSQL('DROP TABLE shop_book_links')",
+        ),
+        (
+            run_python_selecting("Note", "linked"),
+            "migrations.RemoveField('book', 'links')",
+        ),
+        (
+            run_python_selecting("Note", "item_id"),
+            "migrations.RemoveField('note', 'item')",
+        ),
+        (
+            run_python_selecting("Book", "notes__size"),
+            "migrations.RemoveField('note', 'size')",
+        ),
+        (run_python_selecting("Novel", "pages"), REMOVE_PAGES),
+        (
+            run_python_selecting("Book_links", "note"),
+            "migrations.RemoveField('book', 'links')",
+        ),
+        (
+            "migrations.RunPython(lambda apps, _: "
+            "apps.get_model('shop.Book').objects.get().get_pages_display('id'))",
+            REMOVE_PAGES,
+        ),
     ],
     ids=[
         "join-table",
@@ -327,42 +380,57 @@ READ = "m.RunPython(lambda apps, _: apps.get_model('shop.{}').objects.values('{}
 def test_drop_after_a_copy_through_a_relation_is_refused(
     books: Books, copy: str, drop: str
 ) -> None:
+    """``Note`` has a ``size`` and a key to ``Book``, named "item" and "notes"."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write(books, 2, f"{CREATE_NOTE}, {RELATIONS}")
+    relations = """
+        migrations.AddField(
+            "book", "links", models.ManyToManyField("shop.note", "linked")
+        ),
+        migrations.CreateModel("Novel", [
+            ("book_ptr", models.OneToOneField(
+                "shop.book", models.CASCADE, parent_link=True, primary_key=True
+            )),
+        ], bases=("shop.book",)),
+    """
+    write(books, 2, f"{CREATE_NOTE_WITH_BOOK_KEY}, {relations}")
     migrate()
-    write(books, 3, copy, PRE)
+    write(books, 3, copy, "stage = Stage.PRE_DEPLOY")
     write(books, 4, drop)
+
     assert "shop.0003_step mentions and may copy shop." in refusal()
 
 
-KEY = '("id", models.BigAutoField(primary_key=True))'
-CREATE_TAG = f'm.CreateModel("Tag", [{KEY}])'
-CREATE_LABEL = """m.CreateModel("Label", [
-    {key},
-    ("tag", models.ForeignKey("shop.tag", models.CASCADE, {names})),
-    ("work", models.ForeignKey("shop.book", models.CASCADE, related_name="+")),
-    ("size", models.IntegerField(null=True)),
-], {options})"""
-DROP_SIZE = "m.RemoveField('label', 'size')"
-
-
 @pytest.mark.parametrize(
-    ("path", "drop", "names", "options"),
+    ("lookup", "drop", "key_options", "meta"),
     [
-        ("label__work__pages", DROP, "", {}),
-        ("label__work__notes", "m.RemoveField('note', 'item')", "", {}),
-        ("label__work__notes__size", "m.DeleteModel('Note')", "", {}),
+        ("label__work__pages", REMOVE_PAGES, "", {}),
+        ("label__work__notes", "migrations.RemoveField('note', 'item')", "", {}),
+        ("label__work__notes__size", "migrations.DeleteModel('Note')", "", {}),
         (
             "label__size",
-            "m.RemoveField('label', 'tag'), m.DeleteModel('Label')",
+            "migrations.RemoveField('label', 'tag'), migrations.DeleteModel('Label')",
             "",
             {},
         ),
-        ("labels__size", DROP_SIZE, "", {"default_related_name": "labels"}),
-        ("shop_labels__size", DROP_SIZE, "related_name='%(app_label)s_%(class)ss'", {}),
-        ("sticker__size", DROP_SIZE, "related_query_name='sticker'", {}),
+        (
+            "labels__size",
+            "migrations.RemoveField('label', 'size')",
+            "",
+            {"default_related_name": "labels"},
+        ),
+        (
+            "shop_labels__size",
+            "migrations.RemoveField('label', 'size')",
+            "related_name='%(app_label)s_%(class)ss'",
+            {},
+        ),
+        (
+            "sticker__size",
+            "migrations.RemoveField('label', 'size')",
+            "related_query_name='sticker'",
+            {},
+        ),
     ],
     ids=[
         "two-relations",
@@ -375,137 +443,201 @@ DROP_SIZE = "m.RemoveField('label', 'size')"
     ],
 )
 def test_copy_is_found_on_each_path_from_the_named_model(
-    books: Books, path: str, drop: str, names: str, options: dict[str, str]
+    books: Books, lookup: str, drop: str, key_options: str, meta: dict[str, str]
 ) -> None:
+    """The code only names ``Tag``, but its lookup reaches the dropped data.
+
+    The keys are ``Label.tag``, ``Label.work`` (to ``Book``) and ``Note.item`` (to
+    ``Book``, whose reverse name is "notes").
+    """
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    create_label = CREATE_LABEL.format(key=KEY, names=names, options=options)
-    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}")
+    create_label = create_label_joining_tag_and_book(key_options, meta)
+    write(books, 2, f"{CREATE_NOTE_WITH_BOOK_KEY}, {CREATE_TAG}, {create_label}")
     migrate()
-    write(books, 3, READ.format("Tag", path), PRE)
+    write(books, 3, run_python_selecting("Tag", lookup), "stage = Stage.PRE_DEPLOY")
     write(books, 4, drop)
+
     assert "shop.0003_step mentions and may copy shop." in refusal()
-    migrate()  # Django accepts the path.
-
-
-THROUGH = (
-    "m.AddField('tag', 'works', models.ManyToManyField("
-    "'shop.book', related_name='marks', through='shop.Label'))"
-)
-DROP_THROUGH = "m.RemoveField('tag', 'works'), m.DeleteModel('Label')"
-PROXY = """
-    m.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)),
-    m.AddField("note", "novel", models.ForeignKey(
-        "shop.novel", models.CASCADE, null=True, related_name="reviews", db_column="n"
-    )),
-"""
+    migrate()  # Django accepts the lookup.
 
 
 @pytest.mark.parametrize(
-    ("model", "path", "drop"),
+    ("model", "lookup", "drop"),
     [
-        ("Tag", "works", DROP_THROUGH),
-        ("Book", "marks", DROP_THROUGH),
-        ("Book", "reviews__size", "m.RemoveField('note', 'size')"),
-        ("Note", "novel_id", "m.RemoveField('note', 'novel')"),
-        ("Note", "size", "m.SeparateDatabaseAndState([], [m.DeleteModel('Note')])"),
+        (
+            "Tag",
+            "works",
+            "migrations.RemoveField('tag', 'works'), migrations.DeleteModel('Label')",
+        ),
+        (
+            "Book",
+            "marks",
+            "migrations.RemoveField('tag', 'works'), migrations.DeleteModel('Label')",
+        ),
+        ("Book", "reviews__size", "migrations.RemoveField('note', 'size')"),
+        ("Note", "novel_id", "migrations.RemoveField('note', 'novel')"),
+        (
+            "Note",
+            "size",
+            "migrations.SeparateDatabaseAndState([], [migrations.DeleteModel('Note')])",
+        ),
     ],
     ids=["through", "through-backwards", "proxy", "attname", "only-in-the-state"],
 )
 def test_copy_is_found_behind_other_names(
-    books: Books, model: str, path: str, drop: str
+    books: Books, model: str, lookup: str, drop: str
 ) -> None:
+    """The lookup reads the dropped data under a name that the drop doesn't use."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    create_label = CREATE_LABEL.format(key=KEY, names="", options={})
-    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}, {create_label}, {THROUGH}, {PROXY}")
+    create_label = create_label_joining_tag_and_book("", {})
+    relations = """
+        migrations.AddField("tag", "works", models.ManyToManyField(
+            "shop.book", related_name="marks", through="shop.Label"
+        )),
+        migrations.CreateModel("Novel", [], {"proxy": True}, bases=("shop.book",)),
+        migrations.AddField("note", "novel", models.ForeignKey(
+            "shop.novel", models.CASCADE, null=True, related_name="reviews",
+            db_column="n",
+        )),
+    """
+    write(
+        books,
+        2,
+        f"{CREATE_NOTE_WITH_BOOK_KEY}, {CREATE_TAG}, {create_label}, {relations}",
+    )
     migrate()
-    write(books, 3, READ.format(model, path), PRE)
-    write(books, 4, drop, POST)
+    write(books, 3, run_python_selecting(model, lookup), "stage = Stage.PRE_DEPLOY")
+    write(books, 4, drop, "stage = Stage.POST_DEPLOY")
+
     assert "shop.0003_step mentions and may copy shop." in refusal()
-    migrate()  # Django accepts the path.
+    migrate()  # Django accepts the lookup.
 
 
-IN_PRESS = """\
-from django.db import migrations as m, models
+def write_in_press(books: Books, number: int, operations: str, attributes: str) -> None:
+    """Write a migration in "press" that only depends on the first one in "shop"."""
+    earlier = [("press", f"{previous:04}_step") for previous in range(1, number)]
+    source = f"""\
+from django.db import migrations, models
 from syzygy import Stage
-class Migration(m.Migration):
-    stage = Stage.{stage}
-    dependencies = [("shop", "0001_step"), *{dependencies}]
+class Migration(migrations.Migration):
+    {attributes}
+    dependencies = [("shop", "0001_step"), *{earlier}]
     operations = [{operations}]
 """
+    books.project.write("press", f"{number:04}_step", source)
 
 
-def write_in_press(
-    books: Books, number: int, operations: str, stage: str = "PRE_DEPLOY"
+@pytest.mark.parametrize("field_name", ["'pages'", "'pag%s' % editor.ending"])
+def test_copy_that_sorts_after_another_apps_drop_is_refused(
+    books: Books, field_name: str
 ) -> None:
-    dependencies = [("press", f"{earlier:04}_step") for earlier in range(1, number)]
-    text = IN_PRESS.format(
-        stage=stage, dependencies=dependencies, operations=operations
-    )
-    books.project.write("press", f"{number:04}_step", text)
-
-
-@pytest.mark.parametrize("name", ["'pages'", "'pag%s' % editor.ending"])
-@pytest.mark.parametrize("source", ["press", "shop"])
-def test_copy_from_another_app_is_refused_without_a_dependency(
-    books: Books, source: str, name: str
-) -> None:
-    """Django orders such migrations by the names of their apps."""
+    """Without a dependency, Django orders migrations by the names of their apps."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write_in_press(books, 1, CREATE_NOTE.replace("size", "pages"))
+    write_in_press(
+        books,
+        1,
+        CREATE_NOTE_WITH_BOOK_KEY.replace("size", "pages"),
+        "stage = Stage.PRE_DEPLOY",
+    )
     migrate()
-    model = "Note" if source == "press" else "Book"
-    rows = f"apps.get_model('{source}.{model}').objects.values({name})"
-    copy = f"m.RunPython(lambda apps, editor: {rows})"
-    drop = f"m.RemoveField('{model}', 'pages')"
-    if source == "press":
-        write(books, 2, copy, PRE)
-        write_in_press(books, 2, drop, "POST_DEPLOY")
-    else:
-        write_in_press(books, 2, copy)
-        write(books, 2, drop)
-    for message in (check_migrations(), refusal()):
+    rows = f"apps.get_model('press.Note').objects.values({field_name})"
+    write(
+        books,
+        2,
+        f"migrations.RunPython(lambda apps, editor: {rows})",
+        "stage = Stage.PRE_DEPLOY",
+    )
+    write_in_press(
+        books, 2, "migrations.RemoveField('Note', 'pages')", "stage = Stage.POST_DEPLOY"
+    )
+
+    for message in (run("check_migrations", status=1), refusal()):
+        assert find_diagnostics(message, "error", "copy-then-drop")
+
+
+@pytest.mark.parametrize("field_name", ["'pages'", "'pag%s' % editor.ending"])
+def test_copy_that_sorts_before_another_apps_drop_is_refused(
+    books: Books, field_name: str
+) -> None:
+    """Without a dependency, Django orders migrations by the names of their apps."""
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    write_in_press(
+        books,
+        1,
+        CREATE_NOTE_WITH_BOOK_KEY.replace("size", "pages"),
+        "stage = Stage.PRE_DEPLOY",
+    )
+    migrate()
+    rows = f"apps.get_model('shop.Book').objects.values({field_name})"
+    write_in_press(
+        books,
+        2,
+        f"migrations.RunPython(lambda apps, editor: {rows})",
+        "stage = Stage.PRE_DEPLOY",
+    )
+    write(books, 2, "migrations.RemoveField('Book', 'pages')")
+
+    for message in (run("check_migrations", status=1), refusal()):
         assert find_diagnostics(message, "error", "copy-then-drop")
 
 
 def test_model_that_moves_to_another_app_is_not_dropped(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    write(books, 2, run_python_selecting("Book", "pages"), "stage = Stage.PRE_DEPLOY")
+    delete = "migrations.DeleteModel('Book')"
+    write(
+        books,
+        3,
+        f"migrations.SeparateDatabaseAndState([], [{delete}])",
+        "stage = Stage.POST_DEPLOY",
+    )
+    create = """migrations.CreateModel(
+        "Book",
+        [("id", models.BigAutoField(primary_key=True))],
+        {"db_table": "shop_book"},
+    )"""
+    write_in_press(
+        books,
+        1,
+        f"migrations.SeparateDatabaseAndState([], [{create}])",
+        "stage = Stage.PRE_DEPLOY",
+    )
 
-    write(books, 2, READ.format("Book", "pages"), PRE)
-    write(books, 3, "m.SeparateDatabaseAndState([], [m.DeleteModel('Book')])", POST)
-    create = f"m.CreateModel('Book', [{KEY}], {{'db_table': 'shop_book'}})"
-    write_in_press(books, 1, f"m.SeparateDatabaseAndState([], [{create}])")
-    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
+    assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")
 
 
-MANAGER = """
+@pytest.mark.parametrize(("method", "is_rejected"), [("move", True), ("count", False)])
+def test_only_a_custom_manager_method_is_untraceable(
+    books: Books, method: str, is_rejected: bool
+) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    manager = """
 class Manager(models.Manager):
     use_in_migrations = True
 
     def move(self):
         self.update(total=models.F("pages"))
 """
-
-
-@pytest.mark.parametrize(("method", "may_copy"), [("move", True), ("count", False)])
-def test_method_of_a_manager_is_unreadable(
-    books: Books, method: str, may_copy: bool
-) -> None:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=1)
-
-    alter = "m.AlterModelManagers('book', [('objects', Manager())])"
-    write(books, 2, f"{ADD}, {alter}", head=MANAGER)
+    use_manager = "migrations.AlterModelManagers('book', [('objects', Manager())])"
+    write(books, 2, f"{ADD_NULLABLE_TOTAL}, {use_manager}", head=manager)
     call = f"apps.get_model('shop.Book').objects.{method}()"
-    write(books, 3, f"m.RunPython(lambda apps, _: {call})", PRE)
-    write(books, 4, DROP)
-    assert ("it uses Manager.move" in check_migrations()) == may_copy
+    write(
+        books,
+        3,
+        f"migrations.RunPython(lambda apps, _: {call})",
+        "stage = Stage.PRE_DEPLOY",
+    )
+    write(books, 4, REMOVE_PAGES)
+
+    report = run("check_migrations", status=1 if is_rejected else 0)
+
+    assert ("it uses Manager.move" in report) == is_rejected
 
 
 @pytest.mark.parametrize(
@@ -518,199 +650,289 @@ def test_method_of_a_manager_is_unreadable(
     ],
 )
 def test_setting_does_not_hide_a_copy(books: Books, settings: Any, rows: str) -> None:
-    """The usual one is ``AUTH_USER_MODEL``."""
+    """Code often gets a name from a setting, such as ``AUTH_USER_MODEL``."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
     settings.BOOK_MODEL = "shop.Book"
     settings.SOURCE_FIELD = "pages"
     head = "from django.conf import settings"
-    write(books, 2, f"m.RunPython(lambda apps, _: {rows})", PRE, head)
-    write(books, 3, DROP)
+    write(
+        books,
+        2,
+        f"migrations.RunPython(lambda apps, _: {rows})",
+        "stage = Stage.PRE_DEPLOY",
+        head,
+    )
+    write(books, 3, REMOVE_PAGES)
+
     assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
 
 @pytest.mark.parametrize(
     "operation",
     [
-        "m.RunPython(other_field, copy)",
-        "m.RunPython(other_model)",
-        "m.RunPython(ordinary)",
-        "m.RunPython(by_literal_names)",
-        "m.RunPython(calculates)",
-        "m.RunPython(formats_message)",
-        "m.RunPython(decorated)",
-        "m.RunPython(uses_generated_methods)",
-        "m.RunPython(twice)",
-        "m.RunPython(lambda *_: 0,\nlambda apps, _: books(apps).values_list())",
-        "m.RunSQL('UPDATE shop_book SET title = title -- pages', 'SELECT pages')",
+        "migrations.RunPython(other_field, reverse_code=copy)",
+        "migrations.RunPython(other_model)",
+        "migrations.RunPython(ordinary)",
+        "migrations.RunPython(by_literal_names)",
+        "migrations.RunPython(calculates)",
+        "migrations.RunPython(formats_message)",
+        "migrations.RunPython(decorated)",
+        "migrations.RunPython(uses_generated_methods)",
+        "migrations.RunPython(twice)",
+        "migrations.RunPython(lambda *_: 0,\n"
+        "lambda apps, _: books(apps).values_list())",
+        "migrations.RunSQL("
+        "'UPDATE shop_book SET title = title -- pages', reverse_sql='SELECT pages')",
     ],
 )
-@pytest.mark.parametrize("stage", ["", PRE])
+@pytest.mark.parametrize("stage", ["", "stage = Stage.PRE_DEPLOY"])
 def test_unrelated_data_migration_is_not_refused(
     books: Books, operation: str, stage: str
 ) -> None:
+    """None of these operations reads ``Book.pages`` when it's applied."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    write(
+        books,
+        2,
+        f"{CREATE_NOTE_WITH_BOOK_KEY}, {operation}",
+        stage,
+        head=FUNCTIONS_THAT_LEAVE_PAGES_ALONE,
+    )
+    write(books, 3, REMOVE_PAGES)
 
-    write(books, 2, f"{CREATE_NOTE}, {operation}", stage, FUNCTIONS)
-    write(books, 3, DROP)
-    assert "no errors" in check_migrations()
+    assert "no errors" in run("check_migrations")
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
-@pytest.mark.parametrize("operation", UNREADABLE)
-def test_drop_after_unreadable_code_is_refused(books: Books, operation: str) -> None:
+@pytest.mark.parametrize(
+    "operation",
+    [
+        "migrations.RunPython(imports)",
+        "migrations.RunPython(formats_name)",
+        "migrations.RunPython(joins_name)",
+        "migrations.RunPython(joins_result)",
+        "migrations.RunPython(formats_argument)",
+        "migrations.RunPython(formats_beginning)",
+        "migrations.RunPython(formats_sql)",
+        "migrations.RunPython(takes_all_fields)",
+        "migrations.RunPython(takes_whole_rows)",
+        "migrations.RunPython(decorated_takes_whole_rows)",
+        "migrations.RunPython(first_of_two)",
+        "migrations.RunPython(without_source)",
+        "migrations.RunPython(reverse_code=lambda *_: 0, "
+        "code=lambda a, _: books(a).values_list())",
+        "migrations.RunPython(lambda a, _: books(a).values_list(), lambda *_: 0)",
+        "migrations.RunPython(serializes)",
+        "migrations.RunPython(takes_all_models)",
+        "migrations.RunPython(calls_procedure)",
+        "migrations.RunPython(imports_by_name)",
+        "migrations.RunPython(uses_cached)",
+        "migrations.RunPython(partial(takes_module, moving))",
+        "Move()",
+        "Backfill('book', 'title', from_row='moving.title', stage='pre_deploy')",
+        'migrations.RunSQL("DO $$ DECLARE r record; BEGIN '
+        "FOR r IN SELECT id, pages AS n FROM shop_book LOOP "
+        'INSERT INTO shop_note (item_id, size) VALUES (r.id, r.n); END LOOP; END $$")',
+        "migrations.RunSQL('CALL move()')",
+        "migrations.RunSQL('SELECT move()')",
+        "migrations.RunSQL('INSERT INTO archive SELECT * FROM shop_book')",
+    ],
+)
+def test_drop_after_untraceable_code_is_refused(books: Books, operation: str) -> None:
+    """Each operation hides which fields it uses, such as by computing their names."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    # Some of the functions build this field's name from its parts.
+    write(
+        books,
+        2,
+        'migrations.AddField("book", "blurb_en", models.IntegerField(null=True))',
+    )
+    attributes = "stage = Stage.PRE_DEPLOY; atomic = False"
+    write(books, 3, operation, attributes, head=UNTRACEABLE_FUNCTIONS)
+    write(books, 4, REMOVE_PAGES)
 
-    addition = ADD.replace("total", "blurb_en")
-    write(books, 2, addition)
-    write(books, 3, operation, f"{PRE}; atomic = False", FUNCTIONS)
-    write(books, 4, DROP)
     message = refusal()
+
     assert find_diagnostics(message, "error", "copy-then-drop")
     assert "can't tell whether shop.0003_step copies shop.book.pages" in message
 
 
-def test_compiled_migration_is_unreadable(books: Books, settings: Any) -> None:
+def test_migration_without_source_code_is_refused_until_it_is_ignored(
+    books: Books, settings: Any
+) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write(books, 2, "m.RunPython(other_field)", PRE, FUNCTIONS)
-    write(books, 3, DROP)
+    write(
+        books,
+        2,
+        "migrations.RunPython(other_field)",
+        "stage = Stage.PRE_DEPLOY",
+        head=FUNCTIONS_THAT_LEAVE_PAGES_ALONE,
+    )
+    write(books, 3, REMOVE_PAGES)
     path = books.project.path("shop", "0002_step")
     py_compile.compile(str(path), f"{path}c")
     path.unlink()
+
     assert "because the source code of other_field is missing" in refusal()
 
     settings.MIGRATION_IGNORED_CHECKS = {"shop.0002_step": ["copy-then-drop"]}
-    migrate("--pre-deploy")
+    migrate("--pre-deploy")  # It's no longer refused.
 
 
 @pytest.mark.parametrize("ignored", [{}, {"shop.0002_step": ["irreversible"]}])
 def test_image_without_source_is_deployed_with_the_advised_setting(
     books: Books, settings: Any, ignored: dict[str, list[str]]
 ) -> None:
-    name = "MIGRATION_IGNORED_CHECKS"
+    """With only ``.pyc`` files, the error suggests a setting instead of a comment."""
     settings.MIGRATION_IGNORED_CHECKS = ignored
     books.deploy(pages=IntegerField())
     books.insert(title="a", pages=3)
     code = "lambda apps, _: apps.get_model('shop.Book').objects.update(title='b')"
-    write(books, 2, f"m.RunPython({code})", PRE)
-    write(books, 3, DROP)
+    write(books, 2, f"migrations.RunPython({code})", "stage = Stage.PRE_DEPLOY")
+    write(books, 3, REMOVE_PAGES)
     for migration in "0002_step", "0003_step":
         path = books.project.path("shop", migration)
         py_compile.compile(str(path), f"{path}c")
         path.unlink()
+
     message = refusal()
-    assert "# syzygy" not in message
-    [assignment] = re.findall(name + r" [^}]*}", message)
-    namespace = {name: dict(ignored)}
-    exec(assignment, namespace)
-    settings.MIGRATION_IGNORED_CHECKS = namespace[name]
+    paste("MIGRATION_IGNORED_CHECKS", message, settings)
     migrate("--pre-deploy")
+
+    assert "# syzygy" not in message
     assert (column("title"), column("pages")) == (["b"], [3])
 
 
 def test_edited_function_is_read_again(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    code = "m.RunPython(lambda apps, _: apps.get_model('shop.Book').objects.{}())"
-    write(books, 2, code.format("values_list"), PRE)
-    write(books, 3, DROP)
+    code = "lambda apps, _: apps.get_model('shop.Book').objects.values_list()"
+    write(books, 2, f"migrations.RunPython({code})", "stage = Stage.PRE_DEPLOY")
+    write(books, 3, REMOVE_PAGES)
     assert "it selects whole rows" in refusal()
 
-    write(books, 2, code.format("count"), PRE)
+    code = "lambda apps, _: apps.get_model('shop.Book').objects.count()"
+    write(books, 2, f"migrations.RunPython({code})", "stage = Stage.PRE_DEPLOY")
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
-def test_comment_accepts_only_its_own_unreadable_code(books: Books) -> None:
+def test_comment_on_untraceable_code_does_not_accept_another_migrations_copy(
+    books: Books,
+) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write(books, 2, f"{CREATE_NOTE}, m.RunPython(copy)", PRE, FUNCTIONS)
-    write(books, 4, DROP)
-    comment = "# syzygy: ignore[copy-then-drop]"
-    write(books, 3, "m.RunPython(imports)", f"{PRE}  {comment}", FUNCTIONS)
+    write(
+        books,
+        2,
+        f"{CREATE_NOTE_WITH_BOOK_KEY}, migrations.RunPython(copy)",
+        "stage = Stage.PRE_DEPLOY",
+        head=FUNCTION_THAT_COPIES_PAGES,
+    )
+    write(
+        books,
+        3,
+        "migrations.RunPython(imports)",
+        "stage = Stage.PRE_DEPLOY  # syzygy: ignore[copy-then-drop]",
+        head=UNTRACEABLE_FUNCTIONS,
+    )
+    write(books, 4, REMOVE_PAGES)
     assert "shop.0002_step mentions and may copy shop.book.pages" in refusal()
 
-    write(books, 2, CREATE_NOTE)
+    write(books, 2, CREATE_NOTE_WITH_BOOK_KEY)  # Take out the copy.
     assert not find_places(migrate("--pre-deploy"), "warning", "copy-then-drop")
 
 
-def test_plain_do_block_is_read(books: Books) -> None:
+def test_simple_do_block_is_traced_and_accepted(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
     block = "DO $$ BEGIN UPDATE shop_book SET title = title; END $$"
-    write(books, 2, f"m.RunSQL({block!r}, '')", PRE)
-    write(books, 3, DROP)
-    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
+    books.add(migrations.RunSQL(block, ""), stage=Stage.PRE_DEPLOY)
+    books.add(migrations.RemoveField("book", "pages"))
+
+    assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")
 
 
-def test_unreadable_code_of_another_app_is_not_refused(books: Books) -> None:
+def test_untraceable_code_in_another_app_is_not_rejected(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    books.project.add("press", "0001_call", [migrations.RunSQL("CALL move()", "")])
+    books.add(migrations.RemoveField("book", "pages"))
 
-    books.project.add("press", "0001_call", [RunSQL("CALL move()", "")])
-    write(books, 2, DROP)
-    assert not find_diagnostics(check_migrations(), "error", "copy-then-drop")
+    assert not find_diagnostics(run("check_migrations"), "error", "copy-then-drop")
 
 
 @pytest.mark.parametrize("app_label", ["shop", "press"])
-def test_unreadable_code_counts_in_the_app_of_the_table_and_in_that_of_the_drop(
+def test_untraceable_code_counts_in_the_tables_app_and_in_the_app_that_drops(
     books: Books, app_label: str
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    call = migrations.RunSQL("CALL move()", "")
+    drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")
+    books.project.add(
+        app_label, "0002_call", [call], dependencies=[("shop", "0001_step")]
+    )
+    books.project.add(
+        "press", "0003_drop", [drop], dependencies=[(app_label, "0002_call")]
+    )
 
-    call = RunSQL("CALL move()", "")
-    drop = RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")
-    add = books.project.add
-    add(app_label, "0002_call", [call], dependencies=[("shop", "0001_step")])
-    add("press", "0003_drop", [drop], dependencies=[(app_label, "0002_call")])
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
-
-
-CONVERT = (
-    "ConvertFields('book', {'total': models.F('pages')}, {'pages': models.F('total')})"
-)
 
 
 @pytest.mark.parametrize(
     "operations",
     [
-        f"{COPY}, {DROP}",
-        f"m.RunPython(copy), {DROP}",
-        f"m.RunPython(imports), {DROP}",
-        f"Backfill('book', 'total', models.F('pages')), {DROP}",
-        f"Backfill('book', 'total', from_row=lambda book: book.pages), {DROP}",
-        "m.RunSQL('UPDATE shop_book SET total = pages; "
+        f"{COPY_PAGES_TO_TOTAL}, {REMOVE_PAGES}",
+        f"migrations.RunPython(copy), {REMOVE_PAGES}",
+        f"migrations.RunPython(imports), {REMOVE_PAGES}",
+        f"Backfill('book', 'total', models.F('pages')), {REMOVE_PAGES}",
+        f"Backfill('book', 'total', from_row=lambda book: book.pages), {REMOVE_PAGES}",
+        "migrations.RunSQL('UPDATE shop_book SET total = pages; "
         "ALTER TABLE shop_book DROP COLUMN pages')",
     ],
 )
 def test_copy_after_the_rollout_is_refused(books: Books, operations: str) -> None:
+    """Each post-deploy migration copies ``pages``, or might, and then drops it."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    write(books, 2, f"{CREATE_NOTE_WITH_BOOK_KEY}, {ADD_NULLABLE_TOTAL}")
+    attributes = "stage = Stage.POST_DEPLOY; atomic = False"
+    write(books, 3, operations, attributes, head=UNTRACEABLE_FUNCTIONS)
 
-    write(books, 2, f"{CREATE_NOTE}, {ADD}")
-    write(books, 3, operations, f"{POST}; atomic = False", FUNCTIONS)
-    for message in (check_migrations(), refusal()):
+    for message in (run("check_migrations", status=1), refusal()):
         assert message.count("error[") == message.count("error[copy-then-drop]") == 1
-    migrate()
+    migrate()  # Plain "migrate" isn't refused.
 
 
 @pytest.mark.parametrize(
-    "later", [COPY.replace("pages", "pages WHERE total IS NULL"), CONVERT]
+    "second_copy",
+    [
+        "migrations.RunSQL("
+        '"UPDATE shop_book SET total = pages WHERE total IS NULL", "")',
+        "ConvertFields('book', "
+        "{'total': models.F('pages')}, {'pages': models.F('total')})",
+    ],
+    ids=["sql", "conversion"],
 )
-def test_later_work_does_not_lift_the_refusal(books: Books, later: str) -> None:
+def test_copying_again_after_the_rollout_is_still_refused(
+    books: Books, second_copy: str
+) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    write(
+        books,
+        2,
+        f"{CREATE_NOTE_WITH_BOOK_KEY}, {ADD_NULLABLE_TOTAL}, "
+        "migrations.RunPython(copy)",
+        "stage = Stage.PRE_DEPLOY",
+        head=FUNCTION_THAT_COPIES_PAGES,
+    )
+    write(books, 3, f"{second_copy}, {REMOVE_PAGES}", "stage = Stage.POST_DEPLOY")
 
-    write(books, 2, f"{CREATE_NOTE}, {ADD}, m.RunPython(copy)", PRE, FUNCTIONS)
-    write(books, 3, f"{later}, {DROP}", POST)
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
 
 
@@ -718,151 +940,212 @@ def test_later_work_does_not_lift_the_refusal(books: Books, later: str) -> None:
     ("rename", "drop"),
     [
         (
-            "m.AlterModelTable('book', 'shop_book'), m.RenameModel('Book', 'Work')",
-            "m.RemoveField('work', 'pages')",
+            "migrations.AlterModelTable('book', 'shop_book'), "
+            "migrations.RenameModel('Book', 'Work')",
+            "migrations.RemoveField('work', 'pages')",
         ),
         (
-            "m.AlterField('book', 'pages', models.IntegerField(null=True, "
-            "db_column='pages')), m.RenameField('book', 'pages', 'old')",
-            "m.RemoveField('book', 'old')",
+            "migrations.AlterField('book', 'pages', models.IntegerField(null=True, "
+            "db_column='pages')), migrations.RenameField('book', 'pages', 'old')",
+            "migrations.RemoveField('book', 'old')",
         ),
     ],
+    ids=["model", "field"],
 )
 def test_rename_does_not_hide_a_copy(books: Books, rename: str, drop: str) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
-    write(books, 2, READ.format("Book", "pages"), PRE)
+    write(books, 2, run_python_selecting("Book", "pages"), "stage = Stage.PRE_DEPLOY")
     write(books, 3, rename)
     write(books, 4, drop)
+
     assert "shop.0002_step mentions and may copy shop." in refusal()
 
 
-def test_undeclared_copy_has_one_error(books: Books) -> None:
+def test_copy_without_a_declared_stage_gets_only_one_error(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    books.add(
+        migrations.AddField("book", "total", IntegerField(null=True)),
+        migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+    )
+    books.add(migrations.RemoveField("book", "pages"))
 
-    write(books, 2, f"{ADD}, {COPY}")
-    write(books, 3, DROP)
     assert refusal().count("error[") == 1
 
 
-@pytest.mark.parametrize("place", [2, 3])
-def test_only_a_comment_accepts_the_loss(
-    books: Books, settings: Any, place: int
+@pytest.mark.parametrize("number", [2, 3], ids=["on the copy", "on the drop"])
+def test_comment_accepts_the_loss_but_a_stage_override_does_not(
+    books: Books, settings: Any, number: int
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    operations = {2: f"{ADD_NULLABLE_TOTAL}, {COPY_PAGES_TO_TOTAL}", 3: REMOVE_PAGES}
+    write(books, 2, operations[2])
+    write(books, 3, operations[3])
 
     settings.MIGRATION_STAGES_OVERRIDE = {
         "shop.0002_step": "pre_deploy",
         "shop.0003_step": "post_deploy",
     }
-    operations = {2: f"{ADD}, {COPY}", 3: DROP}
-    for number, text in operations.items():
-        write(books, number, text)
     assert find_diagnostics(refusal(), "error", "copy-then-drop")
-    write(books, place, operations[place], "# syzygy: ignore[copy-then-drop]")
+
+    write(books, number, operations[number], "# syzygy: ignore[copy-then-drop]")
     assert not find_warnings(migrate("--pre-deploy"))
-
-
-SEED = """
-def seed(apps, editor, name="Tag"):
-    for row in [{{}}]:
-        print(f"Created {{apps.get_model('shop', {}).objects.create(**row)}}")
-"""
 
 
 @pytest.mark.parametrize(
     ("model", "reaches_books"),
     [("'Tag'", False), ("'Book'", True), ("'Note'", True), ("name", True)],
+    ids=["unrelated", "same", "related", "variable"],
 )
 def test_computed_names_count_only_for_the_models_in_reach(
     books: Books, model: str, reaches_books: bool
 ) -> None:
+    """``**row`` could name any field of the model, or of a model related to it."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    code = """
+def seed(apps, editor, name="Tag"):
+    for row in [{}]:
+        print(f"Created {apps.get_model('shop', MODEL).objects.create(**row)}")
+""".replace("MODEL", model)
+    write(books, 2, f"{CREATE_NOTE_WITH_BOOK_KEY}, {CREATE_TAG}")
+    write(books, 3, "migrations.RunPython(seed)", "stage = Stage.PRE_DEPLOY", head=code)
+    write(books, 4, REMOVE_PAGES)
 
-    write(books, 2, f"{CREATE_NOTE}, {CREATE_TAG}")
-    write(books, 3, "m.RunPython(seed)", PRE, SEED.format(model))
-    write(books, 4, DROP)
-    assert ("error[copy-then-drop]" in check_migrations()) == reaches_books
+    report = run("check_migrations", status=1 if reaches_books else 0)
+
+    assert ("error[copy-then-drop]" in report) == reaches_books
 
 
 @pytest.mark.parametrize(
-    ("target", "is_filled"),
-    [("'Book', 'total'", True), ("'book', 'pages'", False), ("'note', 'total'", False)],
+    ("model", "field", "is_filled"),
+    [("Book", "total", True), ("book", "pages", False), ("note", "total", False)],
 )
 def test_only_a_backfill_of_the_same_field_fills_its_nulls(
-    books: Books, target: str, is_filled: bool
+    books: Books, model: str, field: str, is_filled: bool
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    books.add(
+        create(
+            "Note",
+            item=link_to("book", related_name="notes"),
+            size=IntegerField(null=True),
+        ),
+        migrations.AddField("book", "total", IntegerField(null=True)),
+        migrations.AddField("note", "total", IntegerField(null=True)),
+    )
+    books.add(Backfill(model, field, 1), stage=Stage.POST_DEPLOY, atomic=False)
+    books.add(migrations.AlterField("book", "total", IntegerField()))
 
-    write(books, 2, f"{CREATE_NOTE}, {ADD}, {ADD.replace('book', 'note')}")
-    write(books, 3, f"Backfill({target}, 1)", f"{POST}; atomic = False")
-    write(books, 4, 'm.AlterField("book", "total", models.IntegerField())')
-    assert ("nulls-not-filled" not in check_migrations()) == is_filled
+    report = run("check_migrations", status=0 if is_filled else 1)
 
-
-FORGET = f"m.SeparateDatabaseAndState([], [{DROP}])"
-RELAX = 'm.AlterField("book", "pages", models.IntegerField(null=True, db_default=0))'
-TAKE_OVER = """m.SeparateDatabaseAndState([], [
-    m.AddField("book", "size", models.IntegerField(null=True, db_column="pages")),
-])"""
+    assert ("nulls-not-filled" not in report) == is_filled
 
 
 @pytest.mark.parametrize("is_third_party", [False, True])
 @pytest.mark.parametrize(
-    "files", [[f"{FORGET}, {ADD}, {COPY}"], [ADD, FORGET, COPY]], ids=["one", "three"]
+    "files",
+    [
+        [
+            [
+                migrations.SeparateDatabaseAndState(
+                    state_operations=[migrations.RemoveField("book", "pages")]
+                ),
+                migrations.AddField("book", "total", IntegerField(null=True)),
+                migrations.RunSQL("UPDATE shop_book SET total = pages", ""),
+            ]
+        ],
+        [
+            [migrations.AddField("book", "total", IntegerField(null=True))],
+            [
+                migrations.SeparateDatabaseAndState(
+                    state_operations=[migrations.RemoveField("book", "pages")]
+                )
+            ],
+            [migrations.RunSQL("UPDATE shop_book SET total = pages", "")],
+        ],
+    ],
+    ids=["one", "three"],
 )
 def test_copy_of_a_forgotten_column_is_refused_and_downtime_loses_nothing(
-    books: Books, files: list[str], is_third_party: bool
+    books: Books, files: list[list[Operation]], is_third_party: bool
 ) -> None:
+    """The field leaves the state first, and then SQL copies and drops its column."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=3)
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: is_third_party)
-    drop = 'm.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")'
-    for number, operations in enumerate([*files, drop], start=2):
-        write(books, number, operations)
+    for operations in files:
+        books.add(*operations)
+    books.add(migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", ""))
+
     [error] = find_diagnostics(refusal(), "error", "copy-then-drop")
-    assert "depend on the copy" not in error  # That would be a circle.
-    execute("UPDATE shop_book SET pages = 4")
+    execute("UPDATE shop_book SET pages = 4")  # The old release's last write.
     migrate()
+
+    assert "depend on the copy" not in error  # That would create a cycle.
     assert column("total") == [4]
 
 
 def test_copy_of_a_relaxed_and_forgotten_column_can_be_accepted(books: Books) -> None:
+    """The field leaves the state, while its column stays and becomes optional."""
     books.deploy(pages=IntegerField())
     books.insert(title="a", pages=3)
-    write(books, 2, f"{ADD}, m.SeparateDatabaseAndState([{RELAX}], [{DROP}])")
-    write(books, 3, COPY, PRE)
+    forget_pages = """migrations.SeparateDatabaseAndState(
+        database_operations=[migrations.AlterField(
+            "book", "pages", models.IntegerField(null=True, db_default=0)
+        )],
+        state_operations=[migrations.RemoveField("book", "pages")],
+    )"""
+    write(books, 2, f"{ADD_NULLABLE_TOTAL}, {forget_pages}")
+    write(books, 3, COPY_PAGES_TO_TOTAL, "stage = Stage.PRE_DEPLOY")
     comment = "# syzygy: ignore[copy-then-drop]"
     assert comment in refusal()
-    write(books, 3, f"\n{comment}\n{COPY}", PRE)
+
+    write(books, 3, f"\n{comment}\n{COPY_PAGES_TO_TOTAL}", "stage = Stage.PRE_DEPLOY")
     migrate("--pre-deploy")
+
     assert column("total") == [3]
 
 
 @pytest.mark.parametrize(
     ("operations", "stage"),
     [
-        ('m.RunSQL("UPDATE shop_book SET total = 1")', PRE),
-        ('m.RunSQL("CREATE INDEX by_pages ON shop_book (pages)")', PRE),
-        ('m.RunSQL("SELECT * FROM shop_book")', PRE),
-        ("m.RunPython(lambda apps, _: apps.get_models())", PRE),
-        (f"{TAKE_OVER}, {COPY}", PRE),
-        ('m.RunSQL("CREATE TABLE archive AS SELECT pages FROM shop_book")', POST),
+        ('migrations.RunSQL("UPDATE shop_book SET total = 1")', "PRE_DEPLOY"),
+        (
+            'migrations.RunSQL("CREATE INDEX by_pages ON shop_book (pages)")',
+            "PRE_DEPLOY",
+        ),
+        ('migrations.RunSQL("SELECT * FROM shop_book")', "PRE_DEPLOY"),
+        ("migrations.RunPython(lambda apps, _: apps.get_models())", "PRE_DEPLOY"),
+        (
+            "migrations.SeparateDatabaseAndState([], [migrations.AddField("
+            '"book", "size", models.IntegerField(null=True, db_column="pages"))]), '
+            + COPY_PAGES_TO_TOTAL,
+            "PRE_DEPLOY",
+        ),
+        (
+            'migrations.RunSQL("CREATE TABLE archive AS SELECT pages FROM shop_book")',
+            "POST_DEPLOY",
+        ),
     ],
-    ids=["other-column", "index", "unreadable", "python", "taken-over", "archive"],
+    ids=["other-column", "index", "untraceable", "python", "taken-over", "archive"],
 )
 def test_other_code_may_follow_a_forgotten_column(
     books: Books, operations: str, stage: str
 ) -> None:
+    """``pages`` only leaves the state, so both stages run and its column survives."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=3)
-    write(books, 2, f"{ADD}, {FORGET}")
-    write(books, 3, operations, stage)
+    forget_pages = (
+        f"migrations.SeparateDatabaseAndState(state_operations=[{REMOVE_PAGES}])"
+    )
+    write(books, 2, f"{ADD_NULLABLE_TOTAL}, {forget_pages}")
+    write(books, 3, operations, f"stage = Stage.{stage}")
+
     migrate("--pre-deploy")
     migrate()
+
     assert column("pages") == [3]

@@ -1,42 +1,43 @@
-"""A ``db_default`` doesn't hide the rows of the old release from a ``Backfill``."""
+"""A ``db_default`` mustn't hide the old release's rows from a ``Backfill``."""
 
 from __future__ import annotations
 
 from typing import Any
 
 import pytest
-from django.core.management import CommandError
 from django.db import migrations
 from django.db.models import F, IntegerField, Q
 
 from syzygy.operations import Backfill
 from tests.support.books import Books
 from tests.support.commands import migrate
+from tests.support.diagnostics import refused_with
 from tests.support.sql import applied, column, execute
 
-ADD_TOTAL = migrations.AddField("Book", "total", IntegerField(null=True))
-GIVE_DB_DEFAULT = migrations.AlterField("Book", "total", IntegerField(db_default=0))
-INSERT_AS_OLD_RELEASE = "INSERT INTO shop_book (title, n) VALUES ('b', 5)"
 
-
-def test_db_default_has_to_wait_for_a_later_rollout(books: Books) -> None:
+def test_db_default_has_to_wait_for_a_later_deployment(books: Books) -> None:
+    """The ``Backfill`` looks for NULL, but the old release's rows would get 0."""
     books.deploy(n=IntegerField())
     books.insert(title="a", n=2)
-    books.add(ADD_TOTAL)
+    books.add(migrations.AddField("Book", "total", IntegerField(null=True)))
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
-    books.add(GIVE_DB_DEFAULT)
-    with pytest.raises(CommandError, match="Remove the db_default from total"):
+    books.add(migrations.AlterField("Book", "total", IntegerField(db_default=0)))
+
+    with refused_with("default-hides-rows") as error:
         migrate("--pre-deploy")
+    assert "Remove the db_default from total" in str(error.value)
     assert applied() == ["0001"]
 
     books.correct(migrations.AlterField("Book", "total", IntegerField()))
     migrate("--pre-deploy")
-    execute(INSERT_AS_OLD_RELEASE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 5)")
     migrate()
-    books.add(GIVE_DB_DEFAULT)
+
+    books.add(migrations.AlterField("Book", "total", IntegerField(db_default=0)))
     migrate("--pre-deploy")
-    execute(INSERT_AS_OLD_RELEASE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 5)")
     migrate()
+
     assert column("total") == [20, 50, 0]
 
 
@@ -50,23 +51,28 @@ def test_backfill_that_misses_nothing_is_accepted(
 ) -> None:
     books.deploy(n=IntegerField())
     books.insert(title="a", n=2)
-    books.add(ADD_TOTAL)
+    books.add(migrations.AddField("Book", "total", IntegerField(null=True)))
     books.add(Backfill("Book", "total", **options), atomic=False)
-    books.add(GIVE_DB_DEFAULT)
+    books.add(migrations.AlterField("Book", "total", IntegerField(db_default=0)))
+
     migrate("--pre-deploy")
-    execute(INSERT_AS_OLD_RELEASE)
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', 5)")
     migrate()
+
     assert column("total") == totals
 
 
 def test_field_of_the_old_release_may_get_a_db_default(books: Books) -> None:
+    """The old release knows the field, so it writes NULL instead of the default."""
     books.deploy(n=IntegerField(), total=IntegerField(null=True))
     books.insert(title="a", n=2, total=None)
     books.add(Backfill("Book", "total", F("n") * 10), atomic=False)
     books.add(
         migrations.AlterField("Book", "total", IntegerField(null=True, db_default=0))
     )
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n, total) VALUES ('b', 5, NULL)")
     migrate()
+
     assert column("total") == [20, 50]

@@ -1,4 +1,4 @@
-"""Without a database, check_migrations announces the locks that the server demands.
+"""``check_migrations`` predicts the server's long locks without connecting to it.
 
 Each case changes a table of its own, so that one plan covers many cases.
 """
@@ -9,12 +9,14 @@ import datetime as dt
 import json
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from decimal import Decimal
+from io import StringIO
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, connections, migrations, models
 from django.db.migrations.operations.base import Operation
 from django.db.models import CASCADE, F, Field, Q
@@ -25,7 +27,7 @@ from syzygy.analysis.fields import has_db_index
 from syzygy.database.backends import base
 from syzygy.database.backends.mysql.server import get_version
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate
 from tests.support.fields import char
 from tests.support.marks import is_mysql_9, only_servers
 from tests.support.planned import Step, read_document
@@ -47,7 +49,7 @@ class FieldExample(NamedTuple):
 
 
 RELATION = {"to": "shop.Book", "on_delete": CASCADE}
-KINDS = [
+FIELD_EXAMPLES = [
     FieldExample(models.BigIntegerField, 1),
     FieldExample(models.BinaryField, b"x"),
     FieldExample(models.BooleanField, value=True),
@@ -161,7 +163,7 @@ def removals(kind: FieldExample) -> Iterator[Case]:
     yield Case(kind.make(), None)
 
 
-def nulls(kind: FieldExample) -> Iterator[Case]:
+def nullability_changes(kind: FieldExample) -> Iterator[Case]:
     yield Case(kind.make(), kind.make(null=True))
     yield Case(kind.make(null=True), kind.make(default=kind.value))
 
@@ -172,7 +174,7 @@ def index_cases(kind: FieldExample) -> Iterator[Case]:
         yield Case(kind.make(), kind.make(unique=True))
 
 
-def retypings(kind: FieldExample) -> Iterator[Case]:
+def type_changes(kind: FieldExample) -> Iterator[Case]:
     field = kind.make()
     if isinstance(field, models.IntegerField):
         yield Case(field, models.BigIntegerField())
@@ -255,8 +257,8 @@ def other_changes() -> Iterator[Case]:
     yield Case(char(9), None, on_expression)
 
 
-def for_each_kind(find_cases: Callable[[FieldExample], Iterator[Case]]) -> Any:
-    cases = [case for kind in KINDS for case in find_cases(kind)]
+def for_each_field_class(find_cases: Callable[[FieldExample], Iterator[Case]]) -> Any:
+    cases = [case for kind in FIELD_EXAMPLES for case in find_cases(kind)]
     return pytest.param(cases, id=find_cases.__name__)
 
 
@@ -271,11 +273,12 @@ def refusing_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 def test_each_field_class_of_django_has_cases() -> None:
+    """``FIELD_EXAMPLES`` covers every field class in Django, apart from those below."""
     exported = [getattr(models, name) for name in models.__all__]
     field_classes = {
         each for each in exported if isinstance(each, type) and issubclass(each, Field)
     }
-    untested = field_classes - {kind.field_class for kind in KINDS}
+    untested = field_classes - {kind.field_class for kind in FIELD_EXAMPLES}
     assert {field_class.__name__ for field_class in untested} == {
         # other_changes() has these.
         "AutoField",
@@ -297,18 +300,24 @@ def test_each_field_class_of_django_has_cases() -> None:
 @pytest.mark.parametrize(
     "cases",
     [
-        for_each_kind(additions),
-        for_each_kind(additions_with_options),
-        for_each_kind(removals),
-        for_each_kind(nulls),
-        for_each_kind(index_cases),
-        for_each_kind(retypings),
+        for_each_field_class(additions),
+        for_each_field_class(additions_with_options),
+        for_each_field_class(removals),
+        for_each_field_class(nullability_changes),
+        for_each_field_class(index_cases),
+        for_each_field_class(type_changes),
         pytest.param(list(other_changes()), id="others"),
     ],
 )
 def test_check_without_a_database_agrees_with_the_plan(
     books: Books, settings: Any, monkeypatch: pytest.MonkeyPatch, cases: list[Case]
 ) -> None:
+    """``check_migrations`` predicts the long locks that ``migrate --plan`` finds.
+
+    Each case is one change to a field, index or constraint, such as adding a nullable
+    ``DateField``, and gets its own table and migration. The check can't connect to the
+    server, whereas the plan can.
+    """
     cases = [case for case in cases if case.is_supported()]
     books.add(
         migrations.CreateModel("Book", [("id", models.BigAutoField(primary_key=True))])
@@ -320,25 +329,29 @@ def test_check_without_a_database_agrees_with_the_plan(
     # Even an empty table counts as large.
     monkeypatch.setattr(base, "LARGE_TABLE_BYTES", -1)
 
-    assert_agreement(cases, settings, monkeypatch)
+    assert_check_agrees_with_plan(cases, settings, monkeypatch)
     if connection.vendor == "postgresql":
         # There, most long locks arise only if a migration can't use online DDL.
         settings.MIGRATION_ONLINE_DDL = False
     else:
         # Now no statement can be tried on an empty copy.
         execute("SET SESSION TRANSACTION READ ONLY")
-    assert_agreement(cases, settings, monkeypatch)
+    assert_check_agrees_with_plan(cases, settings, monkeypatch)
 
 
 def read_findings(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[str, Any]]:
     """Yield each finding that needs no database, with the name of its migration."""
     with refusing_connections(monkeypatch):
-        findings = json.loads(check_migrations("--all", "--format", "gitlab"))
+        # The exit status depends on the cases and the server, and isn't the subject.
+        output = StringIO()
+        with suppress(SystemExit):
+            call_command("check_migrations", "--all", "--format=gitlab", stdout=output)
+    findings = json.loads(output.getvalue())
     for finding in findings:
         yield f"shop.{Path(finding['location']['path']).stem}", finding
 
 
-def assert_agreement(
+def assert_check_agrees_with_plan(
     cases: list[Case], settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Compare the findings on the migrations of these cases with their plans."""

@@ -21,7 +21,7 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import schema
 from tests.support.sql import applied, column
 
-INDEX_ON_SIZE = models.Index(fields=["title", "size"], name="by_size")
+INDEX_ON_TITLE_AND_SIZE = models.Index(fields=["title", "size"], name="by_size")
 
 
 def convert_size_to_text() -> list[Operation]:
@@ -76,6 +76,10 @@ def find_indexed_columns(name: str) -> list[str]:
 def test_conversion_that_leaves_a_definition_behind_is_rejected(
     books: Books, option: str, definition: Any
 ) -> None:
+    """The conversion renames ``size`` and adds a new field with that name.
+
+    The index or constraint named "lost" would be dropped along with the old column.
+    """
     books.deploy(
         size=models.IntegerField(null=True),
         pages=models.IntegerField(null=True),
@@ -114,7 +118,7 @@ def test_exclusion_constraint_counts(books: Books) -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"indexes": [INDEX_ON_SIZE]}, {"unique_together": {("title", "size")}}],
+    [{"indexes": [INDEX_ON_TITLE_AND_SIZE]}, {"unique_together": {("title", "size")}}],
     ids=["index", "unique_together"],
 )
 @pytest.mark.parametrize(
@@ -130,6 +134,7 @@ def test_exclusion_constraint_counts(books: Books) -> None:
 def test_new_field_that_gets_the_name_last_is_rejected(
     books: Books, options: dict[str, Any], rename: Operation
 ) -> None:
+    """The index on ``size`` would be dropped with the old field of that name."""
     books.deploy(size=models.IntegerField(null=True), options=options)
     books.add(
         migrations.AddField(
@@ -203,7 +208,7 @@ def test_swapped_names_are_rejected(books: Books) -> None:
     books.deploy(
         size=models.IntegerField(db_column="a"),
         pages=models.IntegerField(db_column="b"),
-        options={"indexes": [INDEX_ON_SIZE]},
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(
         migrations.RenameField("book", "size", "spare"),
@@ -217,7 +222,8 @@ def test_swapped_names_are_rejected(books: Books) -> None:
 
 def test_name_that_an_earlier_deployment_freed_is_rejected(books: Books) -> None:
     books.deploy(
-        size=models.IntegerField(db_column="a"), options={"indexes": [INDEX_ON_SIZE]}
+        size=models.IntegerField(db_column="a"),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(migrations.RenameField("book", "size", "old_size"))
     roll_out()
@@ -227,7 +233,8 @@ def test_name_that_an_earlier_deployment_freed_is_rejected(books: Books) -> None
         migrate("--pre-deploy")
 
 
-def test_index_may_name_a_foreign_key_by_its_id(books: Books) -> None:
+def test_foreign_key_that_an_index_names_by_its_id_counts(books: Books) -> None:
+    """The index says ``sequel_id``, which the new field would take over."""
     index = models.Index(fields=["title", "sequel_id"], name="by_sequel")
     books.deploy(
         sequel=models.ForeignKey("shop.Book", models.CASCADE, db_column="a"),
@@ -250,7 +257,7 @@ def test_accepting_a_regenerated_field_does_not_accept_losing_its_index(
     books.deploy(
         pages=models.IntegerField(),
         size=multiple_of_pages(2),
-        options={"indexes": [INDEX_ON_SIZE]},
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(
         migrations.RemoveField("book", "size"),
@@ -267,14 +274,14 @@ def test_regenerated_field_keeps_an_index_that_is_added_again(books: Books) -> N
     books.deploy(
         pages=models.IntegerField(),
         size=multiple_of_pages(2),
-        options={"indexes": [INDEX_ON_SIZE]},
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.insert(title="Emma", pages=5)
     books.add(
         migrations.RemoveIndex("book", "by_size"),
         migrations.RemoveField("book", "size"),
         migrations.AddField("book", "size", multiple_of_pages(3)),
-        migrations.AddIndex("book", INDEX_ON_SIZE),
+        migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE),
         stage=Stage.PRE_DEPLOY,
         ignore="replace-field, wrong-stage",
     )
@@ -288,7 +295,7 @@ def test_regenerated_field_keeps_an_index_that_is_added_again(books: Books) -> N
 def test_index_that_precedes_its_new_field_can_be_moved(books: Books) -> None:
     """Django writes this order if a generated field's source is new too."""
     add_source = migrations.AddField("book", "pages", models.IntegerField(db_default=1))
-    add_index = migrations.AddIndex("book", INDEX_ON_SIZE)
+    add_index = migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE)
     add_generated = migrations.AddField("book", "size", multiple_of_pages(2))
     books.deploy()
     books.add(add_source, add_index, add_generated)
@@ -320,13 +327,14 @@ def test_conversion_of_the_source_of_a_generated_field_is_rejected(
 
 def test_conversion_keeps_an_index_that_is_added_again(books: Books) -> None:
     books.deploy(
-        size=models.IntegerField(null=True), options={"indexes": [INDEX_ON_SIZE]}
+        size=models.IntegerField(null=True),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.insert(title="Emma", size=7)
     books.add(
         migrations.RemoveIndex("book", "by_size"),
         *convert_size_to_text(),
-        migrations.AddIndex("book", INDEX_ON_SIZE),
+        migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE),
     )
 
     roll_out()
@@ -367,7 +375,7 @@ def test_field_that_keeps_its_column_is_accepted(
 ) -> None:
     books.deploy(
         size=models.IntegerField(null=True, db_column="size"),
-        options={"indexes": [INDEX_ON_SIZE]},
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(*operations)
 
@@ -378,7 +386,7 @@ def test_field_that_keeps_its_column_is_accepted(
 
 def test_column_and_index_may_follow_their_state(books: Books) -> None:
     add_field = migrations.AddField("book", "size", models.IntegerField(null=True))
-    add_index = migrations.AddIndex("book", INDEX_ON_SIZE)
+    add_index = migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE)
     books.deploy()
     books.add(
         migrations.SeparateDatabaseAndState(state_operations=[add_field, add_index]),
@@ -438,7 +446,8 @@ def test_deployment_that_has_begun_can_be_finished(books: Books) -> None:
 def test_deployed_history_is_reported_but_blocks_nothing(books: Books) -> None:
     """A version of Syzygy without this check has applied the migration."""
     books.deploy(
-        size=models.IntegerField(db_column="a"), options={"indexes": [INDEX_ON_SIZE]}
+        size=models.IntegerField(db_column="a"),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(
         migrations.RenameField("book", "size", "old_size"),
@@ -460,7 +469,7 @@ def test_empty_database_is_migrated(books: Books) -> None:
         ("size", models.IntegerField(db_column="a")),
     ]
     books.add(migrations.CreateModel("Book", fields))
-    books.add(migrations.AddIndex("book", INDEX_ON_SIZE))
+    books.add(migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE))
     books.add(
         migrations.RenameField("book", "size", "old_size"),
         migrations.AddField("book", "size", models.IntegerField(null=True)),

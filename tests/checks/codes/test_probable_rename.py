@@ -1,4 +1,4 @@
-"""A field gets another name and another option, so that Django sees no rename."""
+"""``probable-rename`` warns when a removal and an addition look like a rename."""
 
 from __future__ import annotations
 
@@ -6,114 +6,152 @@ import re
 from typing import Any
 
 import pytest
+from django.db import migrations
+from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
 from django.db.models import (
     CASCADE,
     CharField,
+    F,
     ForeignKey,
     IntegerField,
     ManyToManyField,
     TextField,
 )
 
+from syzygy.operations import ConvertFields
 from tests.support.books import Books
 from tests.support.changes import changed
-from tests.support.commands import check_migrations, migrate, roll_out
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import find_warnings
 from tests.support.makemigrations import make
 from tests.support.rollbacks import old_release
 from tests.support.sources import write
 from tests.support.sql import column, execute, query
 
-CODE = "probable-rename"
-# The class of a field, its options, and those that change together with its name.
-FIELDS: dict[str, tuple[Any, dict[str, Any], dict[str, Any]]] = {
-    "help text": (TextField, {"blank": True}, {"help_text": "Plain text."}),
-    "longer": (CharField, {"max_length": 5, "default": ""}, {"max_length": 9}),
-    "foreign key": (
-        ForeignKey,
-        {"to": "shop.Shelf", "on_delete": CASCADE, "null": True},
-        {"verbose_name": "place"},
-    ),
-    "many-to-many": (ManyToManyField, {"to": "shop.Shelf"}, {"blank": True}),
-}
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "pages")'
-FORGET = f"m.SeparateDatabaseAndState([], [{DROP}])"
-COPY = 'm.RunSQL("UPDATE shop_book SET total = pages", "")'
-CONVERT = (
-    'ConvertFields("book", {"total": models.F("pages")}, {"pages": models.F("total")})'
-)
+ADD_NULLABLE_TOTAL = migrations.AddField("book", "total", IntegerField(null=True))
+REMOVE_PAGES = migrations.RemoveField("book", "pages")
+REMOVE_PAGES_FROM_STATE = migrations.SeparateDatabaseAndState([], [REMOVE_PAGES])
 
 
-def deploy(books: Books, field: Any) -> ProjectState:
-    fields = {"Book.old": field, "Book.n": IntegerField(), "Shelf.n": IntegerField()}
-    models = changed(ProjectState(), fields)
-    make(books.project, models)
+def deploy_models(books: Books, *, old: Any) -> ProjectState:
+    """Deploy ``Book(old, n)`` and ``Shelf(n)`` with ``makemigrations``."""
+    fields = {"Book.old": old, "Book.n": IntegerField(), "Shelf.n": IntegerField()}
+    state = changed(ProjectState(), fields)
+    make(books.project, state)
     migrate()
-    return models
+    return state
 
 
-def rename(models: ProjectState, field: Any) -> ProjectState:
-    return changed(models, {"Book.old": None, "Book.new": field})
+def makemigrations_replacing_old(books: Books, state: ProjectState, *, new: Any) -> str:
+    """Replace ``Book.old`` with ``Book.new``, and run ``makemigrations``."""
+    return make(books.project, changed(state, {"Book.old": None, "Book.new": new}))
 
 
-def replace_files(books: Books, warning: str) -> dict[str, str]:
-    """Delete the files that a warning lists, and return the option for the field."""
+def delete_listed_migrations(books: Books, warning: str) -> None:
     for name in re.findall(r"^ +shop\.(\d+\w+)$", warning, re.MULTILINE):
         books.project.path("shop", name).unlink()
+
+
+def read_advised_option(warning: str) -> dict[str, Any]:
+    """Return what the warning says to add to the new field, such as ``db_column``."""
     return dict(re.findall(r'new: (\w+)="(\w+)"', warning))
 
 
-@pytest.mark.parametrize("kind", FIELDS)
-def test_advice_keeps_the_values(books: Books, kind: str) -> None:
-    field_class, options, changes = FIELDS[kind]
-    models = deploy(books, field_class(**options))
-    table, name, others = "shop_book", "old", "n"
-    if field_class is ForeignKey:
-        name = "old_id"
-    elif field_class is ManyToManyField:
-        table, name, others = "shop_book_old", "shelf_id", "book_id"
-        execute("INSERT INTO shop_book (id, n) VALUES (1, 0)")
+@pytest.mark.parametrize(
+    ("field_class", "options", "changes", "old_column"),
+    [
+        (TextField, {"blank": True}, {"help_text": "Plain text."}, "old"),
+        (CharField, {"max_length": 5, "default": ""}, {"max_length": 9}, "old"),
+        (
+            ForeignKey,
+            {"to": "shop.Shelf", "on_delete": CASCADE, "null": True},
+            {"verbose_name": "place"},
+            "old_id",
+        ),
+    ],
+    ids=["help text", "longer", "foreign key"],
+)
+def test_advice_keeps_the_values(
+    books: Books,
+    field_class: Any,
+    options: dict[str, Any],
+    changes: dict[str, Any],
+    old_column: str,
+) -> None:
+    """The field is renamed and changed at once, so Django removes and adds it."""
+    state = deploy_models(books, old=field_class(**options))
     execute("INSERT INTO shop_shelf (id, n) VALUES (1, 0), (2, 0)")
-    insert = f"INSERT INTO {table} ({others}, {name}) VALUES (1, '%s')"
-    execute(insert % 1)
+    execute(f"INSERT INTO shop_book (n, {old_column}) VALUES (1, '1')")
 
-    options = options | changes
-    output = make(books.project, rename(models, field_class(**options)))
-    [warning] = find_warnings(output, CODE)
-    assert "Nothing copies the data in old, so it will be lost." in warning
-    [reviewed] = find_warnings(check_migrations(), CODE)
-    assert reviewed.partition("help:")[2] == warning.partition("help:")[2]
-
-    options |= replace_files(books, warning)
-    assert not find_warnings(
-        make(books.project, rename(models, field_class(**options)))
+    output = makemigrations_replacing_old(
+        books, state, new=field_class(**options | changes)
     )
-    assert not find_warnings(check_migrations(), CODE)
+    [warning] = find_warnings(output, "probable-rename")
+    [in_report] = find_warnings(run("check_migrations"), "probable-rename")
+    assert "Nothing copies the data in old, so it will be lost." in warning
+    assert in_report.partition("help:")[2] == warning.partition("help:")[2]
+
+    delete_listed_migrations(books, warning)
+    advised = field_class(**options | changes | read_advised_option(warning))
+    assert not find_warnings(makemigrations_replacing_old(books, state, new=advised))
+    assert not find_warnings(run("check_migrations"), "probable-rename")
+
     migrate("--pre-deploy")
-    execute(insert % 2)
+    execute(f"INSERT INTO shop_book (n, {old_column}) VALUES (1, '2')")
     migrate()
-    values = query(f"SELECT {name} FROM {table} ORDER BY id")
-    assert [int(value) for (value,) in values] == [1, 2]
+    assert [int(value) for value in column(old_column)] == [1, 2]
 
 
-def test_advice_of_a_deployment_keeps_the_values(books: Books) -> None:
-    models = deploy(books, TextField(blank=True))
+def test_advice_keeps_the_rows_of_a_many_to_many_field(books: Books) -> None:
+    """The field is renamed and changed at once, so Django removes and adds it."""
+    state = deploy_models(books, old=ManyToManyField("shop.Shelf"))
+    execute("INSERT INTO shop_book (id, n) VALUES (1, 0)")
+    execute("INSERT INTO shop_shelf (id, n) VALUES (1, 0), (2, 0)")
+    execute("INSERT INTO shop_book_old (book_id, shelf_id) VALUES (1, 1)")
+
+    output = makemigrations_replacing_old(
+        books, state, new=ManyToManyField("shop.Shelf", blank=True)
+    )
+    [warning] = find_warnings(output, "probable-rename")
+    [in_report] = find_warnings(run("check_migrations"), "probable-rename")
+    assert "Nothing copies the data in old, so it will be lost." in warning
+    assert in_report.partition("help:")[2] == warning.partition("help:")[2]
+
+    delete_listed_migrations(books, warning)
+    advised: Any = ManyToManyField(
+        "shop.Shelf", blank=True, **read_advised_option(warning)
+    )
+    assert not find_warnings(makemigrations_replacing_old(books, state, new=advised))
+    assert not find_warnings(run("check_migrations"), "probable-rename")
+
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book_old (book_id, shelf_id) VALUES (1, 2)")
+    migrate()
+    assert query("SELECT shelf_id FROM shop_book_old ORDER BY id") == [(1,), (2,)]
+
+
+def test_advice_after_the_pre_deploy_stage_keeps_the_values(books: Books) -> None:
+    state = deploy_models(books, old=TextField(blank=True))
     execute("INSERT INTO shop_book (n, old) VALUES (1, 'a')")
-    output = make(books.project, rename(models, TextField("Text", blank=True)))
-    [warning] = find_warnings(migrate("--pre-deploy"), CODE)
+    output = makemigrations_replacing_old(
+        books, state, new=TextField("Text", blank=True)
+    )
+
+    [warning] = find_warnings(migrate("--pre-deploy"), "probable-rename")
     assert "migrate --pre-deploy --rollback-to OLD_RELEASE" in warning
     assert "This drops all the fields and tables that the deployment added" in warning
     execute("INSERT INTO shop_book (n, old) VALUES (2, 'b')")
-    assert not find_warnings(
-        migrate("--pre-deploy", "--rollback-to", old_release()), CODE
-    )
-    migrate("--rollback-to", old_release())
 
-    option: dict[str, Any] = replace_files(books, output)
-    make(books.project, rename(models, TextField("Text", blank=True, **option)))
+    # Follow the advice: roll back, and regenerate the migrations.
+    rollback = migrate("--pre-deploy", "--rollback-to", old_release())
+    assert not find_warnings(rollback, "probable-rename")
+    migrate("--rollback-to", old_release())
+    delete_listed_migrations(books, output)
+    advised = TextField("Text", blank=True, **read_advised_option(output))
+    makemigrations_replacing_old(books, state, new=advised)
     roll_out()
+
     assert column("old") == ["a", "b"]
 
 
@@ -130,57 +168,157 @@ def test_advice_of_a_deployment_keeps_the_values(books: Books) -> None:
     ids=["shorter", "another class", "another target"],
 )
 def test_unlike_fields_get_no_warning(books: Books, old: Any, new: Any) -> None:
-    output = make(books.project, rename(deploy(books, old), new))
-    assert not find_warnings(output + check_migrations(), CODE)
+    state = deploy_models(books, old=old)
+
+    output = makemigrations_replacing_old(books, state, new=new)
+
+    assert not find_warnings(output + run("check_migrations"), "probable-rename")
 
 
-ROLLOUTS = {
-    "removal first": ([DROP, ADD], True),
-    "other data migration": (
-        [ADD, "m.RunSQL(\"UPDATE shop_book SET title = 'b'\", '')", DROP],
-        True,
-    ),
-    "renamed model": (
-        [
-            ADD,
-            'm.AlterModelTable("book", "shop_book"), m.RenameModel("Book", "Tome")',
-            DROP.replace("book", "tome"),
-        ],
-        True,
-    ),
-    "dropped by SQL": (
-        [ADD, FORGET, 'm.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")'],
-        True,
-    ),
-    "only the state": ([ADD, FORGET], False),
-    "copy": ([ADD, COPY, DROP], False),
-    "copy to another field": ([ADD, COPY.replace("total", "title"), DROP], False),
-    "another source": ([ADD, COPY.replace("pages", "id"), DROP], False),
-    "conversion": ([f"{ADD}, {CONVERT}, {DROP}"], False),
-    "removed again": ([ADD, DROP, DROP.replace("pages", "total")], False),
-    "same name": ([DROP, ADD.replace("total", "pages")], False),
-    "ignored": ([ADD, f"\n# syzygy: ignore[{CODE}]\n{DROP}"], False),
-}
-
-
-@pytest.mark.parametrize("name", ROLLOUTS)
-def test_only_dropped_values_without_a_copy_get_a_warning(
-    books: Books, name: str
+@pytest.mark.parametrize(
+    "files",
+    [
+        pytest.param([[REMOVE_PAGES], [ADD_NULLABLE_TOTAL]], id="removal first"),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [migrations.RunSQL("UPDATE shop_book SET title = 'b'", "")],
+                [REMOVE_PAGES],
+            ],
+            id="other data migration",
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [
+                    migrations.AlterModelTable("book", "shop_book"),
+                    migrations.RenameModel("Book", "Tome"),
+                ],
+                [migrations.RemoveField("tome", "pages")],
+            ],
+            id="renamed model",
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [REMOVE_PAGES_FROM_STATE],
+                [migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN pages", "")],
+            ],
+            id="dropped by SQL",
+        ),
+    ],
+)
+def test_dropping_a_field_and_adding_a_similar_one_gets_a_warning(
+    books: Books, files: list[list[Operation]]
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
+    for operations in files:
+        books.add(*operations)
 
-    files, is_reported = ROLLOUTS[name]
-    for number, operations in enumerate(files, start=2):
-        write(books, number, operations)
-    assert len(find_warnings(check_migrations(), CODE)) == is_reported
+    assert len(find_warnings(run("check_migrations"), "probable-rename")) == 1
+
+
+@pytest.mark.parametrize(
+    ("files", "status"),
+    [
+        pytest.param(
+            [[ADD_NULLABLE_TOTAL], [REMOVE_PAGES_FROM_STATE]], 0, id="only the state"
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [migrations.RunSQL("UPDATE shop_book SET total = pages", "")],
+                [REMOVE_PAGES],
+            ],
+            1,
+            id="copy",
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [migrations.RunSQL("UPDATE shop_book SET title = pages", "")],
+                [REMOVE_PAGES],
+            ],
+            1,
+            id="copy to another field",
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [migrations.RunSQL("UPDATE shop_book SET total = id", "")],
+                [REMOVE_PAGES],
+            ],
+            0,
+            id="another source",
+        ),
+        pytest.param(
+            [
+                [
+                    ADD_NULLABLE_TOTAL,
+                    ConvertFields("book", {"total": F("pages")}, {"pages": F("total")}),
+                    REMOVE_PAGES,
+                ]
+            ],
+            0,
+            id="conversion",
+        ),
+        pytest.param(
+            [
+                [ADD_NULLABLE_TOTAL],
+                [REMOVE_PAGES],
+                [migrations.RemoveField("book", "total")],
+            ],
+            0,
+            id="removed again",
+        ),
+        pytest.param(
+            [
+                [REMOVE_PAGES],
+                [migrations.AddField("book", "pages", IntegerField(null=True))],
+            ],
+            1,
+            id="same name",
+        ),
+    ],
+)
+def test_no_warning_if_the_change_does_not_look_like_a_lossy_rename(
+    books: Books, files: list[list[Operation]], status: int
+) -> None:
+    """Other checks reject some of these, which is why the exit status varies."""
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    for operations in files:
+        books.add(*operations)
+
+    assert not find_warnings(run("check_migrations", status=status), "probable-rename")
+
+
+def test_comment_above_the_removal_silences_the_warning(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=1)
+    write(
+        books, 2, 'migrations.AddField("book", "total", models.IntegerField(null=True))'
+    )
+    write(
+        books,
+        3,
+        '\n# syzygy: ignore[probable-rename]\nmigrations.RemoveField("book", "pages")',
+    )
+
+    assert not find_warnings(run("check_migrations"), "probable-rename")
 
 
 def test_several_fields_get_one_warning(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True), size=IntegerField(null=True))
-    write(books, 2, f"{ADD}, {ADD.replace('total', 'width')}")
-    write(books, 3, f"{DROP}, {DROP.replace('pages', 'size')}")
-    [warning] = find_warnings(check_migrations(), CODE)
+    books.add(
+        ADD_NULLABLE_TOTAL,
+        migrations.AddField("book", "width", IntegerField(null=True)),
+    )
+    books.add(REMOVE_PAGES, migrations.RemoveField("book", "size"))
+
+    [warning] = find_warnings(run("check_migrations"), "probable-rename")
+
     assert 'total or width: db_column="pages"' in warning
     assert 'total or width: db_column="size"' in warning
 
@@ -188,8 +326,10 @@ def test_several_fields_get_one_warning(books: Books) -> None:
 def test_third_party_app_gets_no_warning(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=1)
-
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
-    write(books, 2, ADD)
-    write(books, 3, DROP)
-    assert not find_warnings(check_migrations() + migrate("--pre-deploy"), CODE)
+    books.add(ADD_NULLABLE_TOTAL)
+    books.add(REMOVE_PAGES)
+
+    assert not find_warnings(
+        run("check_migrations") + migrate("--pre-deploy"), "probable-rename"
+    )

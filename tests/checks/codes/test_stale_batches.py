@@ -24,20 +24,32 @@ def code(apps, schema_editor):
 """
 
 
-def check_loop(
+def check_data_migration(
     books: Books,
-    body: str,
+    *,
+    rename_body: str,
     call: str = "for_each_batch(books, rename)",
     attributes: str = "atomic = False; stage = Stage.POST_DEPLOY",
 ) -> str:
-    """Write a migration whose ``rename(batch)`` has this body, and check it."""
-    source = SOURCE.format(body=indent(body, "    "), call=call)
-    write(books, 2, "m.RunPython(code, m.RunPython.noop)", attributes, source)
+    """Write a data migration, and return the output of ``check_migrations``.
+
+    It defines ``rename(batch)`` from ``rename_body``, and runs ``call``, in which
+    ``books`` is a queryset of the books titled "draft".
+    """
+    source = SOURCE.format(body=indent(rename_body, "    "), call=call)
+    write(
+        books,
+        2,
+        "migrations.RunPython(code, migrations.RunPython.noop)",
+        attributes,
+        source,
+    )
     return run("check_migrations")
 
 
 @pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
 def test_saving_the_rows_of_a_batch_is_not_reported(books: Books, stage: str) -> None:
+    """Each body runs under ``for_each_batch()``, which locks the rows in ``batch``."""
     books.deploy()
 
     for body in [
@@ -49,12 +61,13 @@ def test_saving_the_rows_of_a_batch_is_not_reported(books: Books, stage: str) ->
         "rows = list(batch)\nbatch.model.objects.bulk_update(rows, fields=['title'])",
     ]:
         attributes = f"atomic = False; stage = Stage.{stage}"
-        report = check_loop(books, body, attributes=attributes)
+        report = check_data_migration(books, rename_body=body, attributes=attributes)
 
         assert not read_warnings(report, "stale-save"), body
 
 
 def test_each_way_to_call_the_function_is_recognized(books: Books) -> None:
+    """``rename(batch)`` saves its rows, which is safe under ``for_each_batch()``."""
     books.deploy()
 
     for call in [
@@ -62,12 +75,15 @@ def test_each_way_to_call_the_function_is_recognized(books: Books) -> None:
         "for_each_batch(books, function=rename)",
         "for_each_batch(function=rename, queryset=books)",
     ]:
-        report = check_loop(books, "for book in batch: book.save()", call)
+        report = check_data_migration(
+            books, rename_body="for book in batch: book.save()", call=call
+        )
 
         assert "no errors or warnings" in report, call
 
 
 def test_saving_other_rows_is_reported(books: Books) -> None:
+    """``for_each_batch()`` only locks ``batch``, and each body saves other rows."""
     books.deploy(sequel=models.ForeignKey("shop.Book", models.CASCADE, null=True))
 
     for body in [
@@ -78,15 +94,17 @@ def test_saving_other_rows_is_reported(books: Books) -> None:
         "batch = batch.model.objects.all()\nfor book in batch: book.save()",
         "batch.model.objects.bulk_update([book.sequel for book in batch], ['title'])",
     ]:
-        assert read_warnings(check_loop(books, body), "stale-save"), body
+        assert read_warnings(
+            check_data_migration(books, rename_body=body), "stale-save"
+        ), body
 
 
 def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
     books.deploy()
 
-    report = check_loop(
+    report = check_data_migration(
         books,
-        "for book in batch: book.save()",
+        rename_body="for book in batch: book.save()",
         call="for_each_batch(books, rename); books.first().save()",
     )
 
@@ -96,9 +114,9 @@ def test_plain_loop_beside_a_batched_one_is_reported(books: Books) -> None:
 def test_function_that_also_gets_unlocked_rows_is_reported(books: Books) -> None:
     books.deploy()
 
-    report = check_loop(
+    report = check_data_migration(
         books,
-        "for book in batch: book.save()",
+        rename_body="for book in batch: book.save()",
         call="for_each_batch(books, rename); rename(books.model.objects.all())",
     )
 
@@ -109,9 +127,9 @@ def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
     books.deploy()
     own_function = "def for_each_batch(rows, function): function(rows)"
 
-    report = check_loop(
+    report = check_data_migration(
         books,
-        "for book in batch: book.save()",
+        rename_body="for book in batch: book.save()",
         call=f"for_each_batch(books, rename)\n{own_function}",
     )
 
@@ -127,13 +145,16 @@ def test_own_function_named_for_each_batch_is_reported(books: Books) -> None:
     ids=["save", "bulk_update"],
 )
 def test_stale_save_suggests_batches(books: Books, body: str) -> None:
+    """``body`` is the body of ``rename(batch)``, which gets the "draft" books."""
     books.deploy()
     books.insert(title="draft")
 
-    report = check_loop(books, body, call="rename(books)")
+    report = check_data_migration(books, rename_body=body, call="rename(books)")
     assert "for_each_batch()" in read_warnings(report, "stale-save")
 
-    report = check_loop(books, body, call="for_each_batch(books, rename)")
+    report = check_data_migration(
+        books, rename_body=body, call="for_each_batch(books, rename)"
+    )
     assert "no errors or warnings" in report
     roll_out()
 
@@ -144,8 +165,10 @@ def test_undeclared_stage_suggests_batches_for_an_atomic_loop(books: Books) -> N
     books.deploy()
     body = "batch.update(title='Emma')"
 
-    atomic = check_loop(books, body, call="rename(books)", attributes="")
-    batched = check_loop(books, body, attributes="atomic = False")
+    atomic = check_data_migration(
+        books, rename_body=body, call="rename(books)", attributes=""
+    )
+    batched = check_data_migration(books, rename_body=body, attributes="atomic = False")
 
     assert "for_each_batch()" in read_warnings(atomic, "undeclared-stage")
     assert read_warnings(batched, "undeclared-stage")

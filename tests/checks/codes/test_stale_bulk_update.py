@@ -8,15 +8,15 @@ from django.db import connection
 from django.db.models import CASCADE, ForeignKey
 
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import read_warnings
 from tests.support.marks import only_servers
 from tests.support.sources import write
 from tests.support.sql import column, execute
 
-ADD = 'm.AddField("book", "slug", models.TextField(default=""))'
-RUN = "m.RunPython(code, m.RunPython.noop)"
-HEAD = """
+ADD_SLUG = 'migrations.AddField("book", "slug", models.TextField(default=""))'
+RUN_PYTHON_CODE = "migrations.RunPython(code, migrations.RunPython.noop)"
+CODE_TEMPLATE = """
 import functools
 
 OLD, NEW = ["title"], ["slug"]
@@ -29,58 +29,75 @@ def code(apps, editor):
     books = Book.objects
     {body}
 """
-# For each body, whether it writes a field of the old release.
-BODIES = {
-    "books.bulk_update(books.all(), ['title'])": True,
-    "books.bulk_update(books.all(), fields=('slug', 'title'))": True,
-    "books.bulk_update(books.all(), ['sequel_id'])": True,
-    "books.bulk_update(books.all(), OLD)": True,
-    "books.bulk_update(books.all(), [*OLD, 'slug'])": True,
-    "books.bulk_update(books.all(), unreadable(1))": True,
-    "books.bulk_update([Book(*row) for row in books.values_list()], OLD)": True,
-    "books.bulk_update(books.only('title'), ['slug'])": False,
-    "books.bulk_update(books.order_by('id'), NEW)": False,
-    "books.bulk_update(unreadable(books.all()), ['slug'])": False,
-}
-HARMLESS = [
-    "books.bulk_update(books.select_for_update().all(), ['title'])",
-    "books.bulk_update(books.bulk_create([Book()]), ['title'])",
-    "books.bulk_create(Book(title=row.title) for row in books.all())",
-]
 
 
-def is_reported(books: Books, operations: str, stage: str, body: str) -> bool:
-    write(books, 3, operations, f"stage = Stage.{stage}", HEAD.format(body=body))
-    report = check_migrations()
+def gets_stale_save_warning(
+    books: Books, operations: str, stage: str, *, code: str
+) -> bool:
+    """Write the third migration, and return whether ``check_migrations`` warns.
+
+    ``code`` is the body of its function, in which ``books`` is ``Book.objects``.
+    """
+    write(
+        books, 3, operations, f"stage = Stage.{stage}", CODE_TEMPLATE.format(body=code)
+    )
+    report = run("check_migrations")
     assert "2 migrations" in report
     return bool(read_warnings(report, "stale-save"))
 
 
-@pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
+@pytest.mark.parametrize(
+    ("stage", "is_slug_in_use"), [("PRE_DEPLOY", False), ("POST_DEPLOY", True)]
+)
 def test_only_fields_that_clients_may_write_are_reported(
-    books: Books, stage: str
+    books: Books, stage: str, is_slug_in_use: bool
 ) -> None:
+    """Clients can't write to the new ``slug`` field until the rollout starts."""
     books.deploy(sequel=ForeignKey("shop.Book", CASCADE, null=True))
-    write(books, 2, ADD)
-    for body, is_old in BODIES.items():
-        expected = is_old or stage == "POST_DEPLOY"
-        assert is_reported(books, RUN, stage, body) == expected, body
-    for body in HARMLESS:
-        assert not is_reported(books, RUN, stage, body), body
+    write(books, 2, ADD_SLUG)
+    # The migration defines OLD = ["title"] and NEW = ["slug"].
+    is_reported = {
+        "books.bulk_update(books.all(), ['title'])": True,
+        "books.bulk_update(books.all(), fields=('slug', 'title'))": True,
+        "books.bulk_update(books.all(), ['sequel_id'])": True,
+        "books.bulk_update(books.all(), OLD)": True,
+        "books.bulk_update(books.all(), [*OLD, 'slug'])": True,
+        "books.bulk_update(books.all(), unreadable(1))": True,
+        "books.bulk_update([Book(*row) for row in books.values_list()], OLD)": True,
+        "books.bulk_update(books.only('title'), ['slug'])": is_slug_in_use,
+        "books.bulk_update(books.order_by('id'), NEW)": is_slug_in_use,
+        "books.bulk_update(unreadable(books.all()), ['slug'])": is_slug_in_use,
+        "books.bulk_update(books.select_for_update().all(), ['title'])": False,
+        "books.bulk_update(books.bulk_create([Book()]), ['title'])": False,
+        "books.bulk_create(Book(title=row.title) for row in books.all())": False,
+    }
+
+    for code, expected in is_reported.items():
+        warns = gets_stale_save_warning(books, RUN_PYTHON_CODE, stage, code=code)
+        assert warns == expected, code
 
 
 def test_new_field_or_model_of_the_same_file_is_not_reported(books: Books) -> None:
     books.deploy()
-    write(books, 2, "")
-    body = "books.bulk_update(books.all(), ['slug'])"
-    assert not is_reported(books, f"{ADD}, {RUN}", "PRE_DEPLOY", body)
-    create = 'm.CreateModel("Shelf", [("name", models.TextField())])'
-    body = "apps.get_model('shop.Shelf').objects.bulk_update(books.all(), ['name'])"
-    assert not is_reported(books, f"{create}, {RUN}", "PRE_DEPLOY", body)
+    write(books, 2, operations="")
+
+    code = "books.bulk_update(books.all(), ['slug'])"
+    operations = f"{ADD_SLUG}, {RUN_PYTHON_CODE}"
+    assert not gets_stale_save_warning(books, operations, "PRE_DEPLOY", code=code)
+
+    create_shelf = 'migrations.CreateModel("Shelf", [("name", models.TextField())])'
+    code = "apps.get_model('shop.Shelf').objects.bulk_update(books.all(), ['name'])"
+    operations = f"{create_shelf}, {RUN_PYTHON_CODE}"
+    assert not gets_stale_save_warning(books, operations, "PRE_DEPLOY", code=code)
 
 
-# The hook lets a client rename the first book after the migration has read it.
-STRIP = """
+# The migration calls these after it has read a book, and before it writes it back.
+hooks: list[Callable[[], object]] = []
+
+
+def define_code_that_strips_titles(*, loading: str) -> str:
+    """Return ``strip(book)``, and ``code()``, which saves it by ``bulk_update()``."""
+    return f"""
 from tests.checks.codes.test_stale_bulk_update import hooks
 
 def strip(book):
@@ -90,41 +107,77 @@ def strip(book):
 
 def code(apps, editor):
     books = apps.get_model("shop", "Book").objects
-    rows = list(books.{loading}())
+    rows = list(books.{loading})
     for row in rows:
         row.title = strip(row)
     books.bulk_update(rows, ["title"])
 """
-BACKFILL = 'Backfill("book", "title", from_row=strip, where=models.Q())'
-hooks: list[Callable[[], object]] = []
 
 
-def rename() -> None:
-    execute("UPDATE shop_book SET title = 'renamed' WHERE id = 1")
-    connection.close()
+def migrate_while_a_client_runs(sql: str, *, wait_seconds: float | None) -> None:
+    """Run ``migrate``, with a client writing between its read and its write.
+
+    The migration waits this long for the client, which may be blocked by its locks.
+    """
+
+    def run_client() -> None:
+        execute(sql)
+        connection.close()
+
+    with ThreadPoolExecutor() as client:
+        hooks.append(lambda: wait([client.submit(run_client)], wait_seconds))
+        migrate()
 
 
 @only_servers
-@pytest.mark.parametrize("fix", ["none", "select_for_update", "Backfill"])
-def test_each_suggested_fix_keeps_a_concurrent_write(books: Books, fix: str) -> None:
+def test_reported_bulk_update_overwrites_a_concurrent_write(books: Books) -> None:
     books.deploy()
     books.insert(title=" a")
     books.insert(title=" b")
-    stage = "stage = Stage.POST_DEPLOY"
-    write(books, 2, RUN, stage, STRIP.format(loading="all"))
-    warning = read_warnings(check_migrations(), "stale-save")
-    assert "bulk_update()" in warning
-    if fix != "none":
-        assert fix in warning
-        head = STRIP.format(loading="select_for_update")
-        if fix == "Backfill":
-            write(books, 2, BACKFILL, "atomic = False", head)
-        else:
-            write(books, 2, RUN, stage, head)
-        assert not read_warnings(check_migrations(), "stale-save")
+    head = define_code_that_strips_titles(loading="all()")
+    write(books, 2, RUN_PYTHON_CODE, "stage = Stage.POST_DEPLOY", head=head)
+    warning = read_warnings(run("check_migrations"), "stale-save")
+
     migrate("--pre-deploy")
-    with ThreadPoolExecutor() as client:
-        timeout = None if fix == "none" else 0.5
-        hooks.append(lambda: wait([client.submit(rename)], timeout))
-        migrate()
-    assert column("title") == ["a" if fix == "none" else "renamed", "b"]
+    migrate_while_a_client_runs(
+        "UPDATE shop_book SET title = 'renamed' WHERE id = 1", wait_seconds=None
+    )
+
+    assert "bulk_update()" in warning
+    assert column("title") == ["a", "b"]
+
+
+@only_servers
+@pytest.mark.parametrize(
+    ("fix", "operation", "attributes"),
+    [
+        ("select_for_update", RUN_PYTHON_CODE, "stage = Stage.POST_DEPLOY"),
+        (
+            "Backfill",
+            'Backfill("book", "title", from_row=strip, where=models.Q())',
+            "atomic = False",
+        ),
+    ],
+    ids=["select_for_update", "Backfill"],
+)
+def test_each_suggested_fix_keeps_a_concurrent_write(
+    books: Books, fix: str, operation: str, attributes: str
+) -> None:
+    books.deploy()
+    books.insert(title=" a")
+    books.insert(title=" b")
+    head = define_code_that_strips_titles(loading="all()")
+    write(books, 2, RUN_PYTHON_CODE, "stage = Stage.POST_DEPLOY", head=head)
+    warning = read_warnings(run("check_migrations"), "stale-save")
+    assert "bulk_update()" in warning
+    assert fix in warning
+
+    head = define_code_that_strips_titles(loading="select_for_update()")
+    write(books, 2, operation, attributes, head=head)
+    assert not read_warnings(run("check_migrations"), "stale-save")
+
+    migrate("--pre-deploy")
+    migrate_while_a_client_runs(
+        "UPDATE shop_book SET title = 'renamed' WHERE id = 1", wait_seconds=0.5
+    )
+    assert column("title") == ["renamed", "b"]
