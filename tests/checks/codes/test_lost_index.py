@@ -156,7 +156,10 @@ def test_new_field_that_gets_the_name_last_is_rejected(
 @pytest.mark.parametrize(
     ("options", "removal"),
     [
-        ({"indexes": [INDEX_ON_SIZE]}, migrations.RemoveIndex("book", "by_size")),
+        (
+            {"indexes": [INDEX_ON_TITLE_AND_SIZE]},
+            migrations.RemoveIndex("book", "by_size"),
+        ),
         (
             {"constraints": [models.UniqueConstraint(fields=["size"], name="by_size")]},
             migrations.RemoveConstraint("book", "by_size"),
@@ -181,7 +184,8 @@ def test_removal_after_the_rename_is_too_late(
 
 def test_late_removal_is_accepted_if_no_field_takes_the_name(books: Books) -> None:
     books.deploy(
-        size=models.IntegerField(db_column="size"), options={"indexes": [INDEX_ON_SIZE]}
+        size=models.IntegerField(db_column="size"),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.add(
         migrations.RenameField("book", "size", "old_size"),
@@ -409,7 +413,8 @@ def test_new_field_may_be_named_like_a_value_in_a_constraint(books: Books) -> No
 
 def test_plain_migrate_is_refused_too(books: Books) -> None:
     books.deploy(
-        size=models.IntegerField(null=True), options={"indexes": [INDEX_ON_SIZE]}
+        size=models.IntegerField(null=True),
+        options={"indexes": [INDEX_ON_TITLE_AND_SIZE]},
     )
     books.insert(title="Emma", size=3)
     before = schema()
@@ -425,7 +430,7 @@ def test_plain_migrate_is_refused_too(books: Books) -> None:
 def test_deployment_that_has_begun_can_be_finished(books: Books) -> None:
     """A version of Syzygy without this check has run the pre-deploy stage."""
     books.deploy(size=models.IntegerField(db_column="a"))
-    books.add(migrations.AddIndex("book", INDEX_ON_SIZE))
+    books.add(migrations.AddIndex("book", INDEX_ON_TITLE_AND_SIZE))
     migrate()
     books.add(
         migrations.RenameField("book", "size", "old_size"),
