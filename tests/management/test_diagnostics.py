@@ -1,19 +1,19 @@
-"""The shape of a diagnostic, in a log and at a terminal."""
+"""How errors and warnings are laid out in a log and in a terminal."""
 
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 from io import StringIO
+from typing import Any
 
 import pytest
 from django.core.management import call_command, load_command_class
+from django.db import migrations
 from django.db.models import IntegerField
 
 from syzygy.diagnostics import Layout
-from tests.management.test_terminal import RENAME, Screen
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, refusal
+from tests.support.commands import migrate, refusal, run
 from tests.support.diagnostics import (
     find_codes,
     find_diagnostics,
@@ -22,10 +22,9 @@ from tests.support.diagnostics import (
     find_warnings,
 )
 from tests.support.sources import write
+from tests.support.terminal import run_in_terminal
 
-REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
-UPDATE = 'm.RunSQL("UPDATE shop_book SET pages = 1", "")'
-AT_80_COLUMNS = """\
+RENAME_FIELD_REPORT_AT_80_COLUMNS = """\
 error[rename-field]: Renaming this field would break one of the two releases.
   --> FILE:8: Rename field title on book to name
     The old release queries the column "title", but the new release would query
@@ -59,38 +58,52 @@ Checked 1 migration: 1 error, no warnings.
 
 
 @pytest.fixture
-def shop(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
-    books.deploy(pages=IntegerField(null=True))
-    books.insert(title="a", pages=None)
+def books(books: Books, monkeypatch: pytest.MonkeyPatch) -> Books:
+    """Work in the migrations' folder, so that commands print short paths."""
     monkeypatch.chdir(books.project.path("shop", "0001_step").parent)
-    monkeypatch.setenv("COLUMNS", "80")
     return books
 
 
-def print_to(stream: StringIO, *arguments: str) -> str:
-    with suppress(SystemExit):
-        call_command(*arguments, stdout=stream)
-    return stream.getvalue()
+def test_terminal_wraps_the_lines_that_a_log_keeps_whole(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    write(books, 2, 'migrations.RenameField("book", "title", "name")')
+    books.monkeypatch.setenv("COLUMNS", "80")
 
+    screen = run_in_terminal("check_migrations", "--no-color", status=1)
+    log = run("check_migrations", status=1)
+    pre_deploy_error = refusal()
 
-def test_terminal_wraps_what_a_log_has_in_whole_lines(shop: Books) -> None:
-    write(shop, 2, RENAME)
-    screen = print_to(Screen(), "check_migrations", "--no-color")
-    assert screen == AT_80_COLUMNS.replace("FILE", "0002_step.py")
-    log = check_migrations()
-    assert log == re.sub(r'\n( {13}| {10}(?=[a-z])| {4}(?="))', " ", screen)
-    assert find_diagnostics(refusal()) == find_diagnostics(log)
+    assert screen == RENAME_FIELD_REPORT_AT_80_COLUMNS.replace("FILE", "0002_step.py")
+    # A wrapped line continues at the indentation of its list item, help or reason.
+    line_break = r'\n( {13}| {10}(?=[a-z])| {4}(?="))'
+    assert log == re.sub(line_break, " ", screen)
+    assert find_diagnostics(pre_deploy_error) == find_diagnostics(log)
     assert find_codes(log, "error") == ["rename-field"]
     assert len(find_diagnostics(log, "note")) == 1
 
 
-def test_code_and_short_commands_stay_whole(shop: Books) -> None:
-    shop.monkeypatch.setenv("COLUMNS", "30")
-    write(shop, 2, REQUIRE)
-    [query] = find_queries(migrate("--pre-deploy", "--plan"))
-    assert query in print_to(Screen(), "migrate", "--pre-deploy", "--plan")
-    write(shop, 2, RENAME)
-    screen = print_to(Screen(), "check_migrations", "--no-color")
+def test_narrow_terminal_does_not_wrap_a_suggested_query(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(migrations.AlterField("book", "pages", IntegerField(null=False)))
+    books.monkeypatch.setenv("COLUMNS", "30")
+
+    log = migrate("--pre-deploy", "--plan")
+    screen = run_in_terminal("migrate", "--pre-deploy", "--plan")
+
+    [query] = find_queries(log)
+    assert query in screen
+
+
+def test_narrow_terminal_does_not_wrap_code_or_short_commands(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(migrations.RenameField("book", "title", "name"))
+    books.monkeypatch.setenv("COLUMNS", "30")
+
+    screen = run_in_terminal("check_migrations", "--no-color", status=1)
+
     assert '"migrate shop 0001_step"' in screen
     assert "# syzygy: ignore[rename-field] Your reason." in screen
 
@@ -100,78 +113,133 @@ def test_option_stays_with_its_value(width: int) -> None:
     assert "-v 2" in Layout(width).wrap("note: There are 7 more (see -v 2).")
 
 
-def test_script_in_a_plan_stays_whole(shop: Books) -> None:
-    script = f"SELECT 1 /*\n{'Many words. ' * 9}The end.\n*/"
-    write(shop, 2, f"m.RunSQL([{script!r}])")
-    assert script in print_to(Screen(), "migrate", "--plan", "--verbosity=2")
+def test_terminal_does_not_wrap_sql_in_a_plan(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    long_sql = f"SELECT 1 /*\n{'Many words. ' * 9}The end.\n*/"
+    books.add(migrations.RunSQL([long_sql]))
+
+    screen = run_in_terminal("migrate", "--plan", "--verbosity=2")
+
+    assert long_sql in screen
 
 
 @pytest.mark.parametrize("name", ["github", "gitlab", "markdown"])
 def test_other_formats_have_the_headline_and_ignore_the_terminal(
-    shop: Books, name: str
+    books: Books, name: str
 ) -> None:
-    write(shop, 2, RENAME)
-    screen = print_to(Screen(), "check_migrations", "--force-color", "--format", name)
-    assert screen == check_migrations("--format", name)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(migrations.RenameField("book", "title", "name"))
+
+    screen = run_in_terminal(
+        "check_migrations", "--force-color", "--format", name, status=1
+    )
+    log = run("check_migrations", "--format", name, status=1)
+
+    assert screen == log
     assert "Renaming this field would break one of the two releases." in screen
 
 
-def test_colors_can_be_forced_into_a_log(shop: Books) -> None:
-    write(shop, 2, UPDATE)
-    log = print_to(StringIO(), "check_migrations", "--force-color")
-    assert log.startswith("\x1b[33;1mwarning[undeclared-stage]:\x1b[0m ")
-    assert re.sub(r"\x1b\[[\d;]*m", "", log) == check_migrations()
+def test_colors_can_be_forced_into_a_log(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""))
+    log = StringIO()
 
+    call_command("check_migrations", "--force-color", stdout=log)
 
-@pytest.mark.parametrize("operation", [UPDATE, REQUIRE], ids=["code", "no code"])
-def test_warning_of_a_deployment_is_found_and_counted(
-    shop: Books, operation: str
-) -> None:
-    """So an assertion that an output has no warning can fail."""
-    write(shop, 2, operation)
-    plan = migrate("--pre-deploy", "--plan")
-    assert ", 1 warning.\n" in plan
-    [warning] = find_warnings(plan)
-    assert find_warnings(migrate("--pre-deploy")) == [warning]
-
-
-def test_warning_is_silenced_as_the_review_says(shop: Books) -> None:
-    write(shop, 2, UPDATE)
-    [comment] = re.findall('To silence a warning, add "(.+)"', check_migrations())
-    write(shop, 2, f"\n{comment.replace('CODE', 'undeclared-stage')}\n{UPDATE}")
-    assert not find_diagnostics(check_migrations())
-
-
-@pytest.mark.parametrize("choice", [0, 1])
-def test_advised_stage_answers_the_finding(shop: Books, choice: int) -> None:
-    write(shop, 2, UPDATE)
-    lines = re.findall(r"stage = Stage\.\w+", check_migrations())
-    write(shop, 2, UPDATE, lines[choice])
-    assert not find_diagnostics(check_migrations() + migrate("--pre-deploy"))
+    assert log.getvalue().startswith("\x1b[33;1mwarning[undeclared-stage]:\x1b[0m ")
+    without_colors = re.sub(r"\x1b\[[\d;]*m", "", log.getvalue())
+    assert without_colors == run("check_migrations")
 
 
 @pytest.mark.parametrize(
-    ("operation", "name"),
+    "operation",
     [
-        ("m.RunPython(fill)", "RunPython(fill)"),
-        ("m.RunPython(partial(fill))", "RunPython(fill)"),
-        (r"m.RunSQL('-- Why.\nSELECT\n1')", 'RunSQL("SELECT 1")'),
-        ("m.RunSQL([\"SELECT 'secret'\"])", 'RunSQL("SELECT ...")'),
+        migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""),
+        migrations.AlterField("book", "pages", IntegerField(null=False)),
+    ],
+    ids=["warning-with-a-code", "warning-without-a-code"],
+)
+def test_plan_and_deployment_print_the_same_warning(
+    books: Books, operation: Any
+) -> None:
+    """This also proves that ``find_warnings()`` sees both kinds of warning."""
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(operation)
+
+    plan = migrate("--pre-deploy", "--plan")
+    output = migrate("--pre-deploy")
+
+    assert ", 1 warning.\n" in plan
+    [warning] = find_warnings(plan)
+    assert find_warnings(output) == [warning]
+
+
+def test_suggested_comment_silences_a_warning(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    operation = 'migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql="")'
+    write(books, 2, operation)
+    output = run("check_migrations")
+    [template] = re.findall('To silence a warning, add "(.+)"', output)
+
+    comment = template.replace("CODE", "undeclared-stage")
+    write(books, 2, f"\n{comment}\n{operation}")
+
+    assert not find_diagnostics(run("check_migrations"))
+
+
+@pytest.mark.parametrize(
+    "choice", [0, 1], ids=["first-suggestion", "second-suggestion"]
+)
+def test_either_suggested_stage_resolves_the_warning(books: Books, choice: int) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    operation = 'migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql="")'
+    write(books, 2, operation)
+    suggestions = re.findall(r"stage = Stage\.\w+", run("check_migrations"))
+
+    write(books, 2, operation, attributes=suggestions[choice])
+
+    assert not find_diagnostics(run("check_migrations") + migrate("--pre-deploy"))
+
+
+@pytest.mark.parametrize(
+    ("source", "description"),
+    [
+        ("migrations.RunPython(fill)", "RunPython(fill)"),
+        ("migrations.RunPython(partial(fill))", "RunPython(fill)"),
+        (r"migrations.RunSQL('-- Why.\nSELECT\n1')", 'RunSQL("SELECT 1")'),
+        ("migrations.RunSQL([\"SELECT 'secret'\"])", 'RunSQL("SELECT ...")'),
     ],
 )
-def test_operation_is_named_by_its_code(shop: Books, operation: str, name: str) -> None:
-    head = "from functools import partial\ndef fill(apps, editor): pass"
-    write(shop, 2, operation, head=head)
-    [place] = find_places(check_migrations(), "warning", "irreversible")
-    assert place.endswith(f": {name}")
-
-
-def test_command_instance_forgets_its_colors(
-    shop: Books, capsys: pytest.CaptureFixture[str]
+def test_warning_describes_an_operation_by_its_function_or_sql(
+    books: Books, source: str, description: str
 ) -> None:
-    write(shop, 2, UPDATE)
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    head = "from functools import partial\ndef fill(apps, editor): pass"
+    write(books, 2, source, head=head)
+
+    output = run("check_migrations")
+
+    [place] = find_places(output, "warning", "irreversible")
+    assert place.endswith(f": {description}")
+
+
+def test_reused_command_instance_forgets_its_colors(
+    books: Books, capsys: pytest.CaptureFixture[str]
+) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
+    books.add(migrations.RunSQL("UPDATE shop_book SET pages = 1", reverse_sql=""))
     command = load_command_class("syzygy", "check_migrations")
+
     call_command(command, force_color=True)
     assert "\x1b" in capsys.readouterr().out
+
     call_command(command, format="markdown")
     assert "\x1b" not in capsys.readouterr().out

@@ -1,112 +1,159 @@
-"""A pipeline reads in the JSON all that a person reads in the text."""
+"""The JSON output tells a pipeline everything that the text tells a person."""
 
 from __future__ import annotations
 
 import json
 import subprocess
 import sys
+from io import StringIO
 from typing import Any
 
 import pytest
+from django.core.management import CommandError, call_command
+from django.db import migrations
 from django.db.models import IntegerField
 
+from syzygy import Stage
 from tests.support import ROOT
 from tests.support.books import Books
-from tests.support.commands import check_migrations, migrate, roll_out, run_plan
+from tests.support.commands import migrate, roll_out, run
 from tests.support.diagnostics import assert_same_diagnostics
 from tests.support.example_shop import find_blocks
 from tests.support.marks import only_servers
 from tests.support.planned import read_document
-from tests.support.sources import write
 from tests.support.sql import applied, execute
 
-ADD = 'm.AddField("book", "total", models.IntegerField(null=True))'
-DROP = 'm.RemoveField("book", "pages")'
-RENAME = 'm.RenameField("book", "title", "name")'
-REQUIRE = 'm.AlterField("book", "pages", models.IntegerField())'
-UPDATE = 'm.RunSQL("UPDATE shop_book SET title = title", "")'
+
+def run_failing_plan(*arguments: str) -> tuple[str, CommandError]:
+    """Run ``migrate --plan``, and return its standard output and error separately."""
+    stdout = StringIO()
+    with pytest.raises(CommandError) as caught:
+        call_command("migrate", "--plan", *arguments, stdout=stdout, short_errors=True)
+    return stdout.getvalue(), caught.value
 
 
-@pytest.mark.parametrize("operation", [ADD, DROP, RENAME, REQUIRE, UPDATE])
-def test_plan_and_review_have_the_diagnostics_of_their_text(
-    books: Books, operation: str
+@pytest.mark.parametrize(
+    ("operation", "has_warning"),
+    [
+        (migrations.AddField("book", "total", IntegerField(null=True)), False),
+        (migrations.RemoveField("book", "pages"), False),
+        (migrations.AlterField("book", "pages", IntegerField(null=False)), True),
+        (migrations.RunSQL("UPDATE shop_book SET title = title", ""), True),
+    ],
+    ids=["add", "remove", "disallow-null", "sql"],
+)
+def test_json_has_the_same_warnings_as_the_text(
+    books: Books, operation: Any, has_warning: bool
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
+    books.add(operation)
 
-    write(books, 2, operation)
-    text, error, status = run_plan("--pre-deploy")
-    document, json_error, json_status = run_plan("--pre-deploy", "--format=json")
-    assert (json_error, json_status) == (error, status)
-    assert_same_diagnostics(text + error, document)
-    assert bool(json.loads(document)["diagnostics"]) == (operation not in {ADD, DROP})
-    assert_same_diagnostics(check_migrations(), check_migrations("--format=json"))
+    plan_text = migrate("--plan", "--pre-deploy")
+    plan_json = migrate("--plan", "--pre-deploy", "--format=json")
+    check_text = run("check_migrations")
+    check_json = run("check_migrations", "--format=json")
+
+    assert_same_diagnostics(plan_text, plan_json)
+    assert bool(json.loads(plan_json)["diagnostics"]) == has_warning
+    assert_same_diagnostics(check_text, check_json)
 
 
-def test_review_has_a_third_party_app(books: Books) -> None:
+def test_json_has_the_same_errors_as_the_text(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
+    books.add(migrations.RenameField("book", "title", "name"))
 
+    plan_text, text_error = run_failing_plan("--pre-deploy")
+    plan_json, json_error = run_failing_plan("--pre-deploy", "--format=json")
+    check_text = run("check_migrations", status=1)
+    check_json = run("check_migrations", "--format=json", status=1)
+
+    assert str(json_error) == str(text_error)
+    assert json_error.returncode == text_error.returncode
+    assert_same_diagnostics(plan_text + str(text_error), plan_json)
+    assert json.loads(plan_json)["diagnostics"]
+    assert_same_diagnostics(check_text, check_json)
+
+
+def test_json_reports_an_unsafe_third_party_migration(books: Books) -> None:
+    books.deploy(pages=IntegerField(null=True))
+    books.insert(title="a", pages=None)
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda _: True)
-    write(books, 2, RENAME)
-    document = check_migrations("--format=json")
+    books.add(migrations.RenameField("book", "title", "name"))
+
+    document = run("check_migrations", "--format=json")
+
     assert '"code": "third-party"' in document
-    assert_same_diagnostics(check_migrations(), document)
+    assert_same_diagnostics(run("check_migrations"), document)
 
 
-def test_plan_after_the_rollout_has_the_missed_rows(books: Books) -> None:
+def test_json_plan_warns_about_rows_that_a_data_migration_missed(books: Books) -> None:
+    """The old release inserts a row after the UPDATE has run."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-
-    addition = 'm.AddField("book", "total", models.IntegerField(default=0))'
-    write(books, 2, f'{addition}, m.RunSQL("UPDATE shop_book SET total = 1", "")')
+    books.add(
+        migrations.AddField("book", "total", IntegerField(default=0)),
+        migrations.RunSQL("UPDATE shop_book SET total = 1", reverse_sql=""),
+    )
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
-    [warning] = read_document()["diagnostics"]
+
+    json_plan = read_document()
+
+    [warning] = json_plan["diagnostics"]
     assert (warning["level"], warning["code"]) == ("warning", "missed-rows")
-    assert_same_diagnostics(run_plan()[0], run_plan("--format=json")[0])
+    assert_same_diagnostics(migrate("--plan"), migrate("--plan", "--format=json"))
 
 
 @only_servers
-@pytest.mark.parametrize("stage", ["PRE_DEPLOY", "POST_DEPLOY"])
-def test_plan_has_the_long_locks_of_both_stages(books: Books, stage: str) -> None:
+@pytest.mark.parametrize("stage", [Stage.PRE_DEPLOY, Stage.POST_DEPLOY])
+def test_json_plan_has_the_long_locks_of_both_stages(
+    books: Books, stage: Stage
+) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-
     books.count_as_large()
-    check = "ALTER TABLE shop_book ADD CONSTRAINT small CHECK (pages < 9)"
-    write(books, 2, f'm.RunSQL("{check}", "")', f"stage = Stage.{stage}")
-    diagnostics = read_document("--pre-deploy")["diagnostics"]
-    [lock] = [each for each in diagnostics if each["code"] == "long-lock"]
-    assert lock["location"] == "shop.0002_step"
+    sql = "ALTER TABLE shop_book ADD CONSTRAINT small CHECK (pages < 9)"
+    books.add(migrations.RunSQL(sql, reverse_sql=""), name="check", stage=stage)
+
+    json_plan = read_document("--pre-deploy")
+
+    [lock] = [each for each in json_plan["diagnostics"] if each["code"] == "long-lock"]
+    assert lock["location"] == "shop.0002_check"
     assert_same_diagnostics(
-        run_plan("--pre-deploy")[0], run_plan("--pre-deploy", "--format=json")[0]
+        migrate("--plan", "--pre-deploy"),
+        migrate("--plan", "--pre-deploy", "--format=json"),
     )
 
 
-def test_plan_says_which_postponed_migrations_destroy_data(books: Books) -> None:
+def test_json_plan_says_which_postponed_migrations_destroy_data(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
+    books.add(
+        migrations.AlterField("book", "pages", IntegerField(null=False)), name="require"
+    )
+    books.add(migrations.RemoveField("book", "title"), name="remove")
+    books.add(migrations.RunPython(print, print), name="code", stage=Stage.POST_DEPLOY)
 
-    write(books, 2, REQUIRE)
-    write(books, 3, 'm.RemoveField("book", "title")')
-    write(books, 4, "m.RunPython(print, print)", "stage = Stage.POST_DEPLOY")
-    assert [
-        tuple(each.values()) for each in read_document("--pre-deploy")["postponed"]
-    ] == [
-        ("shop.0002_step", False, False),
-        ("shop.0003_step", True, False),
-        ("shop.0004_step", False, True),
+    json_plan = read_document("--pre-deploy")
+
+    # The name, whether it destroys data, and whether it runs Python code.
+    assert [tuple(each.values()) for each in json_plan["postponed"]] == [
+        ("shop.0002_require", False, False),
+        ("shop.0003_remove", True, False),
+        ("shop.0004_code", False, True),
     ]
     assert "unknown for Python code, which" in migrate("--pre-deploy", "--plan")
 
 
-def test_review_that_fails_is_json(books: Books) -> None:
+def test_check_migrations_reports_a_syntax_error_as_json(books: Books) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
+    books.project.write("shop", "0002_broken", "(")
 
-    write(books, 2, "(")
     result = books.project.run("check_migrations", "--format=json")
+
     [error] = json.loads(result.stdout)["diagnostics"]
     assert "SyntaxError" in error["message"]
     assert result.returncode == 1
@@ -119,39 +166,49 @@ def test_review_that_fails_is_json(books: Books) -> None:
         (["--rollback-to", "v9"], 2),
         (["shop", "0009"], 1),
     ],
-    ids=["guard", "unknown release", "Django's error"],
+    ids=["irreversible-release", "unknown-release", "unknown-migration"],
 )
-def test_refusal_without_a_code_is_json(
+def test_plan_reports_an_error_without_a_code_as_json(
     books: Books, settings: Any, arguments: list[str], status: int
 ) -> None:
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-
     settings.MIGRATION_RELEASE = "v1"
     migrate()
     settings.MIGRATION_RELEASE = "v2"
-    write(books, 2, 'm.RunSQL("UPDATE shop_book SET title = title")')
+    books.add(migrations.RunSQL("UPDATE shop_book SET title = title"))  # Irreversible.
     roll_out()
-    output, error, actual_status = run_plan(*arguments, "--format=json")
+
+    output, error = run_failing_plan(*arguments, "--format=json")
+
+    assert error.returncode == status
     document = json.loads(output)
-    assert (document["steps"], document["postponed"], actual_status) == ([], [], status)
+    assert (document["steps"], document["postponed"]) == ([], [])
     [refusal] = document["diagnostics"]
     assert (refusal["level"], refusal["code"]) == ("error", None)
-    assert error.startswith(refusal["message"])
+    assert str(error).startswith(refusal["message"])
 
 
 @pytest.mark.parametrize(
     ("operation", "needs_approval"),
-    [(ADD, False), (DROP, True), (UPDATE, True), (RENAME, True)],
+    [
+        (migrations.AddField("book", "total", IntegerField(null=True)), False),
+        (migrations.RemoveField("book", "pages"), True),
+        (migrations.RunSQL("UPDATE shop_book SET title = title", ""), True),
+        (migrations.RenameField("book", "title", "name"), True),
+    ],
     ids=["harmless", "postponed drop", "warning", "refused"],
 )
-def test_gate_of_the_manual(books: Books, operation: str, needs_approval: bool) -> None:
+def test_documented_gate_script_fails_if_the_plan_needs_approval(
+    books: Books, operation: Any, needs_approval: bool
+) -> None:
+    """Pipe the JSON plan into the manual's gate.py, which exits with 1 or 0."""
     books.deploy(pages=IntegerField(null=True))
     books.insert(title="a", pages=None)
-
+    books.add(operation)
     page = (ROOT / "docs" / "plan.rst").read_text()
     [gate] = [code for _, name, code in find_blocks(page) if name == "gate.py"]
-    write(books, 2, operation)
+
     arguments = "migrate", "--pre-deploy", "--plan", "--format", "json"
     planning = books.project.run(*arguments, SYZYGY_TEST_APPS="syzygy tests.shop")
     result = subprocess.run(
@@ -161,6 +218,7 @@ def test_gate_of_the_manual(books: Books, operation: str, needs_approval: bool) 
         text=True,
         check=False,
     )
+
     assert result.returncode == needs_approval
     assert "Traceback" not in result.stderr
     assert applied() == ["0001"]

@@ -1,4 +1,4 @@
-"""``kill -9`` in the middle of each step, and then the same command again."""
+"""Kill ``migrate`` with SIGKILL in the middle of each step, and then rerun it."""
 
 from __future__ import annotations
 
@@ -24,29 +24,17 @@ from django.db.models import (
 )
 
 from tests.settings import VENDOR
-from tests.support.changes import BASE, Step, develop, part
-from tests.support.commands import migrate_quietly
+from tests.support.changes import Step, develop, part
+from tests.support.commands import migrate
 from tests.support.fields import brand, char, refer
 from tests.support.kills import run_killed
 from tests.support.project import Project
 from tests.support.resuming import ResumeRefusal
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
+from tests.support.sql import execute
 
 pytestmark = [pytest.mark.usefixtures("without_auth"), pytest.mark.slow]
-
-OLD = BASE | {
-    "Product.note": char(null=True),
-    "Product.old": char(),
-    "Product.brand": brand(),
-}
-STEPS: list[Step] = [
-    {"Product.old": None},
-    {"Product.size": IntegerField(default=3)},
-    {"Product.brand": None},
-    {"Product.note": char(default="x")},
-    {"Offer.name": char()},
-]
 
 
 def add_row(apps: Any, editor: Any) -> None:
@@ -54,17 +42,17 @@ def add_row(apps: Any, editor: Any) -> None:
     brands.create(name="by code")
 
 
-KEY = ("id", BigAutoField(primary_key=True))
-CHECK = CheckConstraint(condition=Q(size__gte=0), name="positive")
-NOT_NEGATIVE = CheckConstraint(
+PRIMARY_KEY = ("id", BigAutoField(primary_key=True))
+POSITIVE_SIZE = CheckConstraint(condition=Q(size__gte=0), name="positive")
+POSITIVE_SIZE_WITH_MESSAGE = CheckConstraint(
     condition=Q(size__gte=0), name="positive", violation_error_message="no"
 )
-BEFORE = [
-    migrations.CreateModel("Brand", [KEY, ("name", char())]),
+CREATE_MODELS = [
+    migrations.CreateModel("Brand", [PRIMARY_KEY, ("name", char())]),
     migrations.CreateModel(
         "Product",
         [
-            KEY,
+            PRIMARY_KEY,
             ("name", char()),
             ("old", char(null=True, db_index=True)),
             ("size", IntegerField(null=True)),
@@ -72,13 +60,12 @@ BEFORE = [
             ("similar", refer("shop.Product", null=True)),
         ],
     ),
-    migrations.CreateModel("Note", [KEY, ("product", refer("shop.Product"))]),
+    migrations.CreateModel("Note", [PRIMARY_KEY, ("product", refer("shop.Product"))]),
 ]
-# Each kind of operation.
-KINDS = [
+SCHEMA_OPERATIONS = [
     migrations.CreateModel(
         "Label",
-        [KEY, ("name", char(unique=True)), ("brand", brand())],
+        [PRIMARY_KEY, ("name", char(unique=True)), ("brand", brand())],
         {
             "unique_together": {("brand", "name")},
             "indexes": [Index(fields=["name"], name="n")],
@@ -94,8 +81,8 @@ KINDS = [
     migrations.AddIndex("Product", Index(fields=["brand", "name"], name="one")),
     migrations.RenameIndex("Product", "two", "one"),
     migrations.RemoveIndex("Product", "two"),
-    migrations.AddConstraint("Product", CHECK),
-    migrations.AlterConstraint("Product", "positive", NOT_NEGATIVE),
+    migrations.AddConstraint("Product", POSITIVE_SIZE),
+    migrations.AlterConstraint("Product", "positive", POSITIVE_SIZE_WITH_MESSAGE),
     migrations.RemoveConstraint("Product", "positive"),
     migrations.AddConstraint(
         "Product", UniqueConstraint(fields=["label", "size"], name="only_one")
@@ -108,9 +95,9 @@ KINDS = [
     migrations.RemoveField("Product", "similar"),
     migrations.DeleteModel("Note"),
 ]
-# On MySQL, only the user knows how far these have come.
+# On MySQL, only the user can tell how far these got before a kill.
 # See tests/migrate/steps/resume/test_kills.py.
-CODE = [
+PYTHON_AND_SQL_OPERATIONS = [
     migrations.RunPython(add_row, migrations.RunPython.noop),
     migrations.RunSQL(
         "INSERT INTO shop_brand (name) VALUES ('by SQL')", migrations.RunSQL.noop
@@ -119,9 +106,9 @@ CODE = [
         ["CREATE VIEW names AS SELECT 1", "DROP VIEW names"], migrations.RunSQL.noop
     ),
 ]
-# In one migration with those above, plain Django would make a foreign key twice, and
-# other names.
-RENAMES = [
+# These need their own migration. Combined with the operations above, plain Django would
+# create a foreign key twice and choose different names.
+RENAMING_OPERATIONS = [
     migrations.AlterField("Brand", "id", AutoField(primary_key=True)),
     migrations.RenameField("Product", "name", "title"),
     migrations.RenameField("Product", "brand", "maker"),
@@ -131,61 +118,76 @@ RENAMES = [
     migrations.AlterModelOptions("Item", {"ordering": ["title"]}),
     migrations.AlterModelManagers("Item", []),
 ]
-OLD_KINDS = {"AlterIndexTogether"}  # Only files from before Django 5.1 have them.
+OBSOLETE_OPERATIONS = {"AlterIndexTogether"}  # Deprecated before Django 5.1.
 
 
-def test_each_kind_of_operation_is_completed(project: Project, database: None) -> None:
-    kinds = {type(each).__name__ for each in [*KINDS, *CODE, *RENAMES]}
-    assert kinds >= {*operations.__all__} - OLD_KINDS
-    project.add("shop", "0001_initial", BEFORE)
+def test_every_django_operation_survives_being_killed(
+    project: Project, database: None
+) -> None:
+    """Apply and unapply every kind of operation, killing ``migrate`` before each write.
+
+    The result must match the "other" database, which Django migrates undisturbed.
+    """
+    tested = [*SCHEMA_OPERATIONS, *PYTHON_AND_SQL_OPERATIONS, *RENAMING_OPERATIONS]
+    tested_names = {type(operation).__name__ for operation in tested}
+    assert tested_names >= {*operations.__all__} - OBSOLETE_OPERATIONS
+
+    project.add("shop", "0001_initial", CREATE_MODELS)
     for alias in connections:
-        migrate_quietly("--database", alias)
-        with connections[alias].cursor() as cursor:
-            cursor.execute("INSERT INTO shop_brand (name) VALUES ('first')")
-            cursor.execute("INSERT INTO shop_product (name) VALUES ('first')")
-    # Before 6.1, Django can't tell its statements for a renamed model with a join
-    # table.
-    known = (
-        KINDS
-        if django.VERSION >= (6, 1)
-        else [e for e in KINDS if getattr(e, "name", "") != "labels"]
-    )
-    code = [] if VENDOR == "mysql" else CODE
-    project.add("shop", "0002_kinds", [*known, *code])
-    project.add("shop", "0003_renames", RENAMES)
+        migrate("--database", alias)
+        execute("INSERT INTO shop_brand (name) VALUES ('first')", alias)
+        execute("INSERT INTO shop_product (name) VALUES ('first')", alias)
+    changes = list(SCHEMA_OPERATIONS)
+    if django.VERSION < (6, 1):
+        # Django can't list the SQL for renaming a model that has a many-to-many field.
+        changes = [each for each in changes if getattr(each, "name", "") != "labels"]
+    if VENDOR != "mysql":
+        changes += PYTHON_AND_SQL_OPERATIONS
+    project.add("shop", "0002_changes", changes)
+    project.add("shop", "0003_renames", RENAMING_OPERATIONS)
+
     for target in ("0003_renames", "0001_initial"):
         run_killed(project, "shop", target)
-        executor = MigrationExecutor(connections["other"])
-        executor.migrate([("shop", target)])
+        MigrationExecutor(connections["other"]).migrate([("shop", target)])
         assert snapshot() == snapshot("other")
 
 
-# One statement, and two.
-@pytest.mark.parametrize("kind", [IntegerField, BigIntegerField])
+@pytest.mark.parametrize(
+    "field_class",
+    [IntegerField, BigIntegerField],
+    ids=["one-statement", "two-statements"],
+)
 def test_failed_statement_is_retried_although_the_table_has_changed(
-    project: Project, database: None, kind: Any
+    project: Project, database: None, field_class: Any
 ) -> None:
-    """A refused statement doesn't count as done, even if the table changes later."""
+    """Duplicates make the migration fail. Someone deletes them and adds a column.
+
+    That change must not be mistaken for the unique constraint having been created.
+    """
     state = develop(
         project, ProjectState(), {"Product.number": IntegerField(), "Product": {}}
     )
-    migrate_quietly()
+    migrate()
     rows = state.apps.get_model("shop", "Product")._base_manager
     rows.bulk_create([rows.model(number=1), rows.model(number=1)])
     develop(
-        project, state, [migrations.AlterField("product", "number", kind(unique=True))]
+        project,
+        state,
+        [migrations.AlterField("product", "number", field_class(unique=True))],
     )
     with pytest.raises(CommandError):
-        migrate_quietly()
+        migrate()
     rows.all().delete()
-    with connections["default"].cursor() as cursor:
-        cursor.execute("ALTER TABLE shop_product ADD COLUMN more integer")
-    if VENDOR == "mysql" and kind is BigIntegerField:
+    execute("ALTER TABLE shop_product ADD COLUMN more integer")
+
+    if VENDOR == "mysql" and field_class is BigIntegerField:
+        # MySQL committed the first statement, so the user has to say where to resume.
         with pytest.raises(CommandError) as caught:
-            migrate_quietly()
+            migrate()
         refusal = ResumeRefusal(str(caught.value))
-        migrate_quietly(*refusal.resume_at(refusal.next_place))
-    migrate_quietly()
+        migrate(*refusal.resume_at(refusal.next_place))
+    migrate()
+
     rows.create(number=1)
     with pytest.raises(IntegrityError):
         rows.create(number=1)
@@ -194,14 +196,38 @@ def test_failed_statement_is_retried_although_the_table_has_changed(
 def test_killed_migrate_resumes_at_every_statement(
     project: Project, database: None
 ) -> None:
-    state = develop(project, ProjectState(), OLD)
+    """Deploy and roll back in two stages each, killing ``migrate`` before each write.
+
+    After each stage, the database must match "other", which is migrated undisturbed.
+    """
+    old_models = {
+        "Product.name": char(),
+        "Brand.name": char(),
+        "Product.note": char(null=True),
+        "Product.old": char(),
+        "Product.brand": brand(),
+    }
+    state = develop(project, ProjectState(), old_models)
     for alias in connections:
-        migrate_quietly("--database", alias)
-    old = old_release()
-    for step in STEPS:
-        state = develop(project, state, step)
-    for goal in (["shop"], ["--rollback-to", old]):
-        for stage in (["--pre-deploy"], []):
-            run_killed(project, *goal, *stage)
-            migrate_quietly(*goal, *stage, "--database", "other")
-            assert snapshot() == snapshot("other")
+        migrate("--database", alias)
+    previous_release = old_release()
+    # Run makemigrations after each change to the models. None removes a field.
+    changes: list[Step] = [
+        {"Product.old": None},
+        {"Product.size": IntegerField(default=3)},
+        {"Product.brand": None},
+        {"Product.note": char(default="x")},
+        {"Offer.name": char()},
+    ]
+    for change in changes:
+        state = develop(project, state, change)
+
+    for arguments in (
+        ["shop", "--pre-deploy"],
+        ["shop"],
+        ["--rollback-to", previous_release, "--pre-deploy"],
+        ["--rollback-to", previous_release],
+    ):
+        run_killed(project, *arguments)
+        migrate(*arguments, "--database", "other")
+        assert snapshot() == snapshot("other")

@@ -13,12 +13,13 @@ from django.core.management import call_command
 from django.db import migrations
 from django.db.models import CheckConstraint, DecimalField, IntegerField, Q
 
+from syzygy import Stage
 from syzygy.management.commands.migrate import Command as MigrateCommand
 from syzygy.migrate import reporting
 from syzygy.operations import Backfill
 from syzygy.utils import output
 from tests.support.books import Books, migrate_with_django
-from tests.support.commands import is_undeployed, migrate, read_status
+from tests.support.commands import is_undeployed, migrate, read_status, run
 from tests.support.diagnostics import read_warnings
 from tests.support.fields import char
 from tests.support.marks import only_postgresql
@@ -26,27 +27,24 @@ from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
 from tests.support.sql import applied, column, execute
 
-ADD_SIZE = migrations.AddField("Book", "size", IntegerField(default=3))
-REMOVE_CODE = migrations.RemoveField("Book", "code")
-NO_MIGRATIONS = "No migrations to apply."
 
-
-def add_fields(count: int) -> list[Any]:
+def add_nullable_fields(count: int) -> list[Any]:
+    """Return operations that add nullable fields named n0, n1, and so on."""
     return [
         migrations.AddField("Book", f"n{n}", IntegerField(null=True))
         for n in range(count)
     ]
 
 
-def find_commands(text: str) -> list[list[str]]:
+def find_suggested_arguments(text: str) -> list[list[str]]:
     """Return the arguments of each command that is advised as the next step."""
     commands = re.findall(r'(?m)^(?:Next: .*?"|  )migrate([^"\n]*)', text)
     return [shlex.split(command) for command in commands]
 
 
-def run_next_command(text: str) -> str:
-    """Run the last line of an output, and return the new output."""
-    (arguments,) = find_commands(text.splitlines()[-1])
+def run_suggested_command(text: str) -> str:
+    """Run the command that the last line of ``text`` suggests. Return its output."""
+    (arguments,) = find_suggested_arguments(text.splitlines()[-1])
     return migrate(*arguments)
 
 
@@ -54,27 +52,35 @@ def run_next_command(text: str) -> str:
 
 
 def test_step_on_a_small_table_takes_one_line(books: Books) -> None:
+    """The JSON and ``-v 2`` have the details that the ordinary plan leaves out."""
     books.deploy(code=char())
     books.insert(title="a", code="x")
-    books.add(*add_fields(6), REMOVE_CODE)
+    additions = [
+        migrations.AddField("Book", f"n{n}", IntegerField(null=True)) for n in range(6)
+    ]
+    books.add(*additions, migrations.RemoveField("Book", "code"))
     books.add(migrations.RunPython(migrations.RunPython.noop))
-    steps = json.loads(migrate("--plan", "--format", "json"))["steps"]
-    assert "n5" in steps[1]["description"]
+
+    json_steps = json.loads(migrate("--plan", "--format", "json"))["steps"]
     _, _, plan = migrate("--plan").partition("Steps:\n")
+    _, _, verbose_plan = migrate("--plan", "-v", "2").partition("Steps:\n")
+
+    # The first step creates the journal, and the other two apply the migrations.
     lines = plan.splitlines()
-    assert [line[:4] for line in lines[: len(steps)]] == ["  1.", "  2.", "  3."]
+    assert [line[:4] for line in lines[: len(json_steps)]] == ["  1.", "  2.", "  3."]
     assert lines[1] == "  2. Apply shop.0002_step (DESTROYS DATA)"
     assert "-v 2" in plan
     assert "Summary: 3 steps.\n" in plan
     assert "  Destroys data: Remove field code from Book (step 2)\n" in plan
-    _, _, complete = migrate("--plan", "-v", "2").partition("Steps:\n")
-    assert "shop_book (" in complete
-    assert "-v 2" not in complete
+    assert "n5" in json_steps[1]["description"]
+    assert "shop_book (" in verbose_plan
+    assert "-v 2" not in verbose_plan
 
 
 def test_postponed_operations_that_destroy_data_are_never_left_out(
     books: Books,
 ) -> None:
+    """The list of seven operations is shortened by omitting harmless ones."""
     books.deploy(code=char(), price=DecimalField(max_digits=9, decimal_places=2))
     constraints = [
         migrations.AddConstraint(
@@ -84,15 +90,20 @@ def test_postponed_operations_that_destroy_data_are_never_left_out(
     ]
     rounded = DecimalField(max_digits=8, decimal_places=1)
     books.add(
-        *constraints, migrations.AlterField("Book", "price", rounded), REMOVE_CODE
+        *constraints,
+        migrations.AlterField("Book", "price", rounded),
+        migrations.RemoveField("Book", "code"),
     )
+
     plan = migrate("--pre-deploy", "--plan")
+
     assert "now, 1 migration postponed" in plan
     assert (
         "  Destroys data:\n"
         "    Alter field price on Book (after the rollout)\n"
         "    Remove field code from Book (after the rollout)\n"
     ) in plan
+
     text = migrate("--pre-deploy")
     assert (
         "    Alter field price on Book (DESTROYS DATA)\n"
@@ -109,9 +120,12 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
     books.insert(title="a")
     books.count_as_large()
     books.add(
-        *add_fields(6), migrations.RunSQL("CLUSTER shop_book USING shop_book_pkey")
+        *add_nullable_fields(6),
+        migrations.RunSQL("CLUSTER shop_book USING shop_book_pkey"),
     )
+
     _, _, plan = migrate("--plan").partition("Steps:\n")
+
     assert "shop_book is locked" in read_warnings(plan)
     assert ", 1 warning.\n" in plan
     assert "  Long locks on large tables: shop_book (step 2)\n" in plan
@@ -120,8 +134,9 @@ def test_plan_has_everything_about_large_tables(books: Books) -> None:
 def test_only_the_operation_that_destroys_data_is_marked(books: Books) -> None:
     books.deploy(code=char())
     drop = migrations.RunSQL("ALTER TABLE shop_book DROP COLUMN code")
-    books.add(migrations.RunSQL("SELECT 1"), drop, stage="post_deploy")
+    books.add(migrations.RunSQL("SELECT 1"), drop, stage=Stage.POST_DEPLOY)
     listing = "    Raw SQL operation\n    Raw SQL operation (DESTROYS DATA)\n"
+
     assert listing in migrate("--pre-deploy", "--plan")
     assert "DESTROYS DATA" not in migrate("--pre-deploy", "--fake")
 
@@ -134,16 +149,19 @@ def test_each_clause_of_a_running_step_is_in_progress() -> None:
     assert running == "Allowing NULL in a.b; removing constraint a.c..."
 
 
-def test_log_keeps_the_lines_of_django(
+def test_progress_does_not_break_up_the_applying_lines(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """Durations and progress get their own lines, so Django's stay intact."""
     books.deploy()
     books.insert(title="a")
-    books.add(*add_fields(1))
-    books.add(Backfill("book", "n0", 1), atomic=False)
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+    books.add(Backfill("book", "pages", 1), atomic=False)
     monkeypatch.setattr(output, "LOG_PROGRESS_EVERY", 0)
-    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)  # Every step is slow.
+
     text = migrate()
+
     assert "\n  Applying shop.0002_step... OK\n    Took " in text
     assert (
         "  Applying shop.0003_step...\n"
@@ -156,9 +174,12 @@ def test_duration_is_printed_once_at_verbosity_2(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     books.deploy()
-    books.add(ADD_SIZE)
-    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)  # Every step is slow.
+
     text = migrate("--pre-deploy", "--verbosity", "2")
+
+    # Django's "OK (0.012s)" isn't followed by Syzygy's "Took ...".
     assert re.search(r"Applying shop.0002_step... OK \([\d.]+s\)\n(?!    Took)", text)
     # Django doesn't report the other steps.
     assert "book.size... OK\n    Took " in migrate("--verbosity", "2")
@@ -175,10 +196,12 @@ def test_callback_of_the_project_prints_the_only_duration(
                 self.stdout.write("Applied in 21.01s")
 
     books.deploy()
-    books.add(*add_fields(1))
-    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)
+    books.add(migrations.AddField("Book", "pages", IntegerField(null=True)))
+    monkeypatch.setattr(reporting, "SLOW_STEP_SECONDS", -1)  # Every step is slow.
     stdout = StringIO()
+
     call_command(Command(), stdout=stdout)
+
     assert re.search(r"Applied in 21.01s\n(?!    Took)", stdout.getvalue())
 
 
@@ -187,25 +210,36 @@ def test_callback_of_the_project_prints_the_only_duration(
 
 @pytest.mark.parametrize(
     "operation",
-    [REMOVE_CODE, ADD_SIZE, *add_fields(1)],
+    [
+        migrations.RemoveField("Book", "code"),
+        migrations.AddField("Book", "size", IntegerField(default=3)),
+        migrations.AddField("Book", "pages", IntegerField(null=True)),
+    ],
     ids=["postponed", "temporary-change", "only-the-record"],
 )
-def test_printed_commands_finish_a_rollout_and_its_rollback(
+def test_suggested_commands_finish_a_deployment_and_its_rollback(
     books: Books, operation: Any
 ) -> None:
     books.deploy(code=char(null=True))
     before = snapshot()
     books.add(operation)
-    first = migrate("--pre-deploy")
-    run_next_command(migrate("--pre-deploy"))
+
+    first_output = migrate("--pre-deploy")
+    repeated_output = migrate("--pre-deploy")
+    run_suggested_command(repeated_output)
+
+    assert find_suggested_arguments(first_output) == [[]]  # A plain "migrate".
     migrate_with_django()
     assert snapshot() == snapshot("other")
     assert read_status()["next"] == "Nothing."
-    assert find_commands(first) == [[]]
 
-    finish = ["--rollback-to", old_release()]
-    assert find_commands(migrate("--pre-deploy", *finish)) == [finish]
-    migrate(*finish)
+    previous_release = old_release()
+    rollback_output = migrate("--pre-deploy", "--rollback-to", previous_release)
+    migrate("--rollback-to", previous_release)
+
+    assert find_suggested_arguments(rollback_output) == [
+        ["--rollback-to", previous_release]
+    ]
     assert snapshot() == before
     assert is_undeployed(read_status()["next"])
 
@@ -214,10 +248,12 @@ def test_next_step_names_the_releases(books: Books, settings: Any) -> None:
     settings.MIGRATION_RELEASE = "v2"
     books.deploy()
     settings.MIGRATION_RELEASE = "v3"
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+
     assert migrate("--pre-deploy").endswith(
         '\n\nNext: Roll out release v3, then run "migrate".\n'
     )
+
     text = migrate("--pre-deploy", "--rollback-to", "v2")
     assert "Postponed until only v2 is running:" in text
     assert "Next: Switch back to v2." in text
@@ -226,33 +262,42 @@ def test_next_step_names_the_releases(books: Books, settings: Any) -> None:
 
 def test_next_command_keeps_the_target_and_the_database(books: Books) -> None:
     books.deploy(code=char())
-    books.add(ADD_SIZE)
-    books.add(REMOVE_CODE)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+    books.add(migrations.RemoveField("Book", "code"))
+
     text = migrate("--pre-deploy", "shop", "0002", "--database", "other")
-    assert find_commands(text) == [["shop", "0002", "--database", "other"]]
-    run_next_command(text)
-    assert column("code", "other") == []
+
+    assert find_suggested_arguments(text) == [["shop", "0002", "--database", "other"]]
+
+    run_suggested_command(text)
+    assert column("code", "other") == []  # The column still exists.
     assert applied() == ["0001"]
 
 
 def test_next_command_waits_for_the_same_quorum(books: Books, settings: Any) -> None:
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     books.deploy()
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     migrate("--pre-deploy")
+
     # With nothing pending, the command doesn't wait for the other cluster.
-    assert find_commands(migrate("--pre-deploy", "--quorum=2")) == [["--quorum", "2"]]
+    assert find_suggested_arguments(migrate("--pre-deploy", "--quorum=2")) == [
+        ["--quorum", "2"]
+    ]
 
 
 def test_next_command_finishes_migrating_backwards(books: Books) -> None:
     books.deploy(code=char())
     before = snapshot()
-    books.add(REMOVE_CODE)
+    books.add(migrations.RemoveField("Book", "code"))
     migrate()
+
     assert "Switch back to the old release" in migrate("--pre-deploy", "shop", "0001")
+
     text = migrate("--pre-deploy", "shop", "0001")
     assert "Switch back to the old release" in text
-    run_next_command(text)
+
+    run_suggested_command(text)
     assert snapshot() == before
 
 
@@ -267,16 +312,20 @@ def test_next_command_restores_a_constraint_once_the_rows_are_corrected(
     execute("INSERT INTO shop_book (title, n) VALUES ('new', -1)")
     text = migrate("--rollback-to", old_release())
     execute("DELETE FROM shop_book")
-    run_next_command(text)
+
+    run_suggested_command(text)
+
     assert snapshot() == before
 
 
 def test_next_command_finishes_the_other_apps(books: Books) -> None:
     books.deploy(code=char())
-    books.add(REMOVE_CODE)
+    books.add(migrations.RemoveField("Book", "code"))
     books.project.add("press", "0001_empty", [])
     migrate("--pre-deploy")
-    run_next_command(migrate("press"))
+
+    run_suggested_command(migrate("press"))
+
     assert read_status()["next"] == "Nothing."
 
 
@@ -284,31 +333,37 @@ def test_backfill_names_the_next_command(books: Books) -> None:
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.add(Backfill("book", "n", 1), atomic=False)
+
     for command in ("migrate --pre-deploy", "migrate"):
-        stdout = StringIO()
-        call_command("backfill", stdout=stdout)
-        assert stdout.getvalue().endswith(f"\n  {command}\n")
-        run_next_command(stdout.getvalue())
+        text = run("backfill")
+        assert text.endswith(f"\n  {command}\n")
+        run_suggested_command(text)
     assert applied() == ["0001", "0002"]
 
 
 def test_no_migrations_is_printed_only_if_nothing_changes(books: Books) -> None:
     books.deploy(code=char())
+
     text = migrate("--pre-deploy")
-    assert f"Running migrations:\n  {NO_MIGRATIONS}\n" in text
-    assert not find_commands(text)
-    books.add(ADD_SIZE)
+
+    assert "Running migrations:\n  No migrations to apply.\n" in text
+    assert not find_suggested_arguments(text)
+
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
     migrate("--pre-deploy")
-    assert NO_MIGRATIONS in migrate("--pre-deploy")
-    assert NO_MIGRATIONS not in migrate()
-    assert NO_MIGRATIONS in migrate()
-    books.add(REMOVE_CODE)
-    assert NO_MIGRATIONS not in migrate("--pre-deploy")
+    assert "No migrations to apply." in migrate("--pre-deploy")
+    assert "No migrations to apply." not in migrate()  # It drops a temporary default.
+    assert "No migrations to apply." in migrate()
+
+    books.add(migrations.RemoveField("Book", "code"))
+    # The removal is postponed, but the column is given a temporary default.
+    assert "No migrations to apply." not in migrate("--pre-deploy")
 
 
 def test_plain_migrate_alone_prints_no_next_command(books: Books) -> None:
     books.deploy()
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=3)))
+
     assert migrate().endswith("Applying shop.0002_step... OK\n")
-    assert read_status()["rollouts"][0]["id"] == 1
+    assert read_status()["rollouts"][0]["id"] == 1  # The deployment was recorded.
     assert migrate("shop", "0001").endswith("Unapplying shop.0002_step... OK\n")
