@@ -1,9 +1,7 @@
-"""What a rehearsal does with its generated rows, and what it keeps away from them."""
+"""How a rehearsal uses its generated rows, and keeps them away from real services."""
 
 from __future__ import annotations
 
-from contextlib import suppress
-from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -13,19 +11,18 @@ import pytest
 from django.apps import AppConfig
 from django.core import mail
 from django.core.files.storage import storages
-from django.core.management import call_command
 from django.db import migrations, models
 
+from syzygy import Stage
 from syzygy.rehearsal import values
 from tests.support.books import Books
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import find_diagnostics, read_warnings
 from tests.support.fields import char
 from tests.support.sources import write
 
-RUN = "m.RunPython(code, m.RunPython.noop)"
 TASKS = "django.tasks" if django.VERSION >= (6, 0) else "django_tasks"
-USES_SERVICES = f"""
+CODE_THAT_USES_FILES_MAIL_AND_TASKS = f"""
 from django.conf import settings
 from django.core import mail
 from django.core.files.base import ContentFile
@@ -48,18 +45,12 @@ def code(apps, editor):
         mail.send_mail("Hello", "", "a@example.com", ["b@example.com"])
         touch.enqueue()
 """
-NEEDS_ADDRESS = """
-def code(apps, editor):
+
+
+def split_email_addresses(apps: Any, editor: Any) -> None:
+    """Fail unless each book's address contains an "@", which generated text doesn't."""
     for book in apps.get_model("shop.Book").objects.all():
-        user, host = book.address.split("@")
-"""
-
-
-def call_rehearse(*arguments: str) -> str:
-    output = StringIO()
-    with suppress(SystemExit):
-        call_command("rehearse", *arguments, stdout=output)
-    return output.getvalue()
+        _user, _host = book.address.split("@")
 
 
 @pytest.mark.filterwarnings("ignore:.*MAILERS")
@@ -67,6 +58,11 @@ def call_rehearse(*arguments: str) -> str:
 def test_files_mail_and_tasks_are_not_real(
     books: Books, settings: Any, tmp_path: Path, has_mailers: bool
 ) -> None:
+    """Only the real ``migrate`` has side effects.
+
+    For each book, the migration overwrites 1.txt with the title, creates a file named
+    "direct", sends an email, and enqueues a task that creates a file named "task".
+    """
     folder = settings.MEDIA_ROOT = tmp_path / "media"
     folder.mkdir()
     (folder / "1.txt").write_text("real")
@@ -82,9 +78,14 @@ def test_files_mail_and_tasks_are_not_real(
         settings.MAILERS = {"default": {"BACKEND": backend}}
     books.deploy(scan=models.FileField(storage=storages["private"]))
     books.insert(title="a", scan="")
-    write(books, 2, RUN, head=USES_SERVICES)
+    write(
+        books,
+        2,
+        "migrations.RunPython(code, migrations.RunPython.noop)",
+        head=CODE_THAT_USES_FILES_MAIL_AND_TASKS,
+    )
 
-    assert "No problems found.\n" in call_rehearse()
+    assert "No problems found.\n" in run("rehearse")
     assert [path.read_text() for path in folder.iterdir()] == ["real"]
     assert not mail.outbox
 
@@ -94,7 +95,7 @@ def test_files_mail_and_tasks_are_not_real(
     assert len(mail.outbox) == 1
 
 
-CALLABLE_STORAGE = """
+CODE_THAT_WRITES_TO_A_CALLABLE_STORAGE = """
 from django.core.files.base import ContentFile
 from django.core.files.storage import FileSystemStorage
 
@@ -113,20 +114,33 @@ def code(apps, editor):
 def test_callable_storage_and_location_are_not_real(
     books: Books, tmp_path: Path
 ) -> None:
+    """Only the real ``migrate`` writes to the storage's folder.
+
+    The migration saves "by_field" through the field, and opens "by_location" by its
+    path.
+    """
     folder = tmp_path / "private"
     folder.mkdir()
     books.deploy()
     books.insert(title="a")
-    add = 'm.AddField("book", "scan", models.FileField(storage=get_storage, null=True))'
-    head = CALLABLE_STORAGE.format(folder=str(folder))
-    write(books, 2, f"{add}, {RUN}", head=head)
-    assert "No problems found.\n" in call_rehearse()
+    field = "models.FileField(storage=get_storage, null=True)"
+    add = f'migrations.AddField("book", "scan", {field})'
+    head = CODE_THAT_WRITES_TO_A_CALLABLE_STORAGE.format(folder=str(folder))
+    write(
+        books,
+        2,
+        f"{add}, migrations.RunPython(code, migrations.RunPython.noop)",
+        head=head,
+    )
+
+    assert "No problems found.\n" in run("rehearse")
     assert not list(folder.iterdir())
+
     migrate()
     assert {path.name for path in folder.iterdir()} == {"by_field", "by_location"}
 
 
-READS_STATIC_FILES = """
+CODE_THAT_READS_STATIC_FILES = """
 from django.contrib.staticfiles import finders
 from django.contrib.staticfiles.storage import staticfiles_storage
 from django.core.files.storage import storages
@@ -142,6 +156,7 @@ def code(apps, editor):
 
 
 def test_static_files_are_real(books: Books, settings: Any, tmp_path: Path) -> None:
+    """The scratch database replays 0002, which opens names.txt and finds admin CSS."""
     books.deploy()
     admin = AppConfig.create("django.contrib.admin.apps.SimpleAdminConfig")
     # An app with static files, which only the finders get to see.
@@ -151,41 +166,81 @@ def test_static_files_are_real(books: Books, settings: Any, tmp_path: Path) -> N
     settings.STATIC_URL = "/static/"
     settings.STATIC_ROOT = tmp_path
     (tmp_path / "names.txt").touch()
-    write(books, 2, RUN, head=READS_STATIC_FILES)
+    write(
+        books,
+        2,
+        "migrations.RunPython(code, migrations.RunPython.noop)",
+        head=CODE_THAT_READS_STATIC_FILES,
+    )
     migrate()
-    write(books, 3, 'm.AddField("book", "n", models.IntegerField(null=True))')
-    assert "No problems found.\n" in call_rehearse()
+    write(books, 3, 'migrations.AddField("book", "n", models.IntegerField(null=True))')
+
+    assert "No problems found.\n" in run("rehearse")
 
 
-def test_own_migration_is_told_that_the_rows_are_generated(books: Books) -> None:
+def test_code_that_fails_on_generated_rows_gets_an_explanation(books: Books) -> None:
+    """The generated addresses don't contain an "@"."""
     books.deploy(address=char())
-    write(books, 2, RUN, head=NEEDS_ADDRESS)
-    assert "Rehearsals use generated rows" in call_rehearse()
+    books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
 
-    write(books, 2, RUN, "# syzygy: ignore[rehearsal]", NEEDS_ADDRESS)
-    assert "No problems found. The rest of the deployment wasn't" in call_rehearse()
+    report = run("rehearse", status=1)
 
-    write(books, 2, RUN, head=NEEDS_ADDRESS)
+    assert "Rehearsals use generated rows" in report
+
+
+def test_failure_on_generated_rows_can_be_ignored(books: Books) -> None:
+    """The generated addresses don't contain an "@", so the rehearsal ends early."""
+    books.deploy(address=char())
+    books.add(
+        migrations.RunPython(split_email_addresses, migrations.RunPython.noop),
+        ignore="rehearsal",
+    )
+
+    report = run("rehearse")
+
+    assert "No problems found. The rest of the deployment wasn't" in report
+
+
+def test_registered_values_are_used_in_generated_rows(books: Books) -> None:
+    books.deploy(address=char())
+    books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
     books.monkeypatch.setattr(values, "_MAKERS", {**values._MAKERS})
     values.register_values("shop.Book.address")(lambda field, number: f"{number}@b")
-    assert "No problems found.\n" in call_rehearse()
+
+    report = run("rehearse")
+
+    assert "No problems found.\n" in report
 
 
-def test_third_party_code_that_fails_is_not_tested(books: Books) -> None:
+def test_third_party_code_that_fails_on_generated_rows_is_a_warning(
+    books: Books,
+) -> None:
+    """The generated addresses don't contain an "@"."""
     books.deploy(address=char())
     books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
-    write(books, 2, RUN, head=NEEDS_ADDRESS)
+    books.add(migrations.RunPython(split_email_addresses, migrations.RunPython.noop))
     books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
-    *_, failure, omitted, outcome = call_rehearse().splitlines()
+
+    *_, failure, omitted, outcome = run("rehearse").splitlines()
+
     assert "Not tested: shop.0002_step" in read_warnings(failure)
     assert '--pre-deploy" onward, as well as press.0001_own, shop.0002_step' in omitted
     assert outcome == "1 warning found. The rest of the deployment wasn't rehearsed."
 
-    write(books, 2, 'm.RunSQL("UPDATE shop_book SET missing = 1", "")')
-    assert find_diagnostics(call_rehearse(), "error", "rehearsal")
+
+def test_third_party_sql_that_fails_is_an_error(books: Books) -> None:
+    books.deploy(address=char())
+    books.monkeypatch.setattr("syzygy.conf.is_third_party", lambda app: app == "shop")
+    books.add(migrations.RunSQL("UPDATE shop_book SET missing = 1", reverse_sql=""))
+    books.project.add("press", "0001_own", [migrations.RunSQL("", "")])
+
+    report = run("rehearse", status=1)
+
+    assert find_diagnostics(report, "error", "rehearsal")
 
 
-def make_model(name: str, key: models.Field) -> migrations.CreateModel:
+def create_model_with(name: str, key: models.Field) -> migrations.CreateModel:
+    """Return an operation that creates a model with an ID and one more field."""
     return migrations.CreateModel(
         name, [("id", models.AutoField(primary_key=True)), ("to", key)]
     )
@@ -203,40 +258,65 @@ def make_model(name: str, key: models.Field) -> migrations.CreateModel:
 def test_prevented_deletion_is_found_among_many_relations(
     books: Books, key: models.Field
 ) -> None:
+    """The old release doesn't know about Shelf.book, so it can't cascade to it."""
     books.deploy()
     books.add(
-        make_model("Shelf", models.IntegerField()),
-        make_model("Loan", models.ForeignKey("shop.Book", models.PROTECT)),
+        create_model_with("Shelf", models.IntegerField()),
+        create_model_with("Loan", models.ForeignKey("shop.Book", models.PROTECT)),
         *(
-            make_model(name, models.OneToOneField("shop.Book", models.CASCADE))
+            create_model_with(name, models.OneToOneField("shop.Book", models.CASCADE))
             for name in ("Cover", "Index", "Preface", "Summary")
         ),
     )
     migrate()
     books.add(migrations.AddField("Shelf", "book", key))
-    assert "The old release can't delete shop.Book rows" in call_rehearse()
+
+    assert "The old release can't delete shop.Book rows" in run("rehearse")
 
 
-@pytest.mark.parametrize("is_deployed", [False, True])
-def test_key_with_do_nothing_is_no_problem(books: Books, is_deployed: bool) -> None:
+def test_new_key_with_do_nothing_is_only_a_warning(books: Books) -> None:
     books.deploy()
-    view = make_model("Report", models.ForeignKey("shop.Book", models.DO_NOTHING))
+    view = create_model_with(
+        "Report", models.ForeignKey("shop.Book", models.DO_NOTHING)
+    )
     view.options = {"managed": False}
-    loan = make_model("Loan", models.ForeignKey("shop.Book", models.DO_NOTHING))
+    loan = create_model_with("Loan", models.ForeignKey("shop.Book", models.DO_NOTHING))
     books.add(loan, view)
-    if is_deployed:
-        migrate()
     books.add(migrations.AddField("Book", "n", models.IntegerField(null=True)))
-    report = call_rehearse()
+
+    report = run("rehearse")
+
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
-    assert ("can't delete shop.Book rows" in report) is not is_deployed
+    assert "can't delete shop.Book rows" in report
+
+
+def test_existing_key_with_do_nothing_is_not_reported(books: Books) -> None:
+    books.deploy()
+    view = create_model_with(
+        "Report", models.ForeignKey("shop.Book", models.DO_NOTHING)
+    )
+    view.options = {"managed": False}
+    loan = create_model_with("Loan", models.ForeignKey("shop.Book", models.DO_NOTHING))
+    books.add(loan, view)
+    migrate()
+    books.add(migrations.AddField("Book", "n", models.IntegerField(null=True)))
+
+    report = run("rehearse")
+
+    assert not find_diagnostics(report, "error")
+    assert "Not tested" not in report
+    assert "can't delete shop.Book rows" not in report
 
 
 def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> None:
     books.deploy(name=char(default=None))
-    books.add(make_model("Loan", models.OneToOneField("shop.Book", models.CASCADE)))
-    report = call_rehearse()
+    books.add(
+        create_model_with("Loan", models.OneToOneField("shop.Book", models.CASCADE))
+    )
+
+    report = run("rehearse")
+
     assert not find_diagnostics(report, "error")
     assert "Not tested" not in report
 
@@ -251,6 +331,8 @@ def test_required_field_with_none_as_its_default_gets_a_value(books: Books) -> N
 def test_none_as_a_default_gives_the_old_release_no_value(
     books: Books, operation: Any
 ) -> None:
+    """The column becomes NOT NULL while the old release still leaves it empty."""
     books.deploy(name=char(null=True, default=None))
-    books.add_pre_deploy(operation)
-    assert find_diagnostics(call_rehearse(), "error")
+    books.add(operation, stage=Stage.PRE_DEPLOY)
+
+    assert find_diagnostics(run("rehearse", status=1), "error")
