@@ -1,6 +1,6 @@
-"""Backends with a schema editor of their own: django-postgres-extra and PostGIS.
+"""Backends with their own schema editor: django-postgres-extra and PostGIS.
 
-The database "default" is migrated by Syzygy, and "other" by Django's own command.
+Syzygy migrates the "default" database, and Django's own command migrates "other".
 """
 
 from __future__ import annotations
@@ -45,10 +45,7 @@ CREATE_BOOK = """
         ("pages", models.IntegerField(null=True)),
     ])
 """
-ADD_INDEX = (
-    'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
-)
-RECORD_DDL = """
+LOG_DDL_IN_SPY_STATEMENTS = """
     CREATE SCHEMA IF NOT EXISTS spy;
     CREATE TABLE spy.statements (sql text);
     CREATE FUNCTION spy.record() RETURNS event_trigger LANGUAGE plpgsql
@@ -61,13 +58,13 @@ RECORD_DDL = """
 class Engine:
     """A backend, and a field for which its schema editor builds an index.
 
-    With ``has_own_sql`` it doesn't use Django's statement for that, so it can't be done
-    online.
+    ``has_own_sql`` means that it doesn't use Django's statement for the index, so the
+    index can't be built online.
     """
 
     path: str
     imports: str
-    field: str
+    indexed_field: str
     has_own_sql: bool = False
 
 
@@ -87,7 +84,10 @@ ENGINES = {
 
 
 class BackendSite:
-    """A project that uses a backend."""
+    """A project whose commands run in separate processes, with a given backend.
+
+    Migrations are source text, because the test's own process doesn't load the backend.
+    """
 
     def __init__(self, project: Project, engine: Engine) -> None:
         self.project = project
@@ -139,10 +139,10 @@ only_django_5 = pytest.mark.skipif(
 @pytest.fixture(
     params=[pytest.param("django-postgres-extra", marks=only_django_5), "postgis"]
 )
-def site(
+def large_site(
     request: pytest.FixtureRequest, project: Project, database: None
 ) -> BackendSite:
-    """A site with a large table of books."""
+    """Return a project with 30,000 books (title and pages), for each backend."""
     if request.param == "django-postgres-extra":
         require_module("psqlextra")
     elif not query("SELECT 1 FROM pg_available_extensions WHERE name = 'postgis'"):
@@ -152,37 +152,49 @@ def site(
     return site
 
 
-def test_writers_do_not_queue_behind_a_migration(site: BackendSite) -> None:
-    site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
+def test_writers_do_not_queue_behind_a_migration(large_site: BackendSite) -> None:
+    """While the migration waits for a long report, an insert still gets through."""
+    large_site.add(
+        f'migrations.AddField("Book", "extra", {large_site.engine.indexed_field})'
+    )
     with closing(connection.copy()) as report, report.cursor() as cursor:
         cursor.execute("BEGIN; SELECT count(*) FROM shop_book")
-        process = site.start("--pre-deploy")
+        process = large_site.start("--pre-deploy")
         wait_until(
-            lambda: "Waiting for a lock" in site.log.read_text() or process.is_over()
+            lambda: (
+                "Waiting for a lock" in large_site.log.read_text() or process.is_over()
+            )
         )
         execute(
             "SET lock_timeout = '30s'; INSERT INTO shop_book (title) VALUES ('new')"
         )
-        assert not process.is_over(), site.log.read_text()
-    assert process.end() == 0, site.log.read_text()
+        assert not process.is_over(), large_site.log.read_text()
+    assert process.end() == 0, large_site.log.read_text()
 
 
-def test_large_table_changes_online_and_ends_as_with_django(site: BackendSite) -> None:
-    site.add(ADD_INDEX)
-    site.add(f'migrations.AddField("Book", "extra", {site.engine.field})')
-    site.add(
+def test_large_table_changes_online_and_ends_as_with_django(
+    large_site: BackendSite,
+) -> None:
+    """Indexes are built concurrently, unless the backend uses its own SQL for one."""
+    large_site.add(
+        'migrations.AddIndex("Book", models.Index(fields=["title"], name="by_title"))'
+    )
+    large_site.add(
+        f'migrations.AddField("Book", "extra", {large_site.engine.indexed_field})'
+    )
+    large_site.add(
         'migrations.AlterField("Book", "pages", models.BigIntegerField(null=True))'
     )
     find_file = "SELECT pg_relation_filenode('shop_book')"
     file = query(find_file)
     before = schema()
-    plan = site.migrate("--plan", "--verbosity", "2")
+    plan = large_site.migrate("--plan", "--verbosity", "2")
     assert schema() == before
 
-    execute(RECORD_DDL)
+    execute(LOG_DDL_IN_SPY_STATEMENTS)
     try:
-        site.migrate("--pre-deploy")
-        site.migrate("--wait", "0")
+        large_site.migrate("--pre-deploy")
+        large_site.migrate("--wait", "0")
         indexes = query(
             "SELECT sql FROM spy.statements WHERE sql ~ '^CREATE.* INDEX .*shop_book'"
         )
@@ -191,63 +203,78 @@ def test_large_table_changes_online_and_ends_as_with_django(site: BackendSite) -
 
     title_index, extra_index = (sql for (sql,) in indexes)
     assert " CONCURRENTLY " in title_index
-    assert (" CONCURRENTLY " not in extra_index) == site.engine.has_own_sql
+    assert (" CONCURRENTLY " not in extra_index) == large_site.engine.has_own_sql
     assert (
         "shop_book is locked while it is scanned" in plan
-    ) == site.engine.has_own_sql
+    ) == large_site.engine.has_own_sql
     assert query(find_file) == file  # It wasn't rewritten.
-    site.migrate("--database", "other", "--skip-checks", settings="without_syzygy")
+    large_site.migrate(
+        "--database", "other", "--skip-checks", settings="without_syzygy"
+    )
     assert schema() == schema("other")
 
 
-@pytest.mark.parametrize("site", ["postgis"], indirect=True)
-def test_conversion_of_the_backend_is_not_replaced_by_a_cast(site: BackendSite) -> None:
-    site.add(
+@pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
+def test_conversion_of_the_backend_is_not_replaced_by_a_cast(
+    large_site: BackendSite,
+) -> None:
+    """PostGIS makes a point three-dimensional with its own USING expression."""
+    large_site.add(
         'migrations.AddField("Book", "place", '
         "PointField(null=True, spatial_index=False))"
     )
-    site.migrate()
+
+    large_site.migrate()
     execute("UPDATE shop_book SET place = 'SRID=4326;POINT(1 2)' WHERE id = 1")
     field = "PointField(null=True, spatial_index=False, dim=3)"
-    site.add(f'migrations.AlterField("Book", "place", {field})')
+    large_site.add(f'migrations.AlterField("Book", "place", {field})')
     # The old release's points would be rejected.
-    assert site.start("--pre-deploy").end() == 1
-    assert "Alter field place" in site.log.read_text()
-    assert "with its own expression" in site.migrate()
+    assert large_site.start("--pre-deploy").end() == 1
+    assert "Alter field place" in large_site.log.read_text()
+
+    assert "with its own expression" in large_site.migrate()
     assert query("SELECT ST_AsText(place) FROM shop_book WHERE id = 1") == [
         ("POINT Z (1 2 0)",)
     ]
 
 
-@pytest.mark.parametrize("site", ["postgis"], indirect=True)
+@pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
 @pytest.mark.parametrize("options", ["", "geography=True"])
-def test_point_is_renamed_by_a_conversion(site: BackendSite, options: str) -> None:
+def test_point_is_renamed_by_a_conversion(
+    large_site: BackendSite, options: str
+) -> None:
     field = f"PointField(null=True, {options})"
-    site.add(f'migrations.AddField("Book", "a", {field})')
-    site.migrate()
+    large_site.add(f'migrations.AddField("Book", "a", {field})')
+
+    large_site.migrate()
     execute("DELETE FROM shop_book WHERE id > 3")
     execute("UPDATE shop_book SET a = 'SRID=4326;POINT(1 2)'")
-    imports = f"{site.engine.imports}\nfrom syzygy.operations import ConvertFields"
-    site.engine = replace(site.engine, imports=imports)
-    site.add(
+    imports = (
+        f"{large_site.engine.imports}\nfrom syzygy.operations import ConvertFields"
+    )
+    large_site.engine = replace(large_site.engine, imports=imports)
+    large_site.add(
         f'migrations.AddField("Book", "b", {field})',
         'ConvertFields("Book", {"b": models.F("a")}, {"a": models.F("b")})',
         'migrations.RemoveField("Book", "a")',
     )
-    site.migrate("--pre-deploy")
+    large_site.migrate("--pre-deploy")
     execute("UPDATE shop_book SET a = 'SRID=4326;POINT(1 2.00000000001)' WHERE id = 2")
     execute("UPDATE shop_book SET b = 'SRID=4326;POINT(1 2.00000000002)' WHERE id = 3")
     latitudes = [2, 2.00000000001, 2.00000000002]
     assert column("ST_Y(a::geometry)") == latitudes
-    site.migrate()
+
+    large_site.migrate()
     assert column("ST_Y(b::geometry)") == latitudes
-    site.migrate("--pre-deploy", "--rollback-to", old_release())
-    site.migrate("--rollback-to", old_release())
+
+    large_site.migrate("--pre-deploy", "--rollback-to", old_release())
+    large_site.migrate("--rollback-to", old_release())
+
     assert column("ST_Y(a::geometry)") == latitudes
 
 
-@pytest.mark.parametrize("site", ["postgis"], indirect=True)
-def test_rehearsal_has_values_for_each_geometry(site: BackendSite) -> None:
+@pytest.mark.parametrize("large_site", ["postgis"], indirect=True)
+def test_rehearsal_has_values_for_each_geometry(large_site: BackendSite) -> None:
     kinds = ["Point", "LineString", "Polygon"]
     kinds += [f"Multi{kind}" for kind in kinds]
     kinds += ["Geometry", "GeometryCollection"]
@@ -256,40 +283,46 @@ def test_rehearsal_has_values_for_each_geometry(site: BackendSite) -> None:
         "PolygonField(null=True, dim=3)",
         "PointField(null=True, geography=True)",
     ]
-    site.engine = replace(
-        site.engine, imports="from django.contrib.gis.db import models as gis"
+    large_site.engine = replace(
+        large_site.engine, imports="from django.contrib.gis.db import models as gis"
     )
-    site.add(
+    large_site.add(
         *(
             f'migrations.AddField("Book", "shape_{number}", gis.{field})'
             for number, field in enumerate(fields)
         )
     )
-    output = site.project.run("rehearse", DJANGO_SETTINGS_MODULE="with_syzygy").stdout
+
+    output = large_site.project.run(
+        "rehearse", DJANGO_SETTINGS_MODULE="with_syzygy"
+    ).stdout
+
     assert "old and new release: no problems" in output
     assert "Not " not in output
 
 
-def test_wait_sees_the_old_release(site: BackendSite) -> None:
+def test_wait_sees_the_old_release(large_site: BackendSite) -> None:
+    """The old release keeps reading the column, so --wait gives up on dropping it."""
     execute("CREATE EXTENSION pg_stat_statements")
-    site.add('migrations.RemoveField("Book", "pages")')
-    process = site.start("--wait", "2")
+    large_site.add('migrations.RemoveField("Book", "pages")')
+
+    process = large_site.start("--wait", "2")
     wait_until(
         lambda: query("SELECT pages FROM shop_book LIMIT 1") and process.is_over()
     )
     assert process.end() == 1
-    assert "shop_book.pages is still in use" in site.log.read_text()
+    assert "shop_book.pages is still in use" in large_site.log.read_text()
 
 
-# Two ways in which a backend gets out of the transaction of a migration.
-WITHOUT_TRANSACTION = """
+# Two ways for a schema editor to build an index outside the migration's transaction.
+EDITOR_WITHOUT_TRANSACTION = """
     def __init__(self, connection, collect_sql=False, atomic=True):
         super().__init__(connection, collect_sql, atomic=False)
 
     def add_index(self, model, index):
         super().add_index(model, index, concurrently=True)
 """
-BETWEEN_TRANSACTIONS = """
+EDITOR_THAT_INTERRUPTS_THE_TRANSACTION = """
     def add_index(self, model, index):
         if self.atomic_migration:
             self.atomic.__exit__(None, None, None)
@@ -311,24 +344,29 @@ class DatabaseWrapper(base.DatabaseWrapper):
 @pytest.mark.parametrize(
     ("methods", "more_settings"),
     [
-        (WITHOUT_TRANSACTION, ""),
-        (BETWEEN_TRANSACTIONS, "MIGRATION_LOCK_TIMEOUT = None"),
+        (EDITOR_WITHOUT_TRANSACTION, ""),
+        (EDITOR_THAT_INTERRUPTS_THE_TRANSACTION, "MIGRATION_LOCK_TIMEOUT = None"),
     ],
     ids=["without-transaction", "between-transactions"],
 )
 def test_backend_with_its_own_online_ddl_opts_out(
     project: Project, database: None, methods: str, more_settings: str
 ) -> None:
+    """The backend's schema editor builds every index concurrently by itself.
+
+    With MIGRATION_ONLINE_DDL = False, Syzygy leaves that to it and doesn't warn.
+    """
     (project.folder / "own_backend").mkdir()
     (project.folder / "own_backend" / "base.py").write_text(
         OWN_BACKEND.format(methods=methods)
     )
-    site = BackendSite(project, Engine("own_backend", imports="", field=""))
+    site = BackendSite(project, Engine("own_backend", imports="", indexed_field=""))
     with (project.folder / "with_syzygy.py").open("a") as settings:
         settings.write(f"MIGRATION_ONLINE_DDL = False\n{more_settings}")
     site.create_large_table()
+    index = 'models.Index(fields=["title"], name="by_title")'
     site.add(
-        ADD_INDEX,
+        f'migrations.AddIndex("Book", {index})',
         'migrations.AddField("Book", "stock", models.IntegerField(default=1))',
     )
 

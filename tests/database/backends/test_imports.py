@@ -1,4 +1,4 @@
-"""A command imports the backend of its own server, and no other."""
+"""A command only imports Syzygy's backend for the database that it's using."""
 
 import subprocess
 import sys
@@ -9,7 +9,7 @@ from django.db import connection, migrations, models
 from tests.support.commands import migrate
 from tests.support.project import Project
 
-MIGRATE_AND_LIST_MODULES = """
+RUN_BOTH_STAGES_AND_PRINT_MODULES = """
 import sys
 from django.core.management import execute_from_command_line
 from syzygy.database.backends import base
@@ -21,7 +21,7 @@ print(*sys.modules)
 
 
 @pytest.mark.parametrize("large_table_bytes", [1_000_000, -1], ids=["small", "large"])
-def test_rollout_of_a_new_field_imports_no_backend_of_another_server(
+def test_deployment_only_imports_the_backend_for_its_own_database(
     database: None, project: Project, large_table_bytes: int
 ) -> None:
     key = models.BigAutoField(primary_key=True)
@@ -29,10 +29,14 @@ def test_rollout_of_a_new_field_imports_no_backend_of_another_server(
     migrate()
     pages = models.IntegerField(default=0)
     project.add("shop", "0002_pages", [migrations.AddField("Book", "pages", pages)])
-    # The processes of Project.run() have imported the commands already.
-    script = MIGRATE_AND_LIST_MODULES.format(large_table_bytes=large_table_bytes)
+
+    # Start a fresh interpreter, since project.run() has already imported the commands.
+    script = RUN_BOTH_STAGES_AND_PRINT_MODULES.format(
+        large_table_bytes=large_table_bytes
+    )
     command = [sys.executable, "-c", script]
     output = subprocess.check_output(command, env=project.environment(), text=True)
+
     assert "Applying shop.0002_pages" in output
     imported = [
         vendor

@@ -1,4 +1,7 @@
-"""Online DDL on MySQL and MariaDB: the probe, enforcing clauses, instant defaults."""
+"""Online DDL on MySQL and MariaDB: probing, ALGORITHM clauses and instant defaults.
+
+The probe tries a statement on an empty copy of its table to see what the server does.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +37,7 @@ from django.db.models import (
     UUIDField,
 )
 
+from syzygy import Stage
 from syzygy.analysis.sql.locks import Work
 from syzygy.database.backends import get_backend
 from syzygy.database.backends.base import FilePosition
@@ -69,38 +73,20 @@ from tests.support.sql import applied, column, execute, query
 
 pytestmark = only_mysql
 
-ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
-WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
-COPY = "syzygy_probe_copy"
 
-
-@pytest.fixture
-def large(books: Books) -> Books:
-    """Books whose table counts as large, and is below the limit for long locks."""
-    books.deploy(n=IntegerField(null=True))
-    books.insert(title="a", n=1)
-    books.count_as_large()
-    return books
-
-
-@pytest.fixture
-def guarded(large: Books, settings: Any) -> Books:
-    """Books whose table is above the limit for long locks."""
-    settings.MIGRATION_LONG_LOCK_LIMIT = 1
-    return large
-
-
-def plan_migrations(*arguments: str) -> list[Step]:
+def read_migration_steps(*arguments: str) -> list[Step]:
+    """Return the steps in ``migrate --plan`` that apply a migration."""
     return [step for step in read_plan(*arguments) if step["kind"] == "migration"]
 
 
 def summarize_work(step: Step) -> str:
+    """Return "instant", "scan" or "rewrite", after "locked" if it's a long lock."""
     work = "rewrite" if step["rewrites"] else "scan" if step["scans"] else "instant"
     return f"locked {work}" if step["long_lock"] else work
 
 
 def read_table_id() -> int:
-    """Return InnoDB's ID of the table of books. A copy gets another ID."""
+    """Return InnoDB's ID for shop_book, which changes when the table is copied."""
     view = "innodb_sys_tables" if is_mariadb() else "innodb_tables"
     name = "concat(database(), '/shop_book')"
     [(table_id,)] = query(
@@ -109,7 +95,11 @@ def read_table_id() -> int:
     return int(table_id)
 
 
-def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) -> None:
+def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(books: Books) -> None:
+    """Both statements take 1.5 seconds, but only the type change can block writes."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
     # The module needs the driver.
     from django.db.backends.mysql.base import CursorWrapper as MySQLCursor
 
@@ -120,38 +110,46 @@ def test_slow_statement_is_said_to_block_only_if_the_plan_says_so(large: Books) 
             time.sleep(1.5)
         return django_execute(cursor, sql, params)
 
-    large.monkeypatch.setattr(MySQLCursor, "execute", execute_slowly)
-    large.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
+    books.monkeypatch.setattr(MySQLCursor, "execute", execute_slowly)
+    books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
+
     assert "may block" not in migrate()
-    large.add(WIDEN)
+
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     is_reported = "may block other queries: ALTER TABLE" in migrate()
+
     assert is_reported != copies_online()
 
 
-def test_server_tells_what_each_statement_does_after_the_earlier_ones(
-    large: Books,
+def test_plan_knows_what_each_statement_does_after_the_earlier_ones(
+    books: Books,
 ) -> None:
-    large.add(migrations.AddField("Book", "code", char(null=True)))
-    large.add(migrations.AlterField("Book", "code", char(30, null=True)))
-    large.add(migrations.AddIndex("Book", Index(fields=["code"], name="by_code")))
-    large.add(
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "code", char(null=True)))
+    books.add(migrations.AlterField("Book", "code", char(30, null=True)))
+    books.add(migrations.AddIndex("Book", Index(fields=["code"], name="by_code")))
+    books.add(
         migrations.AddField(
             "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
         )
     )
-    large.add(migrations.AlterField("Book", "title", char(null=True)))
-    large.add(WIDEN)
+    books.add(migrations.AlterField("Book", "title", char(null=True)))
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     tables = connection.introspection.table_names()
-    steps = plan_migrations()
+
+    steps = read_migration_steps()
     assert [summarize_work(step) for step in steps] == [
-        "instant",
-        "instant",
-        "scan",
-        "rewrite",
-        "rewrite",
+        "instant",  # Add code.
+        "instant",  # Lengthen code.
+        "scan",  # Add the index.
+        "rewrite",  # Add the foreign key.
+        "rewrite",  # Allow NULL in title.
         "rewrite" if copies_online() else "locked rewrite",
     ]
     assert not any(step["assumption"] for step in steps)
+
     if copies_online():
         assert not read_long_locks()
     else:
@@ -160,31 +158,43 @@ def test_server_tells_what_each_statement_does_after_the_earlier_ones(
     assert connection.introspection.table_names() == tables
 
 
-def test_probe_waits_for_no_client_and_runs_no_sql_on_other_tables(
-    large: Books,
+def test_probe_does_not_wait_for_clients_or_touch_other_tables(
+    books: Books,
 ) -> None:
-    large.add(
+    """The plan tries statements on an empty copy, while a client has rows locked.
+
+    It skips those that would rename the copy or drop the real table.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(
         migrations.AddField(
             "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
         )
     )
-    large.add(migrations.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
-    large.add(
+    books.add(migrations.RunSQL("ALTER TABLE shop_book ADD x int, RENAME TO renamed"))
+    books.add(
         migrations.RunSQL(
             ["ALTER TABLE shop_book ADD y char(2) DEFAULT '\\''; DROP TABLE shop_book"]
         )
     )
     tables = connection.introspection.table_names()
+
     with closing(connection.copy()) as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("UPDATE shop_book SET n = 2")
-        relation, rename, _ = plan_migrations()
+        relation, rename, _ = read_migration_steps()
+
     assert not relation["assumption"]
     assert "may affect more than the copy" in rename["assumption"]
     assert connection.introspection.table_names() == tables
 
 
-def test_probe_copies_only_what_concerns_no_other_table(large: Books) -> None:
+def test_probe_declines_statements_that_an_empty_copy_cannot_test(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
     execute("CREATE TABLE logs (n int) ENGINE = MyISAM")
     execute("CREATE VIEW report AS SELECT n FROM shop_book")
     prober = Prober(get_backend(connection))
@@ -197,50 +207,80 @@ def test_probe_copies_only_what_concerns_no_other_table(large: Books) -> None:
             prober.probe(Statement(sql), Forecast())
 
 
-def test_probe_knows_what_the_plan_does_after_it_renames_a_table(large: Books) -> None:
+def test_probe_knows_what_the_plan_does_after_it_renames_a_table(books: Books) -> None:
+    """By then, the plan has renamed shop_book to books and made n a bigint.
+
+    So going back to integer is a rewrite, although the real column is still an integer.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
     forecast = Forecast(renamed_tables={"books": "shop_book"})
     forecast.add(Statement("ALTER TABLE books MODIFY n bigint"))
     statement = Statement("ALTER TABLE books MODIFY n integer")
     [access] = get_backend(connection).analyzer.analyze(statement, forecast)
+
     assert access.work is Work.REWRITE
 
 
-def test_probe_leaves_the_copy_of_another_process_alone(large: Books) -> None:
-    large.add(ADD_STOCK)
-    large.monkeypatch.setattr(
+def test_probe_leaves_the_copy_of_another_process_alone(books: Books) -> None:
+    """The test takes the probe's lock and creates its table, like another process."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.monkeypatch.setattr(
         "syzygy.database.backends.mysql.probe._LOCK_TIMEOUT_SECONDS", 0
     )
-    execute(f"CREATE TABLE {COPY} (n int)")
+    execute("CREATE TABLE syzygy_probe_copy (n int)")
     execute("DO GET_LOCK(CONCAT('syzygy?', SHA2(DATABASE(), 224)), 0)")
-    [step] = plan_migrations()
+
+    [step] = read_migration_steps()
+
     assert "another process has been using" in step["assumption"]
-    assert COPY in connection.introspection.table_names()
+    assert "syzygy_probe_copy" in connection.introspection.table_names()
 
 
 def test_cancelled_statement_is_not_tried_with_another_algorithm(
-    guarded: Books,
+    books: Books,
+    settings: Any,
 ) -> None:
-    guarded.add(ADD_STOCK)
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     expected = schema()
+
     with (
         before("ALTER TABLE .shop_book.*ALGORITHM=INSTANT", cancel),
         pytest.raises(CommandError, match="interrupted"),
     ):
         migrate()
+
     assert schema() == expected
 
 
-def test_cancelled_probe_stops_the_command(large: Books) -> None:
+def test_cancelled_probe_raises_the_error(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
     prober = Prober(get_backend(connection))
+
     with before("SHOW CREATE TABLE", cancel), pytest.raises(OperationalError):
         prober.probe(Statement("ALTER TABLE shop_book ADD x int"), Forecast())
 
 
-def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(large: Books) -> None:
+def test_sql_that_may_copy_its_table_is_not_accepted_by_its_text(books: Books) -> None:
+    """Without a probe, runs_online() judges a statement by its text."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
     execute("CREATE TABLE logs (n int) ENGINE = MyISAM")
     execute("ALTER TABLE shop_book ADD code varchar(20) COLLATE latin1_bin")
     backend = get_backend(connection)
     accepted = Statement("ALTER TABLE shop_book MODIFY n integer NOT NULL")
+
     assert runs_online(backend, accepted, Forecast())
     for sql in [
         "CREATE INDEX i ON logs (n)",
@@ -262,14 +302,16 @@ def test_size_of_a_table_that_has_grown_is_not_from_a_cache(books: Books) -> Non
     books.deploy(note=TextField())
     books.insert(title="a", note="")
     backend = get_backend(connection)
+
     assert not backend.catalog.is_large("shop_book")
+
     execute("UPDATE shop_book SET note = repeat('x', 2000000)")
     # InnoDB measures a rebuilt table at once. ANALYZE would also refresh the cache.
     execute("ALTER TABLE shop_book FORCE")
     assert backend.catalog.is_large("shop_book")
 
 
-def test_locks_of_another_session_are_not_granted(database: None) -> None:
+def test_migration_lock_is_only_granted_to_the_first_session(database: None) -> None:
     with client() as other:
         backends = get_backend(other.db), get_backend(connection)
         first, second = [backend.migration_lock.attempt() for backend in backends]
@@ -287,35 +329,30 @@ def test_replica_that_is_running_but_behind_has_not_replayed(
 
 
 def test_values_that_differ_only_in_case_are_different(database: None) -> None:
+    """MySQL says that 'a' equals 'A', but Syzygy's two comparisons don't."""
     backend = get_backend(connection)
     is_stored = backend.rows.get_is_stored_sql("'a'", "'A'", char())
     is_same = backend.rows.sql_is_same.format("'a'", "'A'")
+
     assert query(f"SELECT 'a' = 'A', {is_stored}, {is_same}") == [(1, 0, 0)]
 
 
 def test_relaxed_column_keeps_its_automatic_timestamp(books: Books) -> None:
+    """Pre-deploy makes the removed column nullable, and the rollback restores it."""
     books.deploy(changed=DateTimeField(unique=True))
     books.execute_in_both(
         "ALTER TABLE shop_book MODIFY changed datetime(6) NOT NULL "
         "ON UPDATE CURRENT_TIMESTAMP(6)"
     )
     books.add(migrations.RemoveField("Book", "changed"))
+
     migrate("--pre-deploy")
     migrate("--rollback-to", old_release())
+
     assert "ON UPDATE" in str(schema())
 
 
-CHECKED_FIELDS = {
-    "positive": PositiveIntegerField(),
-    "positive-with-default": PositiveIntegerField(default=1),
-    "positive-and-unique": PositiveIntegerField(unique=True),
-    "positive-with-comment": PositiveIntegerField(db_comment="It's no CHECK (1)"),
-    "json": JSONField(),
-    "json-with-default": JSONField(default=dict),
-}
-
-
-def count_checks() -> int:
+def count_checks_on_n() -> int:
     """Return the number of checks that mention the column n."""
     return len(
         query(
@@ -325,37 +362,60 @@ def count_checks() -> int:
     )
 
 
-@pytest.mark.parametrize("name", CHECKED_FIELDS)
-def test_converted_column_keeps_its_check(books: Books, name: str) -> None:
-    books.deploy(n=CHECKED_FIELDS[name].clone())
+@pytest.mark.parametrize(
+    "field",
+    [
+        pytest.param(PositiveIntegerField(), id="positive"),
+        pytest.param(PositiveIntegerField(default=1), id="positive-with-default"),
+        pytest.param(PositiveIntegerField(unique=True), id="positive-and-unique"),
+        pytest.param(
+            PositiveIntegerField(db_comment="It's no CHECK (1)"),
+            id="positive-with-comment",
+        ),
+        pytest.param(JSONField(), id="json"),
+        pytest.param(JSONField(default=dict), id="json-with-default"),
+    ],
+)
+def test_converted_column_keeps_its_check(books: Books, field: Field) -> None:
+    """The field's implicit CHECK survives a rename and both kinds of rollback.
+
+    The first rollback follows pre-deploy, and the second follows a full deployment.
+    """
+    books.deploy(n=field.clone())
     books.insert(title="a", n="1")
-    first_schema, checks = schema(), count_checks()
-    books.add(*rename_by_conversion("n", "m", CHECKED_FIELDS[name].clone()))
+    first_schema, checks = schema(), count_checks_on_n()
+    books.add(*rename_by_conversion("n", "m", field.clone()))
     migrate("--pre-deploy")
-    assert count_checks() == checks
+    assert count_checks_on_n() == checks
     migrate("--rollback-to", old_release())
     assert schema() == first_schema
 
     roll_out()
     migrate("--pre-deploy", "--rollback-to", old_release())
-    assert count_checks() == checks
+    assert count_checks_on_n() == checks
     migrate("--rollback-to", old_release())
-    # MySQL numbers the check of a restored column anew.
+    # MySQL gives a restored column's check a new number.
     assert [re.sub(r"_chk_\d+", "_chk_1", line) for line in schema()] == first_schema
     assert column("n") == column("n", "other")
 
 
 @both_pipelines
-@pytest.mark.parametrize("name", ["positive", "positive-with-default", "json"])
+@pytest.mark.parametrize(
+    "field",
+    [PositiveIntegerField(), PositiveIntegerField(default=1), JSONField()],
+    ids=["positive", "positive-with-default", "json"],
+)
 def test_new_column_of_a_conversion_ends_with_its_check(
-    books: Books, name: str, first_step: list[str]
+    books: Books, field: Field, first_step: list[str]
 ) -> None:
-    books.deploy(m=CHECKED_FIELDS[name].clone())
-    books.add(*rename_by_conversion("m", "n", CHECKED_FIELDS[name].clone()))
+    books.deploy(m=field.clone())
+    books.add(*rename_by_conversion("m", "n", field.clone()))
+
     migrate(*first_step)
-    checks = count_checks()
+    checks = count_checks_on_n()
     migrate()
-    assert count_checks() == checks
+
+    assert count_checks_on_n() == checks
     books.assert_same_as_django()
 
 
@@ -370,35 +430,56 @@ def test_new_column_of_a_conversion_ends_with_its_check(
 def test_relaxed_column_keeps_a_check_from_sql(
     books: Books, field: Field, definition: str
 ) -> None:
+    """Pre-deploy lets inserts omit the removed column, but it still rejects 7."""
     books.deploy(n=field)
     books.insert(title="a", n=1)
     execute(f"ALTER TABLE shop_book MODIFY n {definition} CHECK (n NOT LIKE '%7')")
     first_schema = schema()
     books.add(migrations.RemoveField("Book", "n"))
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('new')")
     with pytest.raises(DatabaseError, match=r"(?i)constraint"):
         execute("INSERT INTO shop_book (title, n) VALUES ('old', 7)")
+
     execute("DELETE FROM shop_book WHERE title = 'new'")
     migrate("--rollback-to", old_release())
+
     assert schema() == first_schema
 
 
-@pytest.mark.parametrize("can_probe", [True, False])
 def test_column_keeps_its_check_without_a_long_lock(
-    books: Books, settings: Any, can_probe: bool
+    books: Books, settings: Any
 ) -> None:
     books.deploy(n=PositiveIntegerField(unique=True))
     books.insert(title="a", n=1)
-    checks = count_checks()
+    checks = count_checks_on_n()
     books.count_as_large()
     settings.MIGRATION_LONG_LOCK_LIMIT = 1
     books.add(migrations.RemoveField("Book", "n"))
-    if not can_probe:
-        with as_user(books, "SELECT"):
-            assert not any(step["long_lock"] for step in read_plan("--pre-deploy"))
+
     migrate_as_planned("--pre-deploy")
-    assert count_checks() == checks
+
+    assert count_checks_on_n() == checks
+
+
+def test_read_only_user_sees_no_long_lock_for_a_removed_column_with_a_check(
+    books: Books, settings: Any
+) -> None:
+    """This user can't probe, so the plan has to judge the SQL by its text."""
+    books.deploy(n=PositiveIntegerField(unique=True))
+    books.insert(title="a", n=1)
+    checks = count_checks_on_n()
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(migrations.RemoveField("Book", "n"))
+
+    with as_user(books, "SELECT"):
+        assert not any(step["long_lock"] for step in read_plan("--pre-deploy"))
+
+    migrate_as_planned("--pre-deploy")
+
+    assert count_checks_on_n() == checks
 
 
 def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
@@ -409,7 +490,9 @@ def test_nulls_of_a_column_that_is_renamed_are_replaced(books: Books) -> None:
     books.add(
         migrations.AlterField("Book", "n", IntegerField(default=7, db_column="m"))
     )
+
     migrate()
+
     books.assert_same_as_django()
 
 
@@ -426,19 +509,29 @@ def test_nulls_are_replaced_after_the_check_that_forbids_the_default_is_dropped(
         migrations.RemoveConstraint("Book", "small"),
         migrations.AlterField("Book", "n", IntegerField(default=7)),
     )
+
     migrate()
+
     books.assert_same_as_django()
 
 
-def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> None:
-    large.add(ADD_STOCK, WIDEN)
-    execute(f"CREATE TABLE {COPY} (left_by_a_killed_process int)")
+def test_two_processes_plan_at_once_and_drop_a_leftover_copy(books: Books) -> None:
+    """Both use the same table for probing, which a killed process has left behind."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(
+        migrations.AddField("Book", "stock", IntegerField(null=True)),
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
+    )
+    execute("CREATE TABLE syzygy_probe_copy (left_by_a_killed_process int)")
     # Another process doesn't see count_as_large().
     execute("ALTER TABLE shop_book ADD padding longtext")
     execute("UPDATE shop_book SET padding = repeat('x', 2000000)")
     execute("ANALYZE TABLE shop_book")
-    project = large.project
+    project = books.project
     paths = [project.folder / "first.log", project.folder / "second.log"]
+
     processes = [
         project.processes.start(
             "migrate",
@@ -450,21 +543,26 @@ def test_two_processes_plan_at_once_and_drop_a_leftover_copy(large: Books) -> No
         for path in paths
     ]
     assert [process.end() for process in processes] == [0, 0]
+
     for path in paths:
         output = path.read_text()
         assert ("to change the type of n" in output) != copies_online()
         assert "Assuming the worst" not in output
-    assert COPY not in connection.introspection.table_names()
+    assert "syzygy_probe_copy" not in connection.introspection.table_names()
 
 
-def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
-    large.add(ADD_STOCK)
+def test_copy_stays_out_of_the_binary_log(books: Books) -> None:
+    """The probe's own connection has sql_log_bin off whenever it uses its table."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     is_logged = []
 
     def watch(
         run: Callable[..., Any], sql: str, params: Any, many: bool, context: Any
     ) -> Any:
-        if f"TABLE {COPY}" in sql:
+        if "TABLE syzygy_probe_copy" in sql:
             context["cursor"].execute("SELECT @@sql_log_bin")
             is_logged.append(context["cursor"].fetchone()[0])
         return run(sql, params, many, context)
@@ -473,49 +571,73 @@ def test_copy_stays_out_of_the_binary_log(large: Books) -> None:
         connection.execute_wrappers.append(watch)
 
     connection_created.connect(install)
+
     try:
         read_plan()
     finally:
         connection_created.disconnect(install)
+
     assert set(is_logged) == {0}
 
 
-def test_read_only_user_gets_a_plan_that_assumes_the_worst(large: Books) -> None:
-    large.add(WIDEN)
-    with as_user(large, "SELECT"):
-        [step] = plan_migrations()
+def test_read_only_user_gets_a_plan_that_assumes_the_worst(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
+    with as_user(books, "SELECT"):
+        [step] = read_migration_steps()
+
     assert summarize_work(step) == "locked rewrite"
     assert "be tested on an empty copy: this user needs" in step["assumption"]
 
 
-def test_read_only_session_creates_no_copy(large: Books) -> None:
-    large.add(ADD_STOCK)
+def test_read_only_session_creates_no_copy(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     execute("SET SESSION TRANSACTION READ ONLY")
-    [step] = plan_migrations()
+
+    [step] = read_migration_steps()
+
     assert "read-only" in step["assumption"]
 
 
-def test_user_without_global_privileges_can_probe(large: Books) -> None:
-    large.add(ADD_STOCK)
-    large.add(migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
-    with as_user(large, "ALL"):
-        assert [summarize_work(step) for step in plan_migrations()] == [
+def test_user_without_global_privileges_can_probe(books: Books) -> None:
+    """The user has all privileges, but only on this database."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.add(migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock")))
+
+    with as_user(books, "ALL"):
+        assert [summarize_work(step) for step in read_migration_steps()] == [
             "instant",
             "scan",
         ]
 
 
 def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
-    guarded: Books,
+    books: Books,
+    settings: Any,
 ) -> None:
-    guarded.add(
-        ADD_STOCK, migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock"))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(
+        migrations.AddField("Book", "stock", IntegerField(null=True)),
+        migrations.AddIndex("Book", Index(fields=["stock"], name="by_stock")),
     )
-    guarded.add(
+    books.add(
         migrations.AddField(
             "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
         )
     )
+
     steps = migrate_as_planned(verbosity=0)
     addition, index, relation = (
         sql for step in steps for sql in step["sql"] if "ALGORITHM" in sql
@@ -523,61 +645,110 @@ def test_statements_above_the_limit_are_sent_with_the_planned_algorithm(
     assert addition.endswith("NULL, ALGORITHM=INSTANT")
     assert index.endswith("(`stock`) ALGORITHM=INPLACE LOCK=NONE")
     assert relation.endswith(", ALGORITHM=INPLACE, LOCK=NONE")
-    guarded.assert_same_as_django()
+    books.assert_same_as_django()
 
 
-def test_statements_below_the_limit_are_those_of_django(large: Books) -> None:
-    large.add(ADD_STOCK)
+def test_statements_below_the_limit_are_those_of_django(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+
     with recording_ddl() as sent:
         migrate()
+
     assert "ALTER TABLE `shop_book` ADD COLUMN `stock` integer NULL" in sent
 
 
-def test_server_refuses_a_copy_that_the_plan_could_not_know(guarded: Books) -> None:
+def make_id_auto_increment(apps: Any, editor: Any) -> None:
+    editor.execute(
+        "ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT"
+    )
+
+
+def test_server_refuses_a_copy_that_the_plan_could_not_know(
+    books: Books, settings: Any
+) -> None:
+    """The plan can't see SQL in RunPython, so it's only refused when it's sent."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
     # No server makes a column AUTO_INCREMENT online.
     execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
-    guarded.add(migrations.RunPython(widen_by_code, atomic=False))
+    books.add(migrations.RunPython(make_id_auto_increment, atomic=False))
     table_id = read_table_id()
+
     with pytest.raises(
         CommandError, match=r"(?s)would block writes to shop_book.*--allow-long-locks"
     ):
         migrate()
     assert (read_table_id(), applied()) == (table_id, ["0001"])
+
     migrate("--allow-long-locks")
+
     assert applied() == ["0001", "0002"]
 
 
-def test_copy_that_no_server_makes_online_is_refused(guarded: Books) -> None:
+def test_copy_that_no_server_makes_online_is_refused(
+    books: Books, settings: Any
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
     execute("ALTER TABLE shop_book MODIFY id bigint NOT NULL")
-    guarded.add(ADD_STOCK)
-    guarded.add(
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    books.add(
         migrations.RunSQL("ALTER TABLE shop_book MODIFY id bigint AUTO_INCREMENT")
     )
-    with pytest.raises(CommandError, match=r"(?s)is locked.*Nothing was applied"):
+
+    with refused_with("long-lock") as error:
         migrate()
+
+    error.match(r"(?s)is locked.*Nothing was applied")
     assert applied() == ["0001"]
 
 
-def test_copy_of_a_table_with_a_cascading_key_is_refused(guarded: Books) -> None:
+def test_copy_of_a_table_with_a_cascading_key_is_refused(
+    books: Books, settings: Any
+) -> None:
     """The empty copy has no such key, so MariaDB 11.2 refuses only the real one."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
     execute(
         "ALTER TABLE shop_book ADD sequel bigint, "
         "ADD FOREIGN KEY (sequel) REFERENCES shop_book (id) ON DELETE CASCADE"
     )
-    guarded.add(WIDEN)
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     table_id = read_table_id()
+
     with refused_with("long-lock"):
         migrate()
     assert (read_table_id(), applied()) == (table_id, ["0001"])
+
     migrate("--allow-long-locks")
+
     assert applied() == ["0001", "0002"]
 
 
-def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> None:
-    for _ in range(16):
+def test_no_write_is_lost_while_a_column_gets_another_type(
+    books: Books, settings: Any
+) -> None:
+    """A thread updates, deletes and inserts rows, and tracks them in ``expected``."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    for _ in range(16):  # Double the table up to 65,536 rows.
         execute("INSERT INTO shop_book (title, n) SELECT title, id FROM shop_book")
     expected = dict(query("SELECT id, n FROM shop_book"))
-    guarded.add(WIDEN, allow_long_locks=not copies_online())
+    books.add(
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
+        allow_long_locks=not copies_online(),
+    )
     has_ended = Event()
 
     def write() -> None:
@@ -601,6 +772,7 @@ def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> No
         finally:
             has_ended.set()
         writer.result()
+
     assert any("ALGORITHM=COPY, LOCK=NONE" in sql for sql in sent) == copies_online()
     assert applied() == ["0001", "0002"]
     assert dict(query("SELECT id, n FROM shop_book")) == expected
@@ -615,26 +787,37 @@ def test_no_write_is_lost_while_a_column_gets_another_type(guarded: Books) -> No
     ids=["add", "drop"],
 )
 def test_fulltext_index_makes_a_column_need_a_copy(
-    guarded: Books, operation: Any
+    books: Books, settings: Any, operation: Any
 ) -> None:
-    guarded.execute_in_both("CREATE FULLTEXT INDEX by_title ON shop_book (title)")
-    guarded.add(operation)
+    """The copy is refused unless it's online or the migration allows long locks."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.execute_in_both("CREATE FULLTEXT INDEX by_title ON shop_book (title)")
+    books.add(operation)
+
     assert any(step["refused"] for step in read_plan()) != copies_online()
-    guarded.correct(operation, allow_long_locks=True)
+
+    books.correct(operation, allow_long_locks=True)
     assert "allow_long_locks" not in migrate("--pre-deploy") + migrate()
-    guarded.assert_same_as_django()
-
-
-def widen_by_code(apps: Any, editor: Any) -> None:
-    editor.execute(
-        "ALTER TABLE shop_book MODIFY id bigint unsigned NOT NULL AUTO_INCREMENT"
-    )
+    books.assert_same_as_django()
 
 
 def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
-    guarded: Books,
+    books: Books,
+    settings: Any,
 ) -> None:
-    guarded.add(
+    """The old release inserts a row after every ALTER TABLE, and gets the defaults.
+
+    The timestamp is in UTC whatever the session's time zone. Only MySQL 9 copies the
+    table.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(
         migrations.AddField(
             "Book", "note", TextField(blank=True, db_comment="It's empty.")
         ),
@@ -657,12 +840,14 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
         return result
 
     start = dt.datetime.now(dt.UTC).replace(tzinfo=None)
+
     with connection.execute_wrapper(insert_afterwards):
         migrate_as_planned("--pre-deploy", verbosity=0)
     assert query("SELECT @@sql_mode") == sql_mode
     assert len(column("title")) >= 4
     assert {*column("note"), *column("cover")} == {"", b""}
     assert start < column("changed")[0] < start + dt.timedelta(hours=1)
+
     migrate_as_planned(verbosity=0)
     is_copied = read_table_id() != table_id
     assert is_copied == is_mysql_9()
@@ -670,7 +855,7 @@ def test_temporary_defaults_are_added_instantly_while_the_old_release_inserts(
 
 @contextmanager
 def interrupted_after(fragment: str) -> Iterator[None]:
-    """End the command without cleanup after a statement with this text has run."""
+    """Kill the command, without cleanup, after an ALTER that contains this text."""
 
     def interrupt(run: Callable[..., Any], sql: str, *args: Any) -> Any:
         result = run(sql, *args)
@@ -683,35 +868,50 @@ def interrupted_after(fragment: str) -> Iterator[None]:
     connection.close()
 
 
-def test_interrupted_between_a_column_and_its_default(
-    guarded: Books, settings: Any
+def test_migration_resumes_between_adding_a_column_and_its_default(
+    books: Books, settings: Any
 ) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
     if is_mysql_9():
         settings.MIGRATION_LONG_LOCK_LIMIT = None
-    guarded.add_pre_deploy(
+    books.add(
         migrations.AddField("Book", "note", TextField(blank=True)),
         migrations.AddField("Book", "remark", TextField(null=True, default="")),
+        stage=Stage.PRE_DEPLOY,
     )
+
     with interrupted_after("ADD COLUMN `remark`"):
         migrate("--pre-deploy")
-    guarded.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
+    books.execute_in_both("INSERT INTO shop_book (title) VALUES ('old')")
     steps = migrate_as_planned("--pre-deploy", verbosity=0)
     assert not any("ADD COLUMN" in sql for step in steps for sql in step["sql"])
+
     migrate()
-    guarded.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 def test_migration_that_allows_long_locks_is_resumed_without_the_option(
-    guarded: Books,
+    books: Books,
+    settings: Any,
 ) -> None:
-    guarded.add(
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
+    books.add(
         migrations.AlterField("Book", "n", ForeignKey("shop.Book", CASCADE)),
         allow_long_locks=True,
     )
+
     with interrupted_after("`n_id`"):
         migrate()
     migrate()
-    guarded.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
@@ -724,25 +924,37 @@ def test_temporary_default_is_dropped_from_a_column_with_a_percent_sign(
             "Book", "note", TextField(default="", null=True, db_comment="100% x")
         )
     )
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
-def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> None:
+def test_old_release_gets_random_uuids_in_a_new_unique_field(
+    books: Books, settings: Any
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.count_as_large()
+    settings.MIGRATION_LONG_LOCK_LIMIT = 1
     field = UUIDField(unique=True, default=uuid.uuid4)
-    guarded.add(migrations.AddField("Book", "token", field))
+    books.add(migrations.AddField("Book", "token", field))
+
     migrate_as_planned("--pre-deploy", verbosity=0)
     rows = ", ".join(["('old')"] * 50)
     execute(f"INSERT INTO shop_book (title) VALUES {rows}")
     select_tokens = "SELECT token FROM shop_book WHERE title = 'old' ORDER BY id"
     stored = query(select_tokens)
     assert len(stored) == 50
+
     for (text,) in stored:
         token = uuid.UUID(text)
         assert (token.version, token.variant) == (4, uuid.RFC_4122)
         assert text in {token.hex, str(token)}  # Django writes lowercase digits.
+
     migrate_as_planned(verbosity=0)
+
     assert query(select_tokens) == stored
 
 
@@ -750,29 +962,45 @@ def test_old_release_gets_random_uuids_in_a_new_unique_field(guarded: Books) -> 
 def test_indexed_column_becomes_text_in_a_postponed_migration(
     books: Books, has_db_index: bool
 ) -> None:
+    """MySQL can't index a text column, so the index has to be removed pre-deploy.
+
+    The index comes from either db_index or Meta.indexes. MariaDB accepts the original
+    migration.
+    """
     indexes = [] if has_db_index else [Index(fields=["code"], name="by_code")]
     code = char(null=True, db_index=has_db_index)
     books.deploy(options={"indexes": indexes}, code=code)
     books.insert(title="a", code="x")
     removals = [migrations.RemoveIndex("Book", index.name) for index in indexes]
     to_text = migrations.AlterField("Book", "code", TextField())
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(*removals, to_text)
+
     if not is_mariadb():
         with refused_with("index-on-text"):
             migrate("--pre-deploy")
         assert applied() == ["0001"]
-        books.correct(*removals, migrations.AlterField("Book", "code", char(null=True)))
-        books.declare_pre_deploy("shop", "0003_step")
+        books.correct(
+            *removals,
+            migrations.AlterField("Book", "code", char(null=True)),
+            stage=Stage.PRE_DEPLOY,
+        )
         books.add(to_text)
+
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")
     migrate()
+
     books.assert_same_as_django()
 
 
 def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
+    """The migration fails halfway, because MySQL can't index a text column.
+
+    Removing the index in a new, earlier migration is refused. Doing it in the
+    interrupted one works.
+    """
     if is_mariadb():
         pytest.skip("MariaDB indexes a prefix.")
     index = Index(fields=["title"], name="by_title")
@@ -791,11 +1019,13 @@ def test_index_is_removed_after_a_text_column_has_failed(books: Books) -> None:
         [removal],
         dependencies=[("shop", "0001_step")],
         run_before=[("shop", "0002_step")],
+        stage=Stage.PRE_DEPLOY,
     )
-    books.declare_pre_deploy("shop", "0001_unindex")
     advice = "shop.0001_unindex since then, move its operations into shop.0002_step"
-    with pytest.raises(CommandError, match=advice):
+    with refused_with("interrupted-table") as error:
         migrate("--pre-deploy")
+    assert advice in str(error.value)
+
     books.project.path("shop", "0001_unindex").unlink()
     books.correct(add, removal, to_text)
     migrate("--pre-deploy")
@@ -814,8 +1044,10 @@ def test_column_with_a_fulltext_index_becomes_text(books: Books) -> None:
     books.deploy(options={"indexes": [index]}, code=char(null=True))
     books.insert(title="a", code="x")
     books.add(migrations.AlterField("Book", "code", TextField()))
+
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET code = repeat('x', 99)")
     execute("UPDATE shop_book SET code = 'x'")
     migrate()
+
     books.assert_same_as_django()

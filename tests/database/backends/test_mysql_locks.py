@@ -1,4 +1,4 @@
-"""What is said about the locks of MySQL and MariaDB without asking a server."""
+"""What Syzygy predicts about locks on MySQL and MariaDB without asking a server."""
 
 from __future__ import annotations
 
@@ -15,10 +15,6 @@ from syzygy.database.backends.forecast import Forecast
 from syzygy.database.backends.mysql import locks, online, predictions
 from syzygy.database.backends.statements import Statement
 from tests.support.fields import refer
-
-KEY = BigAutoField(primary_key=True)
-POSITIVE = PositiveIntegerField()
-RELATION = refer("shop.Book")
 
 
 @pytest.mark.parametrize(
@@ -40,6 +36,7 @@ RELATION = refer("shop.Book")
 def test_statement_that_may_copy_its_table_is_a_long_lock(action: str) -> None:
     statement = Statement(f"ALTER TABLE a {action}", vendor="mysql")
     access = locks.analyze(statement, Forecast(), prober=None)
+
     assert access is not None
     assert access.lock == locks.SHARED
 
@@ -54,25 +51,65 @@ def test_statement_that_may_copy_its_table_is_a_long_lock(action: str) -> None:
         "EXCHANGE PARTITION p WITH TABLE b",
     ],
 )
-def test_statement_that_may_reach_further_is_not_tried_on_a_copy(action: str) -> None:
+def test_statement_that_may_affect_other_tables_is_not_tried_on_a_copy(
+    action: str,
+) -> None:
+    """Syzygy tests a statement by adding ALGORITHM and running it on an empty copy."""
     assert not online.takes_algorithm(f"ALTER TABLE a {action}")
 
 
-COPIES: dict[str, TableChange] = {
-    "add the primary key": NewColumn("a", "b", KEY, has_index_on_expression=False),
-    "drop the primary key": AlteredColumn(
-        "a", "b", IntegerField(primary_key=True), IntegerField()
-    ),
-    "add the check": AlteredColumn("a", "b", POSITIVE, POSITIVE, is_renamed=True),
-    "Django re-adds": AlteredColumn("a", "b", RELATION, RELATION, is_renamed=True),
-    "no maximum length": AlteredColumn("a", "b", TextField(), TextField(unique=True)),
-    "foreign key b": AlteredColumn("a", "b", RELATION, refer("shop.Book", null=True)),
-    "check its foreign keys": CheckedJoinTable("a"),
-}
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        (
+            NewColumn(
+                "a", "b", BigAutoField(primary_key=True), has_index_on_expression=False
+            ),
+            "add the primary key",
+        ),
+        (
+            AlteredColumn("a", "b", IntegerField(primary_key=True), IntegerField()),
+            "drop the primary key",
+        ),
+        (
+            AlteredColumn(
+                "a",
+                "b",
+                PositiveIntegerField(),
+                PositiveIntegerField(),
+                is_renamed=True,
+            ),
+            "add the check",
+        ),
+        (
+            AlteredColumn(
+                "a", "b", refer("shop.Book"), refer("shop.Book"), is_renamed=True
+            ),
+            "Django re-adds",
+        ),
+        (
+            AlteredColumn("a", "b", TextField(), TextField(unique=True)),
+            "no maximum length",
+        ),
+        (
+            AlteredColumn("a", "b", refer("shop.Book"), refer("shop.Book", null=True)),
+            "foreign key b",
+        ),
+        (CheckedJoinTable("a"), "check its foreign keys"),
+    ],
+    ids=[
+        "new-key",
+        "dropped-key",
+        "renamed-check",
+        "renamed-relation",
+        "unique-text",
+        "nullable-relation",
+        "join-table",
+    ],
+)
+def test_rare_copy_is_predicted(change: TableChange, cause: str) -> None:
+    """Each change makes the server copy table "a", and the prediction says why."""
+    lock_cause = predictions.predict_lock_cause(change)
 
-
-@pytest.mark.parametrize("cause", COPIES)
-def test_rare_copy_is_predicted(cause: str) -> None:
-    lock_cause = predictions.predict_lock_cause(COPIES[cause])
     assert lock_cause is not None
     assert cause in lock_cause.cause

@@ -1,8 +1,6 @@
-"""Without a copy of the table, PostgreSQL's rules accept no scan and no rewrite."""
+"""Without an empty copy to test on, PostgreSQL's rules reject scans and rewrites."""
 
 from __future__ import annotations
-
-from typing import NamedTuple
 
 import pytest
 from django.contrib.postgres.constraints import ExclusionConstraint
@@ -19,63 +17,85 @@ from tests.support.sql import execute
 
 pytestmark = only_postgresql
 
-CREATE = "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n int)"
-LONGER = "ALTER code TYPE varchar(20)"
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "CREATE TABLE novel () INHERITS (item)",
+        "CREATE INDEX ON item (n) WHERE code > 'a'",
+        "CREATE INDEX ON item (code); "
+        "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass",
+    ],
+    ids=["child table", "partial index", "invalid index"],
+)
+def test_longer_column_is_no_longer_instant_with_an_object_that_needs_a_scan(
+    database: None, sql: str
+) -> None:
+    execute(
+        "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n int)"
+    )
+    backend = get_backend(connection)
+    lengthen = Statement("ALTER TABLE item ALTER code TYPE varchar(20)")
+    forecast = Forecast()
+    assert probe_fallback.keeps_rows(backend, lengthen, forecast)
+
+    execute(sql)
+
+    assert not probe_fallback.keeps_rows(backend, lengthen, forecast)
 
 
-class AlterAction(NamedTuple):
-    """An action of ALTER TABLE, SQL that has run, and a statement that is planned."""
-
-    action: str = LONGER
-    preparation: str = ""
-    planned: Statement | None = None
-
-
-SLOW_CASES = {
-    "child table": AlterAction(preparation="CREATE TABLE novel () INHERITS (item)"),
-    "partial index": AlterAction(
-        preparation="CREATE INDEX ON item (n) WHERE code > 'a'"
-    ),
-    "invalid index": AlterAction(
-        preparation="CREATE INDEX ON item (code); "
-        "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass"
-    ),
-    "planned check": AlterAction(
-        planned=Statement("ALTER TABLE item ADD CHECK (code > 'a')")
-    ),
-    "planned rename": AlterAction(
-        planned=Statement.from_template(
+@pytest.mark.parametrize(
+    "planned",
+    [
+        Statement("ALTER TABLE item ADD CHECK (code > 'a')"),
+        Statement.from_template(
             "ALTER TABLE %(old_table)s RENAME TO %(new_table)s",
             {"old_table": "draft", "new_table": "item"},
-        )
-    ),
-    "second statement": AlterAction(f"{LONGER}; ALTER TABLE item ALTER n TYPE bigint"),
-    "volatile default": AlterAction("ADD COLUMN luck float DEFAULT random()"),
-    "other source": AlterAction("ALTER code TYPE text USING note::text"),
-    "integer to text": AlterAction("ALTER n TYPE text"),
-    "numeric to text": AlterAction("ALTER price TYPE text"),
-    "first limit": AlterAction("ALTER note TYPE varchar(20)"),
-    "other scale": AlterAction("ALTER price TYPE numeric(9, 4)"),
-}
-
-
-def keeps_rows(action: str, forecast: Forecast) -> bool:
-    statement = Statement(f"ALTER TABLE item {action}")
-    return probe_fallback.keeps_rows(get_backend(connection), statement, forecast)
-
-
-@pytest.mark.parametrize("case", SLOW_CASES.values(), ids=SLOW_CASES)
-def test_change_that_reads_the_rows_is_not_accepted(
-    database: None, case: AlterAction
+        ),
+    ],
+    ids=["check", "rename"],
+)
+def test_longer_column_is_no_longer_instant_after_a_planned_statement(
+    database: None, planned: Statement
 ) -> None:
-    execute(CREATE)
+    """The forecast holds the statements that the plan will have run by then."""
+    execute(
+        "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n int)"
+    )
+    backend = get_backend(connection)
+    lengthen = Statement("ALTER TABLE item ALTER code TYPE varchar(20)")
     forecast = Forecast()
-    assert keeps_rows(LONGER, forecast)
-    if case.preparation:
-        execute(case.preparation)
-    if case.planned:
-        forecast.add(case.planned)
-    assert not keeps_rows(case.action, forecast)
+    assert probe_fallback.keeps_rows(backend, lengthen, forecast)
+
+    forecast.add(planned)
+
+    assert not probe_fallback.keeps_rows(backend, lengthen, forecast)
+
+
+@pytest.mark.parametrize(
+    "action",
+    [
+        "ALTER code TYPE varchar(20); ALTER TABLE item ALTER n TYPE bigint",
+        "ADD COLUMN luck float DEFAULT random()",
+        "ALTER code TYPE text USING note::text",
+        "ALTER n TYPE text",
+        "ALTER price TYPE text",
+        "ALTER note TYPE varchar(20)",
+        "ALTER price TYPE numeric(9, 4)",
+    ],
+)
+def test_change_that_reads_the_rows_is_not_instant(database: None, action: str) -> None:
+    """Lengthening a varchar, which leaves the rows alone, is there for comparison."""
+    execute(
+        "CREATE TABLE item (code varchar(9), note text, price numeric(5, 2), n int)"
+    )
+    backend = get_backend(connection)
+    lengthen = Statement("ALTER TABLE item ALTER code TYPE varchar(20)")
+    change = Statement(f"ALTER TABLE item {action}")
+    forecast = Forecast()
+
+    assert probe_fallback.keeps_rows(backend, lengthen, forecast)
+    assert not probe_fallback.keeps_rows(backend, change, forecast)
 
 
 @pytest.mark.parametrize(
@@ -91,6 +111,7 @@ def test_column_that_may_get_a_value_for_each_row_is_a_long_lock(
 ) -> None:
     change = NewColumn("item", "isbn", field, has_index_on_expression=False)
     lock_cause = predictions.predict_lock_cause(change)
+
     assert lock_cause
     assert cause in lock_cause.cause
 

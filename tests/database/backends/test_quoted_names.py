@@ -17,62 +17,117 @@ from tests.support.schema import schema
 from tests.support.sql import column, execute, query
 
 quote = connection.ops.quote_name
-CHANGES: dict[str, list[Any]] = {
-    "add": [migrations.AddField("Book", "size", IntegerField(default=7))],
-    "add-quoted-column": [
-        migrations.AddField(
-            "Book", "size", IntegerField(default=7, db_column=quote("size"))
-        )
-    ],
-    "remove": [migrations.RemoveField("Book", "pages")],
-    "remove-unique": [migrations.RemoveField("Book", "code")],
-    "allow-null": [migrations.AlterField("Book", "pages", IntegerField(null=True))],
-    "narrow": [migrations.AlterField("Book", "title", char(5))],
-    "constrain": [
-        migrations.AddConstraint("Book", UniqueConstraint("title", name="one"))
-    ],
-    "convert": rename_by_conversion("pages", "size", IntegerField(null=True)),
-}
 
 
-def deploy_quoted(books: Books) -> None:
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param(
+            [migrations.AddField("Book", "size", IntegerField(default=7))], id="add"
+        ),
+        pytest.param(
+            [
+                migrations.AddField(
+                    "Book", "size", IntegerField(default=7, db_column=quote("size"))
+                )
+            ],
+            id="add-quoted-column",
+        ),
+        pytest.param([migrations.RemoveField("Book", "pages")], id="remove"),
+        pytest.param([migrations.RemoveField("Book", "code")], id="remove-unique"),
+        pytest.param(
+            [migrations.AlterField("Book", "pages", IntegerField(null=True))],
+            id="allow-null",
+        ),
+        pytest.param([migrations.AlterField("Book", "title", char(5))], id="narrow"),
+        pytest.param(
+            [migrations.AddConstraint("Book", UniqueConstraint("title", name="one"))],
+            id="constrain",
+        ),
+        pytest.param(
+            rename_by_conversion("pages", "size", IntegerField(null=True)), id="convert"
+        ),
+    ],
+)
+def test_quoted_table_is_migrated_as_by_django(
+    books: Books, operations: list[Any]
+) -> None:
     books.deploy(
         options={"db_table": quote("shop_book")},
         pages=IntegerField(),
         code=IntegerField(null=True, unique=True),
     )
     books.insert(title="a", pages=1, code=1)
+    books.add(*operations)
 
-
-@pytest.mark.parametrize("change", CHANGES)
-def test_quoted_table_is_migrated_as_by_django(books: Books, change: str) -> None:
-    deploy_quoted(books)
-    books.add(*CHANGES[change])
     migrate("--pre-deploy")
     books.execute_in_both("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
-    assert not query(f"SELECT * FROM {ENTRIES_TABLE}")
+    assert not query(f"SELECT * FROM {ENTRIES_TABLE}")  # The journal is clean.
 
 
-@pytest.mark.parametrize("change", CHANGES)
-def test_quoted_table_is_rolled_back(books: Books, change: str) -> None:
-    deploy_quoted(books)
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param(
+            [migrations.AddField("Book", "size", IntegerField(default=7))], id="add"
+        ),
+        pytest.param(
+            [
+                migrations.AddField(
+                    "Book", "size", IntegerField(default=7, db_column=quote("size"))
+                )
+            ],
+            id="add-quoted-column",
+        ),
+        pytest.param([migrations.RemoveField("Book", "pages")], id="remove"),
+        pytest.param([migrations.RemoveField("Book", "code")], id="remove-unique"),
+        pytest.param(
+            [migrations.AlterField("Book", "pages", IntegerField(null=True))],
+            id="allow-null",
+        ),
+        pytest.param([migrations.AlterField("Book", "title", char(5))], id="narrow"),
+        pytest.param(
+            [migrations.AddConstraint("Book", UniqueConstraint("title", name="one"))],
+            id="constrain",
+        ),
+        pytest.param(
+            rename_by_conversion("pages", "size", IntegerField(null=True)), id="convert"
+        ),
+    ],
+)
+def test_quoted_table_is_rolled_back(books: Books, operations: list[Any]) -> None:
+    books.deploy(
+        options={"db_table": quote("shop_book")},
+        pages=IntegerField(),
+        code=IntegerField(null=True, unique=True),
+    )
+    books.insert(title="a", pages=1, code=1)
     before = schema()
-    books.add(*CHANGES[change])
+    books.add(*operations)
+
     migrate("--pre-deploy")
     migrate()
     migrate("--pre-deploy", "shop", "0001")
     execute("INSERT INTO shop_book (title, pages) VALUES ('old', 2)")
     migrate("shop", "0001")
+
     assert schema() == before
     assert column("title") == ["a", "old"]
 
 
 def test_column_that_is_really_missing_is_still_noticed(books: Books) -> None:
-    deploy_quoted(books)
-    books.add(*CHANGES["add"])
+    books.deploy(
+        options={"db_table": quote("shop_book")},
+        pages=IntegerField(),
+        code=IntegerField(null=True, unique=True),
+    )
+    books.insert(title="a", pages=1, code=1)
+    books.add(migrations.AddField("Book", "size", IntegerField(default=7)))
+
     migrate("--pre-deploy")
     execute("ALTER TABLE shop_book DROP COLUMN size")
     with refused_with("journal-mismatch"):
@@ -80,21 +135,30 @@ def test_column_that_is_really_missing_is_still_noticed(books: Books) -> None:
 
 
 def test_view_of_a_quoted_table_blocks_the_drop(books: Books) -> None:
-    deploy_quoted(books)
+    books.deploy(
+        options={"db_table": quote("shop_book")},
+        pages=IntegerField(),
+        code=IntegerField(null=True, unique=True),
+    )
+    books.insert(title="a", pages=1, code=1)
     execute("CREATE VIEW thick AS SELECT pages FROM shop_book")
-    books.add(*CHANGES["remove"])
+    books.add(migrations.RemoveField("Book", "pages"))
+
     with pytest.raises(CommandError, match="thick"):
         migrate()
     assert query("SELECT * FROM thick") == [(1,)]
+
     execute("DROP VIEW thick")
 
 
 @only_mysql
 def test_temporary_change_keeps_attributes_that_were_set_by_hand(books: Books) -> None:
+    """Pre-deploy makes the removed column nullable, without losing the rest."""
     books.deploy(options={"db_table": quote("shop_book")}, code=char(unique=True))
     definition = "varchar(10) COLLATE utf8mb4_bin NOT NULL COMMENT 'by hand'"
     execute(f"ALTER TABLE shop_book MODIFY code {definition}")
     books.add(migrations.RemoveField("Book", "code"))
+
     migrate("--pre-deploy")
     [line] = [line for line in schema() if line.startswith("shop_book `code`")]
     assert "NOT NULL" not in line

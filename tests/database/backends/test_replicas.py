@@ -1,4 +1,4 @@
-"""Deployments with a real primary and a real replica, whose replay the tests pause."""
+"""Deployments to a real primary and a real replica, which the tests can pause."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from django.core.management import call_command
 from django.db import connection, connections, migrations
 from django.db.models import BigAutoField, IntegerField
 
 from syzygy.database.backends import replicas
 from syzygy.operations import Backfill, for_each_batch
 from tests.settings import VENDOR
+from tests.support.commands import migrate
 from tests.support.diagnostics import find_warnings, read_warnings
 from tests.support.fields import char
 from tests.support.marks import only_mysql, only_postgresql, only_servers
@@ -35,8 +35,7 @@ from tests.support.servers import (
 
 pytestmark = only_servers
 
-ADD_PAGES = migrations.AddField("Book", "pages", IntegerField(null=True))
-WAITING = 'for the replica "replica" to catch up'
+WAITING_FOR_REPLICA = 'for the replica "replica" to catch up'
 SETTINGS = """
 from syzygy.database.backends import replicas
 from tests.settings import *
@@ -44,13 +43,13 @@ from tests.settings import *
 INSTALLED_APPS = ["syzygy", "tests.shop"]
 DATABASES = {databases!r}
 """
-# The replica counts as lagging as soon as it lacks anything.
-IMPATIENT = "replicas.MAX_LAG_SECONDS = 0; replicas.PAUSE_SECONDS = 0.01"
+# With these settings, the replica counts as lagging as soon as it's missing anything.
+TOLERATE_NO_LAG = "replicas.MAX_LAG_SECONDS = 0; replicas.PAUSE_SECONDS = 0.01"
 
 
 @pytest.fixture(scope="module")
 def replication(_databases: None) -> Iterator[Replication]:
-    """Servers of the same kind as the one that the other tests use."""
+    """Start a primary and a replica of the same kind as the main test server."""
     try:
         with replicated_servers(get_server_kind()) as servers:
             yield servers
@@ -67,10 +66,10 @@ class ReplicatedSite:
         self.name = project.packages["shop"]
         self.primary = replication.get_settings(replication.primary_port, self.name)
         self.log = project.folder / "log"
-        self.configure()
+        self.write_settings()
 
-    def configure(self, more_settings: str = "", **replica: Any) -> None:
-        """Write the settings. The keywords replace those of the replica."""
+    def write_settings(self, more_settings: str = "", **replica: Any) -> None:
+        """Write the settings. Keyword arguments override the replica's connection."""
         mirror = {"PORT": self.replication.replica_port, "TEST": {"MIRROR": "default"}}
         databases = {
             "default": self.primary,
@@ -90,9 +89,9 @@ class ReplicatedSite:
             *arguments, environment=environment, outputs=outputs
         )
 
-    def run(self, *arguments: str, code: int = 0) -> str:
-        """Run a command, check its exit code, and return its output."""
-        assert self.start(*arguments).end(60) == code, self.log.read_text()
+    def run(self, *arguments: str, status: int = 0) -> str:
+        """Run a command, check its exit status, and return its output."""
+        assert self.start(*arguments).end(60) == status, self.log.read_text()
         assert "Traceback" not in self.log.read_text()
         return self.log.read_text()
 
@@ -102,18 +101,10 @@ class ReplicatedSite:
     def on_replica(self, sql: str) -> Any:
         return self.replication.execute(self.replication.replica_port, sql, self.name)
 
-    def add_backfill(self) -> None:
-        """Write a migration that backfills the codes, in several batches."""
-        rows = ", ".join(["(NULL)"] * 500)
-        self.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
-        self.project.add(
-            "shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False
-        )
-
 
 @pytest.fixture
 def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]:
-    """A site whose replica has caught up."""
+    """Return a project with an empty Book(code) table, on an up-to-date replica."""
     site = ReplicatedSite(project, replication)
     replication.execute(replication.primary_port, f"CREATE DATABASE {site.name}")
     if VENDOR == "postgresql":
@@ -132,12 +123,18 @@ def site(project: Project, replication: Replication) -> Iterator[ReplicatedSite]
 
 
 def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -> None:
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
+    )
     site.replication.pause()
-    assert f"{WAITING}\n\nSummary:" in site.run("migrate", "--pre-deploy", "--plan")
+    assert f"{WAITING_FOR_REPLICA}\n\nSummary:" in site.run(
+        "migrate", "--pre-deploy", "--plan"
+    )
 
     process = site.start("migrate", "--pre-deploy")
-    wait_until(lambda: WAITING in site.log.read_text() or process.is_over())
+    wait_until(lambda: WAITING_FOR_REPLICA in site.log.read_text() or process.is_over())
     assert not process.is_over()
     site.replication.resume()
 
@@ -150,7 +147,9 @@ def test_pre_deploy_ends_when_the_replica_has_the_column(site: ReplicatedSite) -
 @pytest.mark.parametrize(
     "operation",
     [
-        pytest.param(ADD_PAGES, id="applied"),
+        pytest.param(
+            migrations.AddField("Book", "pages", IntegerField(null=True)), id="applied"
+        ),
         pytest.param(
             migrations.RemoveField("Book", "code"),
             id="postponed",
@@ -163,11 +162,13 @@ def test_each_run_fails_until_the_replica_has_caught_up(
 ) -> None:
     site.project.add("shop", "0002_change", [operation])
     site.replication.pause()
+
     for _ in range(2):
-        output = site.run("migrate", "--pre-deploy", "--wait", "0.1", code=1)
+        output = site.run("migrate", "--pre-deploy", "--wait", "0.1", status=1)
         assert 'Gave up waiting for the replica "replica" after 0.1 seconds.' in output
         assert 'To skip the wait, add "--wait 0".' in output
-    assert WAITING not in site.run("migrate", "--pre-deploy", "--wait", "0")
+    assert WAITING_FOR_REPLICA not in site.run("migrate", "--pre-deploy", "--wait", "0")
+
     site.replication.resume()
     site.run("migrate", "--pre-deploy")
 
@@ -178,33 +179,43 @@ def test_lag_does_not_hold_up_a_deployment_without_migrations(
 ) -> None:
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
-    assert f"{WAITING}... OK" in site.run("migrate", "--pre-deploy", "--wait", "0.1")
+    assert f"{WAITING_FOR_REPLICA}... OK" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1"
+    )
 
 
 def test_mirror_that_is_the_primary_is_not_waited_for(site: ReplicatedSite) -> None:
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
-    site.configure(PORT=site.primary["PORT"])
-    assert WAITING not in site.run("migrate", "--pre-deploy", "--plan")
-    # Only the server can tell that it is the same.
-    site.configure(PORT=str(site.primary["PORT"]))
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
+    )
+    site.write_settings(PORT=site.primary["PORT"])
+
+    assert WAITING_FOR_REPLICA not in site.run("migrate", "--pre-deploy", "--plan")
+
+    # With the port as a string, the settings differ, and only the server can tell.
+    site.write_settings(PORT=str(site.primary["PORT"]))
     assert not find_warnings(site.run("migrate", "--pre-deploy", "--wait", "0.1"))
 
 
 def test_status_names_the_replicas(
-    database: None, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
-    call_command("migrate", "--status")
-    assert "Replicas:\n  other\n" in capsys.readouterr().out
-    call_command("migrate", "--status", "--format=json")
-    assert json.loads(capsys.readouterr().out)["replicas"] == ["other"]
+
+    assert "Replicas:\n  other\n" in migrate("--status")
+    assert json.loads(migrate("--status", "--format=json"))["replicas"] == ["other"]
 
 
 def test_a_test_run_has_no_replicas(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """A database counts as a test database when its NAME is its TEST name."""
     monkeypatch.setitem(connections.settings["other"]["TEST"], "MIRROR", "default")
+
     assert replicas.find_replicas(connection) == ["other"]
+
     settings = connection.settings_dict
     monkeypatch.setitem(settings["TEST"], "NAME", settings["NAME"])
     assert replicas.find_replicas(connection) == []
@@ -216,39 +227,51 @@ def test_a_test_run_has_no_replicas(
 def test_replica_that_is_down_gives_one_warning(
     site: ReplicatedSite, failure: str
 ) -> None:
-    site.add_backfill()
+    """The replica's port is either closed, or open but never answers."""
+    rows = ", ".join(["(NULL)"] * 500)
+    site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
+    site.project.add("shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False)
     site.project.add(
         "shop",
         "0003_remove",
         [migrations.RemoveField("Book", "code")],
-        comment="# syzygy: ignore[copy-then-drop]",
+        ignore="copy-then-drop",
     )
+
     with socket.create_server((HOST, 0)) as silent:  # It never accepts a connection.
         port = silent.getsockname()[1] if failure == "hangs" else free_port()
-        site.configure(f"{IMPATIENT}; replicas.ANSWER_SECONDS = 0.2", PORT=port)
-        for command in (["migrate", "--pre-deploy"], ["backfill"], ["migrate"]):
-            wait = ["--wait", "0.1"] if "migrate" in command else []
-            output = site.run(*command, *wait)
-            assert (
-                read_warnings(output).count(
-                    'Continuing without the replica "replica": '
-                )
-                == 1
-            )
-    assert "Applying shop.0003_remove" in output
+        site.write_settings(
+            f"{TOLERATE_NO_LAG}; replicas.ANSWER_SECONDS = 0.2", PORT=port
+        )
+        pre_deploy = site.run("migrate", "--pre-deploy", "--wait", "0.1")
+        backfill = site.run("backfill")
+        post_deploy = site.run("migrate", "--wait", "0.1")
+
+    warning = 'Continuing without the replica "replica": '
+    for output in (pre_deploy, backfill, post_deploy):
+        assert read_warnings(output).count(warning) == 1
+    assert "Applying shop.0003_remove" in post_deploy
 
 
-def test_server_that_is_no_replica_gives_a_warning(site: ReplicatedSite) -> None:
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
+def test_server_that_is_not_a_replica_gives_a_warning(site: ReplicatedSite) -> None:
+    """The "replica" alias points to an unrelated server."""
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
+    )
     keys = ("HOST", "PORT", "USER", "PASSWORD", "NAME")
-    site.configure(**{key: connection.settings_dict[key] for key in keys})
+    site.write_settings(**{key: connection.settings_dict[key] for key in keys})
+
     assert "so its lag is unknown" in site.run("migrate", "--pre-deploy")
 
 
 def test_wait_sees_the_queries_on_the_replica(site: ReplicatedSite) -> None:
+    """A report keeps reading the removed column, but only on the replica."""
     site.project.add("shop", "0002_remove", [migrations.RemoveField("Book", "code")])
     report = f"SELECT count({connection.ops.quote_name('code')}) FROM shop_book"
     site.on_replica(report)
+
     process = site.start("migrate", "--wait", "1")
 
     def is_over_despite_report() -> bool:
@@ -268,18 +291,20 @@ def test_backfill_slows_down_while_the_replica_lags_and_still_ends(
     site: ReplicatedSite,
 ) -> None:
     site.replication.pause()
-    site.add_backfill()
-    site.configure(IMPATIENT)
+    rows = ", ".join(["(NULL)"] * 500)
+    site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
+    site.project.add("shop", "0002_fill", [Backfill("Book", "code", "a")], atomic=False)
+    site.write_settings(TOLERATE_NO_LAG)
     site.run("migrate", "--pre-deploy", "--wait", "0")
     assert site.run("backfill").count('Slowing down for the replica "replica"') == 1
     assert site.on_primary("SELECT count(code) FROM shop_book") == 500
 
     site.on_primary("UPDATE shop_book SET code = NULL")
-    site.configure(f"{IMPATIENT}; MIGRATION_BACKFILL_PAUSE = None")
+    site.write_settings(f"{TOLERATE_NO_LAG}; MIGRATION_BACKFILL_PAUSE = None")
     assert "Slowing down" not in site.run("backfill")
 
 
-def fill_codes(apps: Any, schema_editor: Any) -> None:
+def fill_codes_with_for_each_batch(apps: Any, schema_editor: Any) -> None:
     books = apps.get_model("shop", "Book").objects
     for_each_batch(books.filter(code=None), lambda batch: batch.update(code="a"))
 
@@ -291,9 +316,12 @@ def test_loop_in_batches_slows_down_while_the_replica_lags(
     rows = ", ".join(["(NULL)"] * 500)
     site.on_primary(f"INSERT INTO shop_book (code) VALUES {rows}")
     site.project.add(
-        "shop", "0002_fill", [migrations.RunPython(fill_codes)], atomic=False
+        "shop",
+        "0002_fill",
+        [migrations.RunPython(fill_codes_with_for_each_batch)],
+        atomic=False,
     )
-    site.configure(IMPATIENT)
+    site.write_settings(TOLERATE_NO_LAG)
 
     output = site.run("migrate", "--wait", "0")
 
@@ -305,7 +333,11 @@ def test_loop_in_batches_slows_down_while_the_replica_lags(
 def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
     site: ReplicatedSite,
 ) -> None:
-    site.configure(IMPATIENT)
+    """poll_pause() returns the 0.01 seconds to sleep, or 0 to allow a batch.
+
+    The program's loop ends when it gets two zeros in a row.
+    """
+    site.write_settings(TOLERATE_NO_LAG)
     site.replication.pause()
     site.on_primary("INSERT INTO shop_book (code) VALUES ('a')")
     program = (
@@ -314,6 +346,7 @@ def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
         "print([poll_pause(connection) for _ in range(4)], flush=True)\n"
         "while poll_pause(connection) or poll_pause(connection): pass"
     )
+
     process = site.start("shell", "--command", program)
     wait_until(lambda: "]" in site.log.read_text() or process.is_over())
     site.replication.resume()
@@ -323,7 +356,12 @@ def test_pauses_alternate_with_batches_until_the_replica_has_caught_up(
 
 @only_postgresql
 def test_waiting_needs_no_privilege(site: ReplicatedSite) -> None:
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    """An ordinary role can tell that the replica is behind."""
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
+    )
     site.on_primary(
         f"CREATE ROLE {site.name} LOGIN; GRANT ALL ON SCHEMA public TO {site.name}"
     )
@@ -331,29 +369,36 @@ def test_waiting_needs_no_privilege(site: ReplicatedSite) -> None:
         site.on_primary(f"ALTER TABLE {table} OWNER TO {site.name}")
     wait_until(lambda: site.on_replica(f"SELECT to_regrole('{site.name}')"))
     site.primary["USER"] = site.name
-    site.configure()
+    site.write_settings()
     site.replication.pause()
+
     assert "Gave up waiting" in site.run(
-        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+        "migrate", "--pre-deploy", "--wait", "0.1", status=1
     )
 
 
 @only_mysql
-def test_waits_by_gtids(site: ReplicatedSite) -> None:
+def test_wait_works_with_global_transaction_ids(site: ReplicatedSite) -> None:
     replication = site.replication
     if replication.kind == "mysql":  # MariaDB always has them.
         replication.enable_gtids()
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
-    replication.pause()
-    assert "Gave up waiting" in site.run(
-        "migrate", "--pre-deploy", "--wait", "0.1", code=1
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
     )
+    replication.pause()
+
+    assert "Gave up waiting" in site.run(
+        "migrate", "--pre-deploy", "--wait", "0.1", status=1
+    )
+
     replication.resume()
     assert not find_warnings(site.run("migrate", "--pre-deploy"))
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0
 
 
-PATCHED_RECORDER = """
+MAKE_RECORDER_MODEL_A_PROPERTY = """
 from django.db.migrations.recorder import MigrationRecorder
 
 model = MigrationRecorder.Migration
@@ -362,9 +407,16 @@ MigrationRecorder.Migration = property(lambda self: model)
 
 
 def test_recorder_may_have_its_model_as_a_property(site: ReplicatedSite) -> None:
-    site.project.write("shop", "__init__", PATCHED_RECORDER)
-    site.project.add("shop", "0002_pages", [ADD_PAGES])
+    """The replica is still checked if MigrationRecorder.Migration has been patched."""
+    site.project.write("shop", "__init__", MAKE_RECORDER_MODEL_A_PROPERTY)
+    site.project.add(
+        "shop",
+        "0002_pages",
+        [migrations.AddField("Book", "pages", IntegerField(null=True))],
+    )
+
     site.run("migrate", "--pre-deploy")
-    # Without pending migrations, the command compares those of both servers.
+    # Without pending migrations, the command compares what both servers have applied.
     site.run("migrate", "--pre-deploy")
+
     assert site.on_replica("SELECT count(pages) FROM shop_book") == 0

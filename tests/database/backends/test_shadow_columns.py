@@ -1,4 +1,4 @@
-"""A table gets a shadow column only if it has nothing that this could harm."""
+"""A table only gets a shadow column if that can't harm anything else about it."""
 
 from __future__ import annotations
 
@@ -29,10 +29,11 @@ from django.db.models import (
     UniqueConstraint,
 )
 
+from syzygy import Stage
 from syzygy.database.backends import get_backend, timeouts
 from syzygy.database.backends.postgresql import allowlist
 from tests.support.books import ORDINARY_ROLE, Books
-from tests.support.commands import check_migrations, migrate
+from tests.support.commands import migrate, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import (
@@ -53,162 +54,211 @@ from tests.support.sql import (
     query,
 )
 
-WIDEN = migrations.AlterField("Book", "n", BigIntegerField(null=True))
-WIDEN_KEY = migrations.AlterField("Book", "id", BigAutoField(primary_key=True))
-USES_SHADOW_COLUMN = "a shadow column for the new type of shop_book.n"
-CHANGED_EARLIER = "its migration first changes the column in another way"
-
-# SQL that gives the table something that Django doesn't know of, and how the output
-# names it.
-OBSTACLES = {
-    "policy": (HIDING_POLICY, "it has row-level security"),
-    "rule": (FREEZING_RULE, "rule frozen on table shop_book"),
-    "trigger": (FREEZING_TRIGGER, "trigger frozen on table shop_book"),
-    "not-valid": (
-        "ALTER TABLE shop_book ADD CONSTRAINT titled CHECK (title <> 'a') NOT VALID",
-        "constraint titled on table shop_book (NOT VALID)",
-    ),
-    "deferrable": ("ALTER TABLE shop_book ADD UNIQUE (n) DEFERRABLE", "is deferrable"),
-    "child-table": (
-        "CREATE TABLE novel () INHERITS (shop_book)",
-        "it uses partitioning or inheritance",
-    ),
-    "function-of-the-row": (
-        "CREATE FUNCTION label(shop_book) RETURNS text "
-        "LANGUAGE sql AS 'SELECT $1.title'",
-        "function label(shop_book)",
-    ),
-    "function-that-inserts": (
-        "CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS "
-        "$$BEGIN INSERT INTO shop_book VALUES (9, 'c', 3); END$$",
-        "the function seed() may rely on the order of its columns",
-    ),
-    "no-inherit": (
-        "ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT",
-        "own",
-    ),
-    "column-privilege": (
-        "GRANT SELECT (n) ON shop_book TO PUBLIC",
-        "privileges are granted on n",
-    ),
-    "statistics": (
-        "CREATE STATISTICS pairs ON title, n FROM shop_book",
-        "statistics object pairs",
-    ),
-    "statistics-target": (
-        "ALTER TABLE shop_book ALTER n SET STATISTICS 7",
-        "statistics target",
-    ),
-    "exclusion": (
-        "ALTER TABLE shop_book ADD CONSTRAINT apart EXCLUDE (n WITH =)",
-        "apart",
-    ),
-    "index-comment": (
-        "CREATE INDEX by_n ON shop_book (n); COMMENT ON INDEX by_n IS 'for the report'",
-        "by_n has a comment",
-    ),
-    "cluster": (
-        "CREATE INDEX by_n ON shop_book (n); CLUSTER shop_book USING by_n",
-        "by_n clusters the table",
-    ),
-}
-# The same for the column "id" of the table in the fixture ``item``.
-OBSTACLES_OF_A_KEY = {
-    "generated-column": (
-        "ALTER TABLE item ADD twice int GENERATED ALWAYS AS (id * 2) STORED",
-        "column twice of table item uses id",
-    ),
-    "foreign-key": (
-        "CREATE TABLE review (item int REFERENCES item)",
-        "review_item_fkey on table review uses id",
-    ),
-    "view": ("CREATE VIEW ids AS SELECT id FROM item", "view ids uses id"),
-    "domain": ("CREATE DOMAIN article AS item", "type article depends on it"),
-    "partitioned": (
-        "DROP TABLE item; "
-        "CREATE TABLE item (id int PRIMARY KEY) PARTITION BY RANGE (id)",
-        "it uses partitioning or inheritance",
-    ),
-    "parent-table": (
-        "CREATE TABLE thing (id int); ALTER TABLE item INHERIT thing",
-        "it uses partitioning or inheritance",
-    ),
-    "typed": (
-        "CREATE TYPE thing AS (id int); ALTER TABLE item OF thing",
-        "it is a typed table",
-    ),
-    "publication": (
-        "CREATE PUBLICATION everything FOR ALL TABLES",
-        "it is replicated by a publication",
-    ),
-    "no-key": ("ALTER TABLE item DROP CONSTRAINT item_pkey", "it has no primary key"),
-    "options": ("ALTER TABLE item ALTER id SET (n_distinct = -1)", "or options"),
-    "cycle": ("ALTER TABLE item ALTER id SET CYCLE", "has its own limits"),
-    "minimum": ("ALTER TABLE item ALTER id SET MINVALUE 0", "has its own limits"),
-    "maximum": ("ALTER TABLE item ALTER id SET MAXVALUE 9", "has its own limits"),
-    "shared-sequence": (
-        "CREATE TABLE draft (id int DEFAULT nextval('item_id_seq'))",
-        "item_id_seq is used by another object",
-    ),
-    # The last three edit the catalog. Otherwise they would need a label provider, a
-    # failed build, and a directory on the server.
-    "security-label": (
-        "INSERT INTO pg_seclabel "
-        "VALUES ('item'::regclass, 'pg_class'::regclass, 1, 'selinux', 'secret')",
-        "id has a security label",
-    ),
-    "invalid-index": (
-        "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass",
-        "item_pkey is invalid",
-    ),
-    "tablespace": (
-        "UPDATE pg_class SET reltablespace = pg_tablespace.oid FROM pg_tablespace "
-        "WHERE relname = 'item_pkey' AND spcname = 'pg_default'",
-        "item_pkey has its own tablespace",
-    ),
-}
+SHADOW_COLUMN_MESSAGE = "a shadow column for the new type of shop_book.n"
+COLUMN_CHANGED_FIRST_MESSAGE = "its migration first changes the column in another way"
 
 
 @pytest.fixture
-def item(database: None) -> Iterator[None]:
-    """Provide a table without a model, in a transaction that is rolled back."""
+def rolled_back_transaction(database: None) -> Iterator[None]:
+    """Run the test in a transaction, and roll it back afterward."""
     with transaction.atomic():
-        execute("CREATE TABLE item (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY)")
         yield
         transaction.set_rollback(True)
 
 
-@pytest.fixture
-def large(books: Books) -> Books:
+@only_postgresql
+@pytest.mark.parametrize(
+    ("sql", "reason"),
+    [
+        pytest.param(HIDING_POLICY, "it has row-level security", id="policy"),
+        pytest.param(FREEZING_RULE, "rule frozen on table shop_book", id="rule"),
+        pytest.param(
+            FREEZING_TRIGGER, "trigger frozen on table shop_book", id="trigger"
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book "
+            "ADD CONSTRAINT titled CHECK (title <> 'a') NOT VALID",
+            "constraint titled on table shop_book (NOT VALID)",
+            id="not-valid",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD UNIQUE (n) DEFERRABLE",
+            "is deferrable",
+            id="deferrable",
+        ),
+        pytest.param(
+            "CREATE TABLE novel () INHERITS (shop_book)",
+            "it uses partitioning or inheritance",
+            id="child-table",
+        ),
+        pytest.param(
+            "CREATE FUNCTION label(shop_book) RETURNS text "
+            "LANGUAGE sql AS 'SELECT $1.title'",
+            "function label(shop_book)",
+            id="function-of-the-row",
+        ),
+        pytest.param(
+            "CREATE FUNCTION seed() RETURNS void LANGUAGE plpgsql AS "
+            "$$BEGIN INSERT INTO shop_book VALUES (9, 'c', 3); END$$",
+            "the function seed() may rely on the order of its columns",
+            id="function-that-inserts",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT own CHECK (n > 0) NO INHERIT",
+            "own",
+            id="no-inherit",
+        ),
+        pytest.param(
+            "GRANT SELECT (n) ON shop_book TO PUBLIC",
+            "privileges are granted on n",
+            id="column-privilege",
+        ),
+        pytest.param(
+            "CREATE STATISTICS pairs ON title, n FROM shop_book",
+            "statistics object pairs",
+            id="statistics",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ALTER n SET STATISTICS 7",
+            "statistics target",
+            id="statistics-target",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD CONSTRAINT apart EXCLUDE (n WITH =)",
+            "apart",
+            id="exclusion",
+        ),
+        pytest.param(
+            "CREATE INDEX by_n ON shop_book (n); "
+            "COMMENT ON INDEX by_n IS 'for the report'",
+            "by_n has a comment",
+            id="index-comment",
+        ),
+        pytest.param(
+            "CREATE INDEX by_n ON shop_book (n); CLUSTER shop_book USING by_n",
+            "by_n clusters the table",
+            id="cluster",
+        ),
+    ],
+)
+def test_table_that_cannot_have_a_shadow_column_is_rewritten_as_by_django(
+    books: Books, sql: str, reason: str
+) -> None:
+    """The SQL adds something that rules out a shadow column. The output names it."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=1)
     books.insert(title="b", n=2)
     books.count_as_large()
-    return books
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
 
-
-@only_postgresql
-@pytest.mark.parametrize(("sql", "reason"), OBSTACLES.values(), ids=OBSTACLES)
-def test_table_with_an_obstacle_is_altered_as_django_does_it(
-    large: Books, sql: str, reason: str
-) -> None:
-    large.add(WIDEN)
-    with large.as_owner():
-        large.execute_in_both(sql)
+    with books.as_owner():
+        books.execute_in_both(sql)
         output = migrate("--pre-deploy")
+
     assert "shop_book is locked while it is rewritten" in output
     assert reason in output
     assert column("n") == [1, 2]
-    large.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @only_postgresql
-@pytest.mark.usefixtures("item")
-@pytest.mark.parametrize("case", OBSTACLES_OF_A_KEY)
-def test_allow_list_names_the_obstacle(case: str) -> None:
-    sql, reason = OBSTACLES_OF_A_KEY[case]
+@pytest.mark.usefixtures("rolled_back_transaction")
+@pytest.mark.parametrize(
+    ("sql", "reason"),
+    [
+        pytest.param(
+            "ALTER TABLE item ADD twice int GENERATED ALWAYS AS (id * 2) STORED",
+            "column twice of table item uses id",
+            id="generated-column",
+        ),
+        pytest.param(
+            "CREATE TABLE review (item int REFERENCES item)",
+            "review_item_fkey on table review uses id",
+            id="foreign-key",
+        ),
+        pytest.param(
+            "CREATE VIEW ids AS SELECT id FROM item", "view ids uses id", id="view"
+        ),
+        pytest.param(
+            "CREATE DOMAIN article AS item", "type article depends on it", id="domain"
+        ),
+        pytest.param(
+            "DROP TABLE item; "
+            "CREATE TABLE item (id int PRIMARY KEY) PARTITION BY RANGE (id)",
+            "it uses partitioning or inheritance",
+            id="partitioned",
+        ),
+        pytest.param(
+            "CREATE TABLE thing (id int); ALTER TABLE item INHERIT thing",
+            "it uses partitioning or inheritance",
+            id="parent-table",
+        ),
+        pytest.param(
+            "CREATE TYPE thing AS (id int); ALTER TABLE item OF thing",
+            "it is a typed table",
+            id="typed",
+        ),
+        pytest.param(
+            "CREATE PUBLICATION everything FOR ALL TABLES",
+            "it is replicated by a publication",
+            id="publication",
+        ),
+        pytest.param(
+            "ALTER TABLE item DROP CONSTRAINT item_pkey",
+            "it has no primary key",
+            id="no-key",
+        ),
+        pytest.param(
+            "ALTER TABLE item ALTER id SET (n_distinct = -1)",
+            "or options",
+            id="options",
+        ),
+        pytest.param(
+            "ALTER TABLE item ALTER id SET CYCLE", "has its own limits", id="cycle"
+        ),
+        pytest.param(
+            "ALTER TABLE item ALTER id SET MINVALUE 0",
+            "has its own limits",
+            id="minimum",
+        ),
+        pytest.param(
+            "ALTER TABLE item ALTER id SET MAXVALUE 9",
+            "has its own limits",
+            id="maximum",
+        ),
+        pytest.param(
+            "CREATE TABLE draft (id int DEFAULT nextval('item_id_seq'))",
+            "item_id_seq is used by another object",
+            id="shared-sequence",
+        ),
+        # The last three edit the catalog. Otherwise, they would need a label provider,
+        # a failed build, and a directory on the server.
+        pytest.param(
+            "INSERT INTO pg_seclabel "
+            "VALUES ('item'::regclass, 'pg_class'::regclass, 1, 'selinux', 'secret')",
+            "id has a security label",
+            id="security-label",
+        ),
+        pytest.param(
+            "UPDATE pg_index SET indisvalid = false WHERE indrelid = 'item'::regclass",
+            "item_pkey is invalid",
+            id="invalid-index",
+        ),
+        pytest.param(
+            "UPDATE pg_class SET reltablespace = pg_tablespace.oid FROM pg_tablespace "
+            "WHERE relname = 'item_pkey' AND spcname = 'pg_default'",
+            "item_pkey has its own tablespace",
+            id="tablespace",
+        ),
+    ],
+)
+def test_allowlist_says_why_a_key_cannot_be_replaced(sql: str, reason: str) -> None:
+    """A shadow column can replace item.id until the SQL has run."""
+    execute("CREATE TABLE item (id int GENERATED ALWAYS AS IDENTITY PRIMARY KEY)")
     backend = get_backend(connection)
+
     assert not allowlist.find_reason_not_to_replace(backend, "item", "id", dropped=[])
+
     execute(sql)
     found = allowlist.find_reason_not_to_replace(backend, "item", "id", dropped=[])
     assert reason in str(found)
@@ -216,6 +266,7 @@ def test_allow_list_names_the_obstacle(case: str) -> None:
 
 @only_postgresql
 def test_key_with_a_leftover_sequence_reuses_no_value(books: Books) -> None:
+    """The key has an unused sequence at 1, besides the real one at 50."""
     books.deploy(id=AutoField(primary_key=True))
     books.count_as_large()
     books.execute_in_both("""
@@ -224,22 +275,26 @@ def test_key_with_a_leftover_sequence_reuses_no_value(books: Books) -> None:
         ALTER TABLE shop_book ALTER id ADD GENERATED BY DEFAULT AS IDENTITY (START 50);
         INSERT INTO shop_book (title) VALUES ('a')
     """)
-    books.add(WIDEN_KEY)
+    books.add(migrations.AlterField("Book", "id", BigAutoField(primary_key=True)))
+
     assert "several sequences: shop_book_id_seq, shop_book_id_seq1" in migrate(
         "--pre-deploy"
     )
     books.assert_same_as_django()
+
     books.execute_in_both("INSERT INTO shop_book (title) VALUES ('b')")
     assert column("id") == column("id", "other") == [50, 51]
 
 
 @only_postgresql
 def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
+    """A shadow column would lose the replica identity, so the output rules it out."""
     books.deploy(id=AutoField(primary_key=True))
     books.insert(title="a")
     books.count_as_large()
     execute("ALTER TABLE shop_book REPLICA IDENTITY USING INDEX shop_book_pkey")
-    books.add(WIDEN_KEY)
+    books.add(migrations.AlterField("Book", "id", BigAutoField(primary_key=True)))
+
     output = migrate("--pre-deploy")
     identity = query("SELECT indexrelid::regclass FROM pg_index WHERE indisreplident")
     assert identity == [("shop_book_pkey",)]
@@ -248,9 +303,13 @@ def test_replica_identity_outlasts_a_new_type(books: Books) -> None:
 
 @only_postgresql
 def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
-    large: Books,
+    books: Books,
 ) -> None:
-    large.execute_in_both("""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.execute_in_both("""
         CREATE VIEW titles AS SELECT title FROM shop_book;
         CREATE STATISTICS pairs ON id, title FROM shop_book;
         CREATE INDEX by_n ON shop_book (n DESC) INCLUDE (title) WHERE n > 0;
@@ -258,9 +317,10 @@ def test_objects_that_are_unaffected_or_carried_over_allow_a_shadow_column(
         COMMENT ON COLUMN shop_book.n IS 'pages';
         GRANT SELECT ON shop_book TO PUBLIC
     """)
-    large.add(WIDEN)
-    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
-    large.assert_same_as_django()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
+    books.assert_same_as_django()
 
 
 @only_postgresql
@@ -276,7 +336,8 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
         "SELECT relacl::text FROM pg_class WHERE relname = 'shop_book_id_seq'"
     )
     before = query(find_privileges)
-    books.add(WIDEN_KEY)
+    books.add(migrations.AlterField("Book", "id", BigAutoField(primary_key=True)))
+
     assert "Adding a shadow column for the new type" in migrate("--pre-deploy")
     assert query(find_privileges) == before
 
@@ -284,7 +345,10 @@ def test_sequence_keeps_its_privileges(books: Books) -> None:
 @only_postgresql
 @pytest.mark.parametrize("kind", ["identity", "serial"])
 def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
-    """Before version 4.1, Django created serial columns."""
+    """Books are inserted before, during and after the change.
+
+    Django created serial columns before version 4.1, and identity columns since then.
+    """
     books.deploy(id=AutoField(primary_key=True))
     if kind == "serial":
         books.execute_in_both(
@@ -297,108 +361,156 @@ def test_sequence_continues_after_the_last_key(books: Books, kind: str) -> None:
 
     insert()
     books.count_as_large()
-    books.add(WIDEN_KEY)
+    books.add(migrations.AlterField("Book", "id", BigAutoField(primary_key=True)))
+
     with before_statement("LOCK TABLE", insert):
         assert "Adding a shadow column for the new type" in migrate("--pre-deploy")
+
     insert()
     assert column("id") == [1, 2, 3]
     books.assert_same_as_django()
 
 
 @only_postgresql
-def test_index_keeps_the_name_that_the_migration_gives_it(large: Books) -> None:
-    large.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
+def test_index_keeps_the_name_that_the_migration_gives_it(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
+
     migrate()
-    large.add(
-        migrations.RenameIndex("Book", new_name="by_pages", old_name="by_n"), WIDEN
+    books.add(
+        migrations.RenameIndex("Book", new_name="by_pages", old_name="by_n"),
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
     )
     migrate()
-    large.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 @only_postgresql
-def test_publication_of_a_schema_that_the_role_cannot_use_is_no_obstacle(
-    large: Books,
+def test_publication_in_an_inaccessible_schema_allows_a_shadow_column(
+    books: Books,
 ) -> None:
-    large.add(WIDEN)
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     execute("""
         CREATE SCHEMA audit;
         CREATE TABLE audit.shop_book ();
         CREATE PUBLICATION audit FOR TABLE audit.shop_book
     """)
+
     try:
-        with large.as_owner():
-            assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
+        with books.as_owner():
+            assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
     finally:
         execute("DROP PUBLICATION audit; DROP SCHEMA audit CASCADE")
 
 
 @only_postgresql
-def test_role_without_temporary_tables_is_told_about_the_lock(large: Books) -> None:
+def test_role_without_temporary_tables_is_told_about_the_lock(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
     name = connection.settings_dict["NAME"]
-    large.add(WIDEN)
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     execute(f"REVOKE TEMPORARY ON DATABASE {name} FROM PUBLIC")
+
     try:
-        with large.as_owner():
+        with books.as_owner():
             output = migrate("--pre-deploy")
     finally:
         execute(f"GRANT TEMPORARY ON DATABASE {name} TO PUBLIC")
+
     assert "needs the TEMPORARY privilege" in output
-    large.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @only_postgresql
 @pytest.mark.parametrize(
-    ("start", "sql", "complaint"),
+    ("next_statement", "sql", "code", "message"),
     [
         (
             'UPDATE "shop_book"',
             FREEZING_RULE,
+            "shadow-column-differs",
             'In row 1 of "shop_book", "n" doesn\'t match',
         ),
         (
             "LOCK TABLE",
             "ALTER TABLE shop_book DISABLE TRIGGER USER",
+            "sync-trigger-lost",
             "was disabled or dropped",
         ),
     ],
     ids=["backfill", "swap"],
 )
-def test_shadow_column_that_may_lack_values_does_not_replace_its_column(
-    large: Books, start: str, sql: str, complaint: str
+def test_shadow_column_that_may_be_out_of_date_does_not_replace_its_column(
+    books: Books, next_statement: str, sql: str, code: str, message: str
 ) -> None:
-    """The table changes after it has passed the allow-list."""
+    """Just before ``next_statement``, the SQL stops the shadow column being updated."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
     before = schema()
-    large.add(WIDEN)
-    interference = before_statement(start, lambda: execute(sql))
-    with interference, pytest.raises(CommandError, match=complaint):
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+    interference = before_statement(next_statement, lambda: execute(sql))
+
+    with interference, refused_with(code) as error:
         migrate("--pre-deploy")
+
+    assert message in str(error.value)
     assert column("n") == [1, 2]
     assert schema() == before
 
 
-# What another client does to a column that has the check "small" and the index "by_n".
-CONCURRENT_CHANGES = {
-    "index": "CREATE UNIQUE INDEX by_hand ON shop_book (n)",
-    "predicate": "CREATE INDEX by_hand ON shop_book (title) WHERE n > 0",
-    "foreign-key": "ALTER TABLE shop_book ADD FOREIGN KEY (n) REFERENCES shop_book",
-    "not-null": "ALTER TABLE shop_book ALTER n SET NOT NULL",
-    "same-name": "ALTER TABLE shop_book DROP CONSTRAINT small, "
-    "ADD CONSTRAINT small CHECK (n < 5)",
-    "index-to-constraint": "ALTER TABLE shop_book ADD UNIQUE USING INDEX by_n",
-    "drop": "DROP INDEX by_n",
-}
-
-
 @only_postgresql
-@pytest.mark.parametrize("sql", CONCURRENT_CHANGES.values(), ids=CONCURRENT_CHANGES)
-def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> None:
-    large.execute_in_both("""
+@pytest.mark.parametrize(
+    "sql",
+    [
+        pytest.param("CREATE UNIQUE INDEX by_hand ON shop_book (n)", id="index"),
+        pytest.param(
+            "CREATE INDEX by_hand ON shop_book (title) WHERE n > 0", id="predicate"
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD FOREIGN KEY (n) REFERENCES shop_book",
+            id="foreign-key",
+        ),
+        pytest.param("ALTER TABLE shop_book ALTER n SET NOT NULL", id="not-null"),
+        pytest.param(
+            "ALTER TABLE shop_book DROP CONSTRAINT small, "
+            "ADD CONSTRAINT small CHECK (n < 5)",
+            id="same-name",
+        ),
+        pytest.param(
+            "ALTER TABLE shop_book ADD UNIQUE USING INDEX by_n",
+            id="index-to-constraint",
+        ),
+        pytest.param("DROP INDEX by_n", id="drop"),
+    ],
+)
+def test_change_by_another_client_outlasts_the_swap(books: Books, sql: str) -> None:
+    """Another client runs the SQL just before the shadow column is swapped in.
+
+    The command fails without losing that change, and succeeds when it's rerun.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.execute_in_both("""
         ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9);
         CREATE UNIQUE INDEX by_n ON shop_book (n)
     """)
     execute(sql, "other")
-    large.add(WIDEN)
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
     with (
         other_session() as client,
         before_statement('LOCK TABLE "shop_book"', lambda: client(sql)),
@@ -406,8 +518,10 @@ def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> N
     ):
         migrate("--pre-deploy")
     assert schema() == schema("other")
+
     migrate("--pre-deploy")
-    large.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 @only_postgresql
@@ -419,90 +533,229 @@ def test_change_by_another_client_outlasts_the_swap(large: Books, sql: str) -> N
     ],
     ids=["unplanned", "lost"],
 )
-def test_column_is_kept_if_a_constraint_has_no_copy(large: Books, sql: str) -> None:
-    """The migration's own transaction makes the change, after the table is locked."""
+def test_column_is_kept_if_a_constraint_has_no_copy(books: Books, sql: str) -> None:
+    """A constraint or its prebuilt copy changes after the table has been locked.
+
+    The SQL runs in the migration's own transaction, which fails and can then be rerun.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
 
     def interfere() -> None:
         [(copy,)] = query("SELECT conname FROM pg_constraint WHERE conname ~ '_ahead_'")
         execute(sql.format(copy=copy))
 
-    large.execute_in_both("ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9)")
+    books.execute_in_both("ALTER TABLE shop_book ADD CONSTRAINT small CHECK (n < 9)")
     before = schema()
-    large.add(migrations.AddField("Book", "note", char(null=True)), WIDEN)
+    books.add(
+        migrations.AddField("Book", "note", char(null=True)),
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
+    )
+
     with (
         before_statement('ALTER TABLE "shop_book" ADD COLUMN "note"', interfere),
-        pytest.raises(CommandError, match=r"missing a copy of (small|unplanned)\."),
+        refused_with("shadow-column-incomplete") as error,
     ):
         migrate("--pre-deploy")
+
+    error.match(r"missing a copy of (small|unplanned)\.")
     assert schema() == before
-    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
-    large.assert_same_as_django()
 
-
-def alter_n(field_class: Any = IntegerField, **options: Any) -> migrations.AlterField:
-    return migrations.AlterField("Book", "n", field_class(**options))
-
-
-WIDEN_N = alter_n(BigIntegerField)
-WIDEN_ROW = migrations.AlterField("Book", "row", BigIntegerField())
-UNIQUE_PAIR = UniqueConstraint(fields=["title", "n"], name="pair")
-NOT_TOGETHER = migrations.AlterUniqueTogether("Book", set())
-# The operations of one file, and whether they run online.
-LONG_FILES = {
-    "null-first": ([alter_n(null=True), alter_n(BigIntegerField, null=True)], False),
-    "comment-first": ([alter_n(db_comment="pages"), WIDEN_N], False),
-    "type-first": ([alter_n(SmallIntegerField), WIDEN_N], False),
-    "check-first": ([alter_n(PositiveIntegerField), WIDEN_N], False),
-    "unique-first": ([migrations.AddConstraint("Book", UNIQUE_PAIR), WIDEN_N], False),
-    "included-first": (
-        [
-            migrations.AddIndex("Book", Index(fields=["id"], include=["n"], name="i")),
-            WIDEN_N,
-        ],
-        False,
-    ),
-    "no-sql-first": ([alter_n(default=1, help_text="Pages."), WIDEN_N], True),
-    "other-column-first": (
-        [migrations.AddIndex("Book", Index(fields=["-title"], name="i")), WIDEN_N],
-        True,
-    ),
-    "drop-first": ([NOT_TOGETHER, WIDEN_N], True),
-    "column-drop-first": (
-        [NOT_TOGETHER, migrations.RemoveField("Book", "row"), WIDEN_N],
-        True,
-    ),
-    "unique-last": ([WIDEN_N, migrations.AddConstraint("Book", UNIQUE_PAIR)], True),
-    "drop-last": ([WIDEN_N, NOT_TOGETHER, migrations.RemoveField("Book", "row")], True),
-    "drop-between": ([WIDEN_N, NOT_TOGETHER, WIDEN_ROW], True),
-    "two-columns": ([WIDEN_N, WIDEN_ROW], True),
-}
-
-
-@only_postgresql
-@pytest.mark.parametrize(
-    ("operations", "is_online"), LONG_FILES.values(), ids=LONG_FILES
-)
-def test_long_file_loses_nothing_and_its_lock_is_predicted(
-    books: Books, operations: list[Any], is_online: bool
-) -> None:
-    options = {"unique_together": {("n", "row")}}
-    books.deploy(options=options, n=IntegerField(), row=IntegerField())
-    books.insert(title="a", n=1, row=1)
-    # Only "syzygy_ahead_" is the prefix of prebuilt objects.
-    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
-    books.count_as_large()
-    books.add(*operations, stage="post_deploy")
-    assert (CHANGED_EARLIER not in check_migrations("--all")) == is_online
-    output = migrate()
-    assert (CHANGED_EARLIER not in output) == is_online
-    assert (USES_SHADOW_COLUMN in output) == is_online
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
     books.assert_same_as_django()
 
 
 @only_postgresql
-@pytest.mark.parametrize("alters_foreign_key", [False, True])
-def test_keys_of_related_models_are_widened_online_unless_changed_first(
-    books: Books, alters_foreign_key: bool
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", IntegerField(null=True)),
+                migrations.AlterField("Book", "n", BigIntegerField(null=True)),
+            ],
+            id="null-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", IntegerField(db_comment="pages")),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="comment-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", SmallIntegerField()),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="type-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", PositiveIntegerField()),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="check-first",
+        ),
+        pytest.param(
+            [
+                migrations.AddConstraint(
+                    "Book", UniqueConstraint(fields=["title", "n"], name="pair")
+                ),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="unique-first",
+        ),
+        pytest.param(
+            [
+                migrations.AddIndex(
+                    "Book", Index(fields=["id"], include=["n"], name="i")
+                ),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="included-first",
+        ),
+    ],
+)
+def test_no_shadow_column_if_the_migration_changes_the_column_first(
+    books: Books, operations: list[Any]
+) -> None:
+    options = {"unique_together": {("n", "row")}}
+    books.deploy(options=options, n=IntegerField(), row=IntegerField())
+    books.insert(title="a", n=1, row=1)
+    # This index must survive. Only "syzygy_ahead_" marks a prebuilt object.
+    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
+    books.count_as_large()
+    books.add(*operations, stage=Stage.POST_DEPLOY)
+
+    report = run("check_migrations", "--all")
+    output = migrate()
+
+    assert COLUMN_CHANGED_FIRST_MESSAGE in report
+    assert COLUMN_CHANGED_FIRST_MESSAGE in output
+    assert SHADOW_COLUMN_MESSAGE not in output
+    books.assert_same_as_django()
+
+
+@only_postgresql
+@pytest.mark.parametrize(
+    "operations",
+    [
+        pytest.param(
+            [
+                migrations.AlterField(
+                    "Book", "n", IntegerField(default=1, help_text="Pages.")
+                ),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="no-sql-first",
+        ),
+        pytest.param(
+            [
+                migrations.AddIndex("Book", Index(fields=["-title"], name="i")),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="other-column-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterUniqueTogether("Book", set()),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="drop-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterUniqueTogether("Book", set()),
+                migrations.RemoveField("Book", "row"),
+                migrations.AlterField("Book", "n", BigIntegerField()),
+            ],
+            id="column-drop-first",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", BigIntegerField()),
+                migrations.AddConstraint(
+                    "Book", UniqueConstraint(fields=["title", "n"], name="pair")
+                ),
+            ],
+            id="unique-last",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", BigIntegerField()),
+                migrations.AlterUniqueTogether("Book", set()),
+                migrations.RemoveField("Book", "row"),
+            ],
+            id="drop-last",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", BigIntegerField()),
+                migrations.AlterUniqueTogether("Book", set()),
+                migrations.AlterField("Book", "row", BigIntegerField()),
+            ],
+            id="drop-between",
+        ),
+        pytest.param(
+            [
+                migrations.AlterField("Book", "n", BigIntegerField()),
+                migrations.AlterField("Book", "row", BigIntegerField()),
+            ],
+            id="two-columns",
+        ),
+    ],
+)
+def test_other_operations_in_the_migration_allow_a_shadow_column(
+    books: Books, operations: list[Any]
+) -> None:
+    options = {"unique_together": {("n", "row")}}
+    books.deploy(options=options, n=IntegerField(), row=IntegerField())
+    books.insert(title="a", n=1, row=1)
+    # This index must survive. Only "syzygy_ahead_" marks a prebuilt object.
+    books.execute_in_both('CREATE INDEX syzygy_fan ON shop_book (n) WHERE "row" > 0')
+    books.count_as_large()
+    books.add(*operations, stage=Stage.POST_DEPLOY)
+
+    report = run("check_migrations", "--all")
+    output = migrate()
+
+    assert COLUMN_CHANGED_FIRST_MESSAGE not in report
+    assert COLUMN_CHANGED_FIRST_MESSAGE not in output
+    assert SHADOW_COLUMN_MESSAGE in output
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_keys_of_related_models_are_widened_online(books: Books) -> None:
+    books.deploy(id=AutoField(primary_key=True))
+    books.insert(title="a")
+    books.add(
+        migrations.CreateModel("Author", [("id", AutoField(primary_key=True))]),
+        migrations.AddField("Book", "author", ForeignKey("Author", CASCADE, null=True)),
+    )
+    migrate()
+    execute("INSERT INTO shop_author VALUES (1)")
+    books.count_as_large()
+    books.add(
+        migrations.AlterField("Author", "id", BigAutoField(primary_key=True)),
+        migrations.AlterField("Book", "id", BigAutoField(primary_key=True)),
+    )
+
+    report = run("check_migrations", "--all")
+    output = migrate("--pre-deploy")
+
+    assert COLUMN_CHANGED_FIRST_MESSAGE not in report
+    assert COLUMN_CHANGED_FIRST_MESSAGE not in output
+    assert "is locked" not in output
+    books.assert_same_as_django()
+
+
+@only_postgresql
+def test_key_is_widened_under_a_lock_if_its_foreign_key_is_altered_first(
+    books: Books,
 ) -> None:
     books.deploy(id=AutoField(primary_key=True))
     books.insert(title="a")
@@ -513,81 +766,120 @@ def test_keys_of_related_models_are_widened_online_unless_changed_first(
     migrate()
     execute("INSERT INTO shop_author VALUES (1)")
     books.count_as_large()
-    operations = [
+    books.add(
+        migrations.AlterField(
+            "Book", "author", ForeignKey("Author", CASCADE, null=True, default=None)
+        ),
         migrations.AlterField("Author", "id", BigAutoField(primary_key=True)),
-        WIDEN_KEY,
-    ]
-    if alters_foreign_key:
-        foreign_key = ForeignKey("Author", CASCADE, null=True, default=None)
-        operations.insert(0, migrations.AlterField("Book", "author", foreign_key))
-    books.add(*operations)
-    assert (CHANGED_EARLIER in check_migrations("--all")) == alters_foreign_key
+        migrations.AlterField("Book", "id", BigAutoField(primary_key=True)),
+    )
+
+    report = run("check_migrations", "--all")
     output = migrate("--pre-deploy")
-    assert (CHANGED_EARLIER in output) == alters_foreign_key
-    assert ("is locked" in output) == alters_foreign_key
+
+    assert COLUMN_CHANGED_FIRST_MESSAGE in report
+    assert COLUMN_CHANGED_FIRST_MESSAGE in output
+    assert "is locked" in output
     books.assert_same_as_django()
 
 
 @only_postgresql
-def test_new_column_that_is_extended_leaves_others_online(large: Books) -> None:
-    large.add(
+def test_new_column_that_is_extended_leaves_others_online(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(
         migrations.AddField("Book", "note", CharField(max_length=5, null=True)),
         migrations.AlterField("Book", "note", CharField(max_length=9, null=True)),
-        WIDEN,
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
     )
-    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
-    large.assert_same_as_django()
+
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
+    books.assert_same_as_django()
 
 
 @only_postgresql
-def test_write_after_the_sync_trigger_was_dropped_is_kept(large: Books) -> None:
+def test_write_after_the_sync_trigger_was_dropped_is_kept(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+
     def write_without_trigger() -> None:
         [name] = find_sync_triggers()
         with other_session() as client:
             client(f'DROP TRIGGER "~{name}" ON shop_book; UPDATE shop_book SET n = 7')
 
-    large.add(WIDEN)
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     interference = before_statement("LOCK TABLE", write_without_trigger)
+
     with interference, refused_with("sync-trigger-lost"):
         migrate("--pre-deploy")
+
     migrate("--pre-deploy")
+
     assert column("n") == [7, 7]
 
 
 @only_postgresql
 def test_shadow_column_is_rebuilt_if_its_trigger_was_ever_disabled(
-    large: Books,
+    books: Books,
 ) -> None:
-    large.add(WIDEN)
+    """A killed run leaves a shadow column, which then misses an update."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
     leave_prebuilt_objects()
     execute("""
         ALTER TABLE shop_book DISABLE TRIGGER USER;
         UPDATE shop_book SET n = 7;
         ALTER TABLE shop_book ENABLE TRIGGER USER
     """)
-    assert USES_SHADOW_COLUMN in migrate("--pre-deploy")
+
+    assert SHADOW_COLUMN_MESSAGE in migrate("--pre-deploy")
     assert column("n") == [7, 7]
 
 
 @only_postgresql
 def test_older_snapshot_keeps_a_shadow_column_from_replacing_its_column(
-    large: Books,
+    books: Books,
 ) -> None:
-    large.add(WIDEN)
-    large.monkeypatch.setattr(timeouts, "GIVE_UP_AFTER", 0.2)
+    """A report's snapshot predates the backfill, so the command waits and gives up."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+    books.monkeypatch.setattr(timeouts, "GIVE_UP_AFTER", 0.2)
+
     with other_session() as report:
         report("BEGIN ISOLATION LEVEL REPEATABLE READ")
         [(process,)] = report("SELECT pg_backend_pid()")  # It locks no table.
         with pytest.raises(CommandError, match=f"started before .* Process {process} "):
             migrate("--pre-deploy")
         assert report("SELECT n FROM shop_book ORDER BY id") == [(1,), (2,)]
+
     migrate("--pre-deploy")
-    large.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 @only_postgresql
-def test_only_older_snapshots_are_waited_for_and_without_a_lock(large: Books) -> None:
-    large.add(WIDEN)
+def test_only_older_snapshots_are_waited_for_and_without_a_lock(books: Books) -> None:
+    """While the command waits, one snapshot ends and a newer one begins.
+
+    LOCK TABLE NOWAIT would fail if the command held a lock. The newer transaction is
+    still open at the end, so it wasn't waited for.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AlterField("Book", "n", BigIntegerField(null=True)))
+
     with other_session() as older, other_session() as newer:
         older("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
 
@@ -597,7 +889,7 @@ def test_only_older_snapshots_are_waited_for_and_without_a_lock(large: Books) ->
             older("COMMIT")
 
         clock = SimpleNamespace(monotonic=time.monotonic, sleep=take_turns)
-        large.monkeypatch.setattr(
+        books.monkeypatch.setattr(
             "syzygy.database.backends.postgresql.snapshots.time", clock
         )
         migrate("--pre-deploy")
@@ -616,55 +908,85 @@ def end_the_session() -> None:
 @only_postgresql
 @pytest.mark.parametrize("failure", [fill_the_disk, press_ctrl_c, end_the_session])
 def test_old_release_can_write_after_a_failure(
-    large: Books, failure: Callable[[], None]
+    books: Books, failure: Callable[[], None]
 ) -> None:
+    """Nothing that was built in advance still rejects duplicates or large numbers."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
     unique = UniqueConstraint(fields=["title"], name="one")
-    large.add(
+    books.add(
         migrations.AlterField("Book", "n", SmallIntegerField()),
         migrations.AddConstraint("Book", unique),
     )
+
     with (
         before_statement("LOCK TABLE", failure),
         pytest.raises((CommandError, KeyboardInterrupt)),
     ):
         migrate()
+
     execute("INSERT INTO shop_book (title, n) VALUES ('a', NULL), ('a', 1000000)")
 
 
 @only_postgresql
-def test_old_release_can_write_after_a_row_was_rejected(large: Books) -> None:
+def test_old_release_can_write_after_a_row_was_rejected(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
     execute("UPDATE shop_book SET n = 1000000 WHERE id = 2")
     before = schema()
-    large.add(migrations.AlterField("Book", "n", SmallIntegerField(null=True)))
+    books.add(migrations.AlterField("Book", "n", SmallIntegerField(null=True)))
+
     with pytest.raises(CommandError, match="Row 2 of shop_book"):
         migrate()
     assert schema() == before
+
     execute("INSERT INTO shop_book (title, n) VALUES ('old', 1000000)")
 
 
 @only_postgresql
-def test_column_is_kept_whose_migration_was_completed_by_hand(large: Books) -> None:
-    large.add(migrations.AddField("Book", "code", char(null=True, db_index=True)))
+def test_column_is_kept_whose_migration_was_completed_by_hand(books: Books) -> None:
+    """The migration fails after adding its column, and is then faked.
+
+    Later runs must not drop that column as a leftover.
+    """
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(migrations.AddField("Book", "code", char(null=True, db_index=True)))
+
     with before_statement("CREATE INDEX", fill_the_disk), pytest.raises(CommandError):
         migrate()
+
     migrate("--fake")
     execute("UPDATE shop_book SET code = title")
-    large.add(migrations.AddField("Book", "note", char(null=True)))
+    books.add(migrations.AddField("Book", "note", char(null=True)))
     migrate("shop", "0003")
+
     assert column("code") == ["a", "b"]
 
 
 @only_postgresql
-def test_generated_column_gets_no_shadow_column(large: Books) -> None:
+def test_generated_column_gets_no_shadow_column(books: Books) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+
     def twice(output_field: Any) -> Any:
         return GeneratedField(
             expression=F("n") * 2, output_field=output_field, db_persist=True
         )
 
-    large.add(migrations.AddField("Book", "twice", twice(IntegerField())))
-    large.add(migrations.AlterField("Book", "twice", twice(BigIntegerField())))
+    books.add(migrations.AddField("Book", "twice", twice(IntegerField())))
+    books.add(migrations.AlterField("Book", "twice", twice(BigIntegerField())))
+
     assert "twice is a generated column" in migrate()
-    large.assert_same_as_django()
+    books.assert_same_as_django()
 
 
 @only_postgresql
@@ -674,7 +996,7 @@ def test_generated_column_gets_no_shadow_column(large: Books) -> None:
         [
             migrations.RemoveField("Book", "n"),
             migrations.AddField("Book", "n", IntegerField(null=True)),
-            WIDEN,
+            migrations.AlterField("Book", "n", BigIntegerField(null=True)),
         ],
         [
             migrations.DeleteModel("Book"),
@@ -689,32 +1011,46 @@ def test_generated_column_gets_no_shadow_column(large: Books) -> None:
     ids=["column", "table"],
 )
 def test_nothing_is_built_from_rows_that_the_migration_drops(
-    large: Books, operations: list[Any]
+    books: Books, operations: list[Any]
 ) -> None:
-    large.add(*operations)
+    """The migration drops and recreates n, so the old values 1 and 2 don't matter."""
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=1)
+    books.insert(title="b", n=2)
+    books.count_as_large()
+    books.add(*operations)
+
     migrate()
-    large.assert_same_as_django()
+
+    books.assert_same_as_django()
 
 
 @only_postgresql
 def test_constraint_is_checked_after_a_rewrite_has_rounded_the_values(
     books: Books,
 ) -> None:
-    books.deploy("'a', -0.2", n=FloatField())
-    books.execute_in_both(OBSTACLES["statistics"][0])
+    """The value -0.2 only satisfies the check after it has been rounded to 0.
+
+    The statistics object rules out a shadow column, so the table is rewritten.
+    """
+    books.deploy(n=FloatField())
+    books.insert(title="a", n=-0.2)
+    books.execute_in_both("CREATE STATISTICS pairs ON title, n FROM shop_book")
     books.count_as_large()
     positive = CheckConstraint(condition=Q(n__gte=0), name="positive")
     books.add(
         migrations.AlterField("Book", "n", IntegerField()),
         migrations.AddConstraint("Book", positive),
     )
+
     migrate()
+
     books.assert_same_as_django()
 
 
 @only_postgresql
 def test_type_change_leaves_string_literals_alone(books: Books) -> None:
-    """The literal is the quoted name of the column."""
+    """The conditions contain the string '"n"', which looks like the column's name."""
     condition = Q(n__gt=0) & ~Q(title='"n"')
     old_check = CheckConstraint(condition=condition, name="old_check")
     options = {"constraints": [old_check]}
@@ -724,11 +1060,13 @@ def test_type_change_leaves_string_literals_alone(books: Books) -> None:
     new_check = CheckConstraint(condition=condition, name="new_check")
     new_index = UniqueConstraint(fields=["n"], condition=condition, name="new_index")
     books.add(
-        WIDEN,
+        migrations.AlterField("Book", "n", BigIntegerField(null=True)),
         migrations.AddConstraint("Book", new_check),
         migrations.AddConstraint("Book", new_index),
     )
-    assert USES_SHADOW_COLUMN in migrate()
+
+    assert SHADOW_COLUMN_MESSAGE in migrate()
+
     definitions = query(
         "SELECT pg_get_constraintdef(oid) FROM pg_constraint "
         "WHERE conname IN ('old_check', 'new_check') "

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.skipif(VENDOR != "sqlite", reason="It is about SQLite."
 
 
 @contextmanager
-def beside_writer() -> Iterator[None]:
+def client_briefly_locking_before_each_write() -> Iterator[None]:
     """Let a client take the write lock for a moment before each write, if it can."""
     name = connection.settings_dict["NAME"]
     client = sqlite3.connect(name, timeout=0, check_same_thread=False)
@@ -51,9 +51,10 @@ def count_letters(book: Any) -> int:
 
 @pytest.mark.parametrize("atomic", [True, False])
 def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
+    """Deploying, rolling back and redeploying never fail with "database is locked"."""
     books.deploy(shelf=char(default="x"), code=char())
     books.insert(title="Emma", shelf="x", code="y")
-    old = read_status()["release"]["name"]
+    old_release = read_status()["release"]["name"]
     books.add(
         migrations.AddField("Book", "pages", IntegerField(default=1)), atomic=atomic
     )
@@ -61,14 +62,17 @@ def test_each_command_waits_for_a_writer(books: Books, atomic: bool) -> None:
     books.add(
         Backfill("Book", "letters", from_row=count_letters),
         atomic=False,
-        comment="# syzygy: ignore[copy-then-drop]",
+        ignore="copy-then-drop",
     )
     books.add(*rename_by_conversion("code", "isbn", char(default="")), atomic=atomic)
     books.add(migrations.RemoveField("Book", "shelf"), atomic=atomic)
-    with beside_writer():
+
+    with client_briefly_locking_before_each_write():
         roll_out()
-        migrate("--pre-deploy", "--rollback-to", old)
-        migrate("--rollback-to", old)
+        migrate("--pre-deploy", "--rollback-to", old_release)
+        migrate("--rollback-to", old_release)
         migrate()
+
     books.assert_same_as_django()
+    # The connection has Django's default transaction mode again.
     assert vars(connections["default"])["transaction_mode"] is None

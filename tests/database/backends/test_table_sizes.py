@@ -1,4 +1,4 @@
-"""The size of a table includes the values that are stored apart from their rows."""
+"""A table's size includes large values that are stored outside their rows."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.support.sql import execute
 
 pytestmark = only_servers
 
-PARTITION = {
+PARTITION_THE_TABLE = {
     "mysql": "ALTER TABLE shop_book PARTITION BY HASH (id) PARTITIONS 2",
     "postgresql": """
         CREATE TABLE part (LIKE shop_book);
@@ -35,12 +35,17 @@ PARTITION = {
 def test_few_rows_with_large_values_are_not_rewritten(
     books: Books, settings: Any, is_partitioned: bool, is_analyzed: bool
 ) -> None:
+    """Fifty rows of 200 kB each exceed the 5 MB limit, even with stale statistics.
+
+    Adding a stored column would rewrite the table, so it's done online or refused.
+    """
     settings.MIGRATION_LONG_LOCK_LIMIT = 5_000_000
     books.deploy(*["'a', ''"] * 50, body=TextField())
     if is_partitioned:
-        execute(PARTITION[VENDOR])
+        execute(PARTITION_THE_TABLE[VENDOR])
     analyze = "ANALYZE TABLE shop_book" if VENDOR == "mysql" else "ANALYZE shop_book"
     execute(analyze)
+
     with connection.cursor() as cursor:
         cursor.execute("UPDATE shop_book SET body = %s", [token_hex(100_000)])
     if is_analyzed:

@@ -22,18 +22,18 @@ from tests.support.sql import execute, query
 
 pytestmark = only_postgresql
 
-ID = ("id", BigAutoField(primary_key=True))
-NUMBER: Any = IntegerField(default=0)
-TO_BOOK: Any = ForeignKey("shop.Book", CASCADE, null=True)
-READ_TIMEOUTS = """
+SHOW_LOCK_AND_IDLE_TIMEOUTS = """
     SELECT current_setting('lock_timeout'),
         current_setting('idle_in_transaction_session_timeout')
 """
 
 
 @contextmanager
-def writing_book_then_archive() -> Iterator[None]:
-    """Send a request whenever the migration has altered the archive."""
+def requests_writing_book_then_archive() -> Iterator[None]:
+    """Each time the migration locks the archive, send a request that waits for it.
+
+    The request inserts a book first, so it holds a lock on shop_book while it waits.
+    """
     requests = []
 
     def wrap(run: Any, sql: str, *args: Any) -> Any:
@@ -63,9 +63,15 @@ def writing_book_then_archive() -> Iterator[None]:
 @pytest.mark.parametrize(
     ("operation", "mode"),
     [
-        (migrations.AddField("Book", "n", NUMBER), "ACCESS EXCLUSIVE"),
+        (migrations.AddField("Book", "n", IntegerField(default=0)), "ACCESS EXCLUSIVE"),
         (
-            migrations.CreateModel("Note", [ID, ("book", TO_BOOK)]),
+            migrations.CreateModel(
+                "Note",
+                [
+                    ("id", BigAutoField(primary_key=True)),
+                    ("book", ForeignKey("shop.Book", CASCADE, null=True)),
+                ],
+            ),
             "SHARE ROW EXCLUSIVE",
         ),
     ],
@@ -74,13 +80,24 @@ def writing_book_then_archive() -> Iterator[None]:
 def test_migration_gets_through_requests_that_write_in_the_other_order(
     books: Books, monkeypatch: pytest.MonkeyPatch, operation: Any, mode: str
 ) -> None:
+    """The migration locks Archive and then Book, while requests do the opposite.
+
+    It avoids the deadlock by retrying with shop_book locked first.
+    """
     monkeypatch.setattr("syzygy.database.backends.timeouts.GIVE_UP_AFTER", 20)
-    books.add(migrations.CreateModel("Archive", [ID]))
+    books.add(
+        migrations.CreateModel("Archive", [("id", BigAutoField(primary_key=True))])
+    )
     books.deploy()
-    books.add(migrations.AddField("Archive", "n", NUMBER), operation)
-    with writing_book_then_archive(), CaptureQueriesContext(connection) as sent:
+    books.add(migrations.AddField("Archive", "n", IntegerField(default=0)), operation)
+
+    with (
+        requests_writing_book_then_archive(),
+        CaptureQueriesContext(connection) as sent,
+    ):
         migrate("--pre-deploy")
     assert f'LOCK TABLE "shop_book" IN {mode} MODE' in [each["sql"] for each in sent]
+
     migrate()
     execute("DELETE FROM shop_book")
     books.assert_same_as_django()
@@ -89,51 +106,61 @@ def test_migration_gets_through_requests_that_write_in_the_other_order(
 def test_retry_does_not_lock_a_table_during_the_slow_work_before_it(
     books: Books,
 ) -> None:
+    """A retry normally locks the busy table first, but not ahead of slow work.
+
+    The reader blocks the first attempt, and commits before the second.
+    """
     books.deploy()
     books.add(
         migrations.RunSQL("SELECT pg_sleep(0.6)"),
-        migrations.AddField("Book", "n", NUMBER),
+        migrations.AddField("Book", "n", IntegerField(default=0)),
     )
+
     with (
         client("BEGIN", "SELECT * FROM shop_book") as reader,
         before("LOCK TABLE shop_book", lambda: reader.execute("COMMIT")),
         CaptureQueriesContext(connection) as sent,
     ):
         assert "Waiting for a lock" in migrate()
+
     assert not any("ACCESS EXCLUSIVE" in each["sql"] for each in sent)
 
 
-def test_each_alteration_has_the_timeouts_and_none_stays(books: Books) -> None:
+def test_timeouts_are_set_for_each_alter_table_and_reset_afterward(
+    books: Books,
+) -> None:
     books.deploy()
     books.add(
-        migrations.AddField("Book", "a", NUMBER),
-        migrations.AddField("Book", "b", NUMBER),
+        migrations.AddField("Book", "a", IntegerField(default=0)),
+        migrations.AddField("Book", "b", IntegerField(default=0)),
     )
     timeouts = []
 
     def wrap(run: Any, sql: str, *args: Any) -> Any:
         if sql.startswith('ALTER TABLE "shop_book"'):
-            timeouts.extend(query(READ_TIMEOUTS))
+            timeouts.extend(query(SHOW_LOCK_AND_IDLE_TIMEOUTS))
         return run(sql, *args)
 
     with connection.execute_wrapper(wrap):
         migrate("--pre-deploy")
         migrate()
-    # One statement drops both defaults.
+
+    # Two statements add the columns, and a third drops both temporary defaults.
     assert timeouts == [("200ms", "25s")] * 3
-    assert query(READ_TIMEOUTS) == [("0", "0")]
+    assert query(SHOW_LOCK_AND_IDLE_TIMEOUTS) == [("0", "0")]
     books.assert_same_as_django()
 
 
 def test_no_timeout_stays_in_the_transaction_of_the_caller(books: Books) -> None:
     books.deploy()
-    books.add(migrations.AddField("Book", "n", NUMBER))
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0)))
     with transaction.atomic():
         migrate()
-        assert query(READ_TIMEOUTS) == [("0", "0")]
+        assert query(SHOW_LOCK_AND_IDLE_TIMEOUTS) == [("0", "0")]
 
 
 def test_empty_database_gets_no_timeouts(books: Books) -> None:
+    """books.deploy() runs migrate to create the first table."""
     with CaptureQueriesContext(connection) as sent:
         books.deploy()
     assert not any("_timeout" in each["sql"] for each in sent)
@@ -146,6 +173,7 @@ def test_first_migration_has_a_timeout_if_the_database_has_tables(
     execute("CREATE TABLE legacy (id integer)")
     books.add(migrations.RunSQL("ALTER TABLE legacy ADD n integer"))
     end_eventually = "SET idle_in_transaction_session_timeout = '20s'"
+
     with (
         client(end_eventually, "BEGIN", "SELECT * FROM legacy"),
         pytest.raises(LockNotGranted),
