@@ -10,7 +10,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.db.migrations.state import ProjectState
 
 from tests.support.changes import develop
-from tests.support.commands import migrate_quietly
+from tests.support.commands import migrate
 from tests.support.project import Project
 from tests.support.rollbacks import old_release
 from tests.support.schema import snapshot
@@ -32,7 +32,7 @@ class BothReleases:
         }
         fields["Product"] = options or {}
         self.state = develop(project, ProjectState(), fields)
-        migrate_quietly()
+        migrate()
         self.old = self.state.apps.get_model("shop", "Product")._base_manager
         for row in rows:
             self.old.create(**row)
@@ -43,11 +43,11 @@ class BothReleases:
         self.new = self.state.apps.get_model("shop", "Product")._base_manager
 
     def begin(self) -> None:
-        migrate_quietly("--pre-deploy")
+        migrate("--pre-deploy")
 
     def end(self) -> None:
         """Run the post-deploy stage and assert that the schema matches Django's."""
-        migrate_quietly()
+        migrate()
         self.assert_same_as_django()
 
     def assert_same_as_django(self) -> None:
@@ -57,10 +57,10 @@ class BothReleases:
         assert snapshot() == snapshot("other")
 
     def begin_rollback(self) -> None:
-        migrate_quietly("--pre-deploy", "--rollback-to", old_release(1))
+        migrate("--pre-deploy", "--rollback-to", old_release(1))
 
     def end_rollback(self) -> None:
-        migrate_quietly("--rollback-to", old_release(1))
+        migrate("--rollback-to", old_release(1))
         assert snapshot() == self.before
 
 
