@@ -15,8 +15,10 @@ duplicates: list[int] = []
 batch_starts: list[int] = []
 
 
-def number_book(book: Any) -> int:
-    """Return the book's key, but use up ``duplicates`` on the first book."""
+def return_duplicates_then_key(book: Any) -> int:
+    """Return the book's key, or for book 1, the next of ``duplicates`` if any remain.
+    Also add the first key of each committed batch to ``batch_starts``.
+    """
     if not connection.run_on_commit:
         transaction.on_commit(lambda: batch_starts.append(book.pk))
     if book.pk == 1 and duplicates:
@@ -25,12 +27,16 @@ def number_book(book: Any) -> int:
 
 
 def test_batches_grow_again_after_a_brief_unique_conflict(books: Books) -> None:
-    """The first two attempts fail, which halves the batch from four rows to one."""
+    """Book 1 is given the duplicate 0 twice, which halves the batch from four rows to
+    one. The batches that follow have two, three and four rows.
+    """
     books.deploy(number=IntegerField(null=True, unique=True))
     for _ in range(10):
         books.insert(title="Emma")
     books.insert(title="Persuasion", number=0)
-    books.add(Backfill("Book", "number", from_row=number_book), atomic=False)
+    books.add(
+        Backfill("Book", "number", from_row=return_duplicates_then_key), atomic=False
+    )
     books.monkeypatch.setattr(batches, "SMALLEST_BATCH", 4)
     books.monkeypatch.setattr(batches, "BATCH_SECONDS", 600)
     books.monkeypatch.setattr("syzygy.database.rows.backfills.COMPUTING_SECONDS", 600)

@@ -1,4 +1,4 @@
-"""Batches give way to clients, at any isolation level of the project."""
+"""Backfills run in batches that give way to clients, at any isolation level."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import OperationalError, connection, migrations, router
 from django.db.models import (
     CASCADE,
@@ -29,30 +29,33 @@ from syzygy.database.rows import backfills
 from syzygy.operations import Backfill, ConvertFields
 from tests.settings import VENDOR
 from tests.support.books import Books, seven
-from tests.support.commands import migrate
+from tests.support.commands import migrate, run
+from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import before_statement, other_session
-from tests.support.marks import only_mysql, only_postgresql, only_servers
+from tests.support.marks import is_mariadb, only_mysql, only_postgresql, only_servers
 from tests.support.processes import wait_until
 from tests.support.sql import applied, column, execute, query
 
 # The first statement of a batch that locks rows.
-LOCKS_ROWS = r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
-READS: list[str] = []
-CALLS: list[int] = []
+FIRST_ROW_LOCK = (
+    r"UPDATE .shop_book. (?!.*1 = 0)|SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
+)
+read_databases: list[str] = []
+keys_called: list[int] = []
 
 
-def count_unlocked(novel: Any) -> int:
+def count_unlocked_books(novel: Any) -> int:
     """Return the number of books that a client could change now."""
     with other_session() as client:
         return len(client("SELECT 1 FROM shop_book FOR UPDATE SKIP LOCKED"))
 
 
-def note_databases(book: Any) -> int:
-    """Note where this thread reads books, and where another thread does."""
-    READS.append(router.db_for_read(type(book)))
+def record_read_databases_of_two_threads(book: Any) -> int:
+    """Record the database that this thread reads books from, then another thread's."""
+    read_databases.append(router.db_for_read(type(book)))
     with ThreadPoolExecutor() as pool:
-        READS.append(pool.submit(router.db_for_read, type(book)).result())
+        read_databases.append(pool.submit(router.db_for_read, type(book)).result())
     return 7
 
 
@@ -65,19 +68,20 @@ def use_isolation_level(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
 
 
 def has_snapshot_isolation() -> bool:
-    """Return whether MariaDB has this setting on, as it has by default in 11.8."""
+    """Return whether MariaDB's snapshot isolation is on (the default in 11.8)."""
     sql = "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'"
     return VENDOR == "mysql" and any(value == "ON" for _, value in query(sql))
 
 
 def is_backfilled(key: int) -> bool:
-    """Return whether the last column of a book has a value that is committed."""
+    """Return whether a book's last column has a committed value."""
     [row] = query(f"SELECT * FROM shop_book WHERE id = {key}")
     return row[-1] is not None
 
 
-# The value of "n" in all rows, and operations that backfill the last column.
-BACKFILLS: dict[str, tuple[str, list[Any]]] = {
+# For each kind of backfill, the initial value of "n" and the operations that fill in
+# the last column.
+KINDS_OF_BACKFILL: dict[str, tuple[str, list[Any]]] = {
     "constant": ("NULL", [Backfill("Book", "n", 7)]),
     "function": ("NULL", [Backfill("Book", "n", from_row=seven)]),
     "not-null": ("NULL", [migrations.AlterField("Book", "n", IntegerField(default=7))]),
@@ -113,7 +117,7 @@ BACKFILLS: dict[str, tuple[str, list[Any]]] = {
         ("not-null", None),
         ("conversion", None),
         ("conversion", "repeatable read"),
-        # On PostgreSQL, the transaction of the migration has locked the table.
+        # On PostgreSQL, the migration's transaction has already locked the table.
         pytest.param(
             "unique", None, marks=pytest.mark.skipif(VENDOR != "mysql", reason="")
         ),
@@ -123,9 +127,12 @@ BACKFILLS: dict[str, tuple[str, list[Any]]] = {
 def test_batch_holds_no_row_while_it_waits_for_a_client(
     books: Books, settings: Any, kind: str, isolation: str | None
 ) -> None:
-    """The client changes row 4, and then the others. That would be a deadlock."""
-    value, operations = BACKFILLS[kind]
-    books.deploy(*[f"'a', {value}"] * 6, n=IntegerField(null=True))
+    """A client locks row 4 just before the first batch does, waits until row 3 is
+    backfilled, and then updates the other rows. If the batch held its locks while
+    waiting for row 4, they would deadlock.
+    """
+    initial_n, operations = KINDS_OF_BACKFILL[kind]
+    books.deploy(*[f"'a', {initial_n}"] * 6, n=IntegerField(null=True))
     books.count_as_large()
     books.add(*operations, atomic=not isinstance(operations[0], Backfill))
     settings.MIGRATION_LOCK_TIMEOUT = 60
@@ -135,12 +142,12 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
 
     with other_session() as client, ThreadPoolExecutor() as pool:
 
-        def begin() -> None:
+        def lock_row_4() -> None:
             client("BEGIN")
             client("UPDATE shop_book SET title = 'b' WHERE id = 4")
-            clients.append(pool.submit(finish))
+            clients.append(pool.submit(update_other_rows))
 
-        def finish() -> None:
+        def update_other_rows() -> None:
             try:
                 with closing(connection):
                     wait_until(lambda: is_backfilled(3), seconds=20)
@@ -149,9 +156,10 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
             finally:
                 client("COMMIT")
 
-        with before_statement(LOCKS_ROWS, begin):
+        with before_statement(FIRST_ROW_LOCK, lock_row_4):
             migrate("--pre-deploy")
             migrate()
+
     if isolation == "serializable" and has_snapshot_isolation():
         # The client changes a row that was backfilled after its transaction began.
         with pytest.raises(OperationalError, match="1020"):
@@ -163,8 +171,8 @@ def test_batch_holds_no_row_while_it_waits_for_a_client(
     assert all(is_backfilled(key) for key in range(1, 7))
 
 
-def migrate_while_locked(settings: Any, key: int) -> None:
-    """Run the command, while a client locks a book until book 3 is backfilled."""
+def migrate_while_client_locks_book(settings: Any, key: int) -> None:
+    """Run ``migrate`` while a client locks book ``key`` until book 3 is backfilled."""
     settings.MIGRATION_LOCK_TIMEOUT = 60
     with other_session() as client, ThreadPoolExecutor() as pool:
 
@@ -187,7 +195,12 @@ def migrate_while_locked(settings: Any, key: int) -> None:
 def test_batch_gives_way_in_the_table_of_a_parent_model(
     books: Books, settings: Any, options: dict[str, Any]
 ) -> None:
-    books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
+    """Books 1 to 4 are novels. The client only releases book 4 once book 3 has been
+    committed, so the batch has to go ahead without it.
+    """
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(5):
+        books.insert(title="a", n=None)
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
     books.add(
         migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",))
@@ -195,23 +208,32 @@ def test_batch_gives_way_in_the_table_of_a_parent_model(
     migrate()
     execute("INSERT INTO shop_novel VALUES (1), (2), (3), (4)")
     books.add(Backfill("Novel", "n", **options), atomic=False)
-    migrate_while_locked(settings, key=4)
+
+    migrate_while_client_locks_book(settings, key=4)
+
     assert column("n") == [7, 7, 7, 7, None]
 
 
 @only_mysql
 def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None:
-    """That is a second on MySQL, during which the batch would hold its other rows."""
+    """MySQL's shortest lock timeout is a second, during which the batch would hold its
+    other rows. It uses NOWAIT instead, and retries once the client has committed.
+    """
     if not get_backend(connection).features.always_waits_for_rows:
         pytest.skip("MariaDB's shortest lock timeout is 0.")
-    value, operations = BACKFILLS["conversion"]
-    books.deploy(*[f"'a', {value}"] * 3, n=IntegerField(null=True))
-    books.add(*operations)
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(3):
+        books.insert(title="a", n=1)
+    books.add(
+        migrations.AddField("Book", "m", IntegerField(null=True)),
+        ConvertFields("Book", {"m": F("n") * 100}, {"n": F("m") / 100}),
+        migrations.RemoveField("Book", "n"),
+    )
     messages = []
 
     with other_session() as client:
 
-        def begin() -> None:
+        def lock_row_2() -> None:
             client("BEGIN")
             client("UPDATE shop_book SET title = 'b' WHERE id = 2")
 
@@ -224,16 +246,18 @@ def test_batch_does_not_wait_for_the_shortest_lock_timeout(books: Books) -> None
                 raise
 
         with (
-            before_statement(LOCKS_ROWS, begin),
+            before_statement(FIRST_ROW_LOCK, lock_row_2),
             connection.execute_wrapper(commit_after_error),
         ):
             migrate("--pre-deploy")
+
     assert "NOWAIT is set" in messages[0]
     assert column("m") == [100, 100, 100]
 
 
 @only_servers
 def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> None:
+    """The function stores how many books a client could lock at that moment."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
@@ -242,45 +266,67 @@ def test_function_reads_the_row_of_a_parent_model_under_a_lock(books: Books) -> 
     )
     migrate()
     execute("INSERT INTO shop_novel VALUES (1)")
-    books.add(Backfill("Novel", "n", from_row=count_unlocked), atomic=False)
+    books.add(Backfill("Novel", "n", from_row=count_unlocked_books), atomic=False)
+
     migrate()
+
     assert column("n") == [0]
 
 
 @only_servers
 def test_slow_batch_commits_what_it_has(books: Books) -> None:
-    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", from_row=count_unlocked), atomic=False)
+    """With no time to compute, each batch locks the remaining rows but commits after
+    one. Each row stores how many books were unlocked, which is those before it.
+    """
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(4):
+        books.insert(title="a", n=None)
+    books.add(Backfill("Book", "n", from_row=count_unlocked_books), atomic=False)
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
+
     migrate()
+
     assert column("n") == [0, 1, 2, 3]
 
 
-def next_number(book: Any) -> int:
+def highest_n_plus_one(book: Any) -> int:
     return int(type(book).objects.aggregate(last=Max("n", default=0))["last"] + 1)
 
 
-def depth(book: Any) -> int:
+def n_of_prequel_plus_one(book: Any) -> int:
     return book.prequel.n + 1 if book.prequel else 1
 
 
-def take_number(book: Any) -> int:
+def increment_counter_on_shelf(book: Any) -> int:
     shelf = book.shelf
     type(shelf).objects.update(taken=F("taken") + 1)
     return int(shelf.taken + 1)
 
 
 def count_calls(book: Any) -> int:
-    CALLS.append(book.pk)
-    return len(CALLS)
+    keys_called.append(book.pk)
+    return len(keys_called)
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-@pytest.mark.parametrize("function", [next_number, depth, take_number, count_calls])
+@pytest.mark.parametrize(
+    "function",
+    [
+        highest_n_plus_one,
+        n_of_prequel_plus_one,
+        increment_counter_on_shelf,
+        count_calls,
+    ],
+)
 def test_function_numbers_the_rows_as_a_loop_does(
     books: Books, function: Any, is_slow: bool
 ) -> None:
-    books.deploy(*["'a', NULL"] * 5, n=IntegerField(null=True))
+    """Each function depends on what it did for earlier rows, so it only counts from 1
+    to 5 if the rows are processed and saved one at a time, in key order.
+    """
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(5):
+        books.insert(title="a", n=None)
     key = IntegerField(primary_key=True)
     books.add(
         migrations.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
@@ -298,13 +344,18 @@ def test_function_numbers_the_rows_as_a_loop_does(
     books.add(Backfill("Book", "n", from_row=function, where=Q()), atomic=False)
     if is_slow:
         books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
-    CALLS.clear()
+    keys_called.clear()
+
     migrate()
+
     assert column("n") == [1, 2, 3, 4, 5]
 
 
 def test_rows_do_not_share_a_related_object(books: Books) -> None:
-    books.deploy(*["'a', NULL"] * 4, n=IntegerField(null=True))
+    """All four books are on one shelf, but each must see its own instance of it."""
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(4):
+        books.insert(title="a", n=None)
     key = IntegerField(primary_key=True)
     books.add(
         migrations.CreateModel("Shelf", [("id", key), ("taken", IntegerField())]),
@@ -315,32 +366,44 @@ def test_rows_do_not_share_a_related_object(books: Books) -> None:
     migrate()
     execute("INSERT INTO shop_shelf VALUES (1, 0)")
     execute("UPDATE shop_book SET shelf_id = 1")
-    books.add(Backfill("Book", "n", from_row=modify_shelf), atomic=False)
+    books.add(
+        Backfill("Book", "n", from_row=increment_shelf_without_saving), atomic=False
+    )
+
     migrate()
+
     assert column("n") == [1, 1, 1, 1]
 
 
-def modify_shelf(book: Any) -> int:
+def increment_shelf_without_saving(book: Any) -> int:
     book.shelf.taken += 1
     return int(book.shelf.taken)
 
 
-def list_calls(book: Any) -> list[int]:
-    CALLS.append(book.pk)
-    return CALLS
+def append_key_to_shared_list(book: Any) -> list[int]:
+    keys_called.append(book.pk)
+    return keys_called
 
 
-def test_function_may_modify_the_value_of_an_earlier_row(books: Books) -> None:
-    books.deploy(*["'a', NULL"] * 3, n=JSONField(null=True))
-    books.add(Backfill("Book", "n", from_row=list_calls), atomic=False)
-    CALLS.clear()
+def test_value_is_saved_before_the_function_modifies_it_for_a_later_row(
+    books: Books,
+) -> None:
+    """The function returns the same list every time, after appending to it."""
+    books.deploy(n=JSONField(null=True))
+    for _ in range(3):
+        books.insert(title="a", n=None)
+    books.add(Backfill("Book", "n", from_row=append_key_to_shared_list), atomic=False)
+    keys_called.clear()
+
     migrate()
+
     assert column("n") == ["[1]", "[1, 2]", "[1, 2, 3]"]
 
 
 def test_slow_default_leaves_the_transaction_of_its_migration_usable(
     books: Books,
 ) -> None:
+    """With no time to compute, each batch ends early, inside an atomic migration."""
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")
@@ -348,7 +411,9 @@ def test_slow_default_leaves_the_transaction_of_its_migration_usable(
     field = UUIDField(default=uuid4, unique=True, null=True)
     books.add(migrations.AddField("Book", "token", field))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
+
     migrate()
+
     assert len(set(column("token")) - {None}) == 3
 
 
@@ -356,9 +421,14 @@ def test_slow_default_leaves_the_transaction_of_its_migration_usable(
 def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
     books: Books, settings: Any
 ) -> None:
-    if VENDOR == "mysql" and not connection.mysql_is_mariadb:  # type: ignore[attr-defined]
+    """Book 4 is about to refer to book 5, which the client only releases once book 3
+    has been committed.
+    """
+    if VENDOR == "mysql" and not is_mariadb():
         pytest.skip("MySQL can't refuse to wait for a referenced row.")
-    books.deploy(*["'a'"] * 4)
+    books.deploy()
+    for _ in range(4):
+        books.insert(title="a")
     books.add(
         migrations.AddField(
             "Book", "sequel", ForeignKey("shop.Book", CASCADE, null=True)
@@ -367,7 +437,9 @@ def test_batch_holds_no_other_row_while_it_waits_for_a_referenced_row(
     migrate()
     execute("INSERT INTO shop_book (id, title, sequel_id) VALUES (5, 'a', 1)")
     books.add(Backfill("Book", "sequel", F("id") + 1), atomic=False)
-    migrate_while_locked(settings, key=5)
+
+    migrate_while_client_locks_book(settings, key=5)
+
     assert column("sequel_id") == [2, 3, 4, 5, 1]
 
 
@@ -381,14 +453,16 @@ def test_client_may_change_a_row_after_its_batch_has_begun(
     books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
     use_isolation_level(books.monkeypatch, isolation)
+
     with other_session() as client:
 
         def write() -> None:
-            query("SELECT 1")  # The transaction of the batch gets its snapshot.
+            query("SELECT 1")  # The batch's transaction takes its snapshot.
             client("UPDATE shop_book SET title = 'b', n = 1 WHERE id = 2")
 
-        with before_statement(LOCKS_ROWS, write):
+        with before_statement(FIRST_ROW_LOCK, write):
             migrate()
+
     assert column("n") == [7, 1]
 
 
@@ -399,15 +473,17 @@ def test_single_row_keeps_the_value_that_a_client_writes_before_its_lock(
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", 7), atomic=False)
+
     with (
         other_session() as client,
-        before_statement(LOCKS_ROWS, lambda: client("UPDATE shop_book SET n = 1")),
+        before_statement(FIRST_ROW_LOCK, lambda: client("UPDATE shop_book SET n = 1")),
     ):
         migrate()
+
     assert column("n") == [1]
 
 
-def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
+def test_post_deploy_keeps_the_unique_values_that_pre_deploy_generated(
     books: Books,
 ) -> None:
     books.deploy()
@@ -417,21 +493,28 @@ def test_backfill_of_a_unique_field_keeps_the_values_that_rows_have(
     )
     migrate("--pre-deploy")
     tokens = column("token")
+
     migrate()
+
     assert column("token") == tokens
 
 
 def test_backfill_routes_only_the_reads_of_its_own_thread(books: Books) -> None:
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
-    books.add(Backfill("Book", "n", from_row=note_databases), atomic=False)
-    READS.clear()
+    books.add(
+        Backfill("Book", "n", from_row=record_read_databases_of_two_threads),
+        atomic=False,
+    )
+    read_databases.clear()
+
     migrate("--database", "other")
-    assert READS == ["other", "default"]
+
+    assert read_databases == ["other", "default"]
     assert not router.routers
 
 
-def restore_null() -> None:
+def set_n_to_null_in_row_1() -> None:
     execute("UPDATE shop_book SET n = NULL WHERE id = 1")
 
 
@@ -440,58 +523,74 @@ def restore_null() -> None:
 def test_second_pass_fills_the_nulls_that_a_client_has_restored(
     books: Books, where: Q | None, options: dict[str, Any]
 ) -> None:
-    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
+    """Row 1 is set back to NULL just before the second batch is selected."""
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(3):
+        books.insert(title="a", n=None)
     books.add(Backfill("Book", "n", where=where, **options), atomic=False)
     books.add(migrations.AlterField("Book", "n", IntegerField()))
     books.monkeypatch.setattr(backfills, "COMPUTING_SECONDS", 0)
     books.monkeypatch.setattr("syzygy.database.rows.batches.SMALLEST_BATCH", 2)
-    with before_statement(r"SELECT .*shop_book...id. > ", restore_null):
+
+    with before_statement(r"SELECT .*shop_book...id. > ", set_n_to_null_in_row_1):
         assert "NULL" not in migrate()
+
     assert column("n") == [7, 7, 7]
 
 
-SEEN: list[int] = []
-
-
-def only_odd(book: Any) -> int | None:
-    SEEN.append(book.pk)
+def record_key_and_return_null_if_even(book: Any) -> int | None:
+    keys_called.append(book.pk)
     return book.pk % 2 or None
 
 
 def test_computed_nulls_need_no_second_pass(books: Books) -> None:
-    books.deploy(*["'a', NULL"] * 3, n=IntegerField(null=True))
-    books.add(Backfill("Book", "n", from_row=only_odd), atomic=False)
-    SEEN.clear()
+    """Row 2 stays NULL, but the function isn't called for it again."""
+    books.deploy(n=IntegerField(null=True))
+    for _ in range(3):
+        books.insert(title="a", n=None)
+    books.add(
+        Backfill("Book", "n", from_row=record_key_and_return_null_if_even), atomic=False
+    )
+    keys_called.clear()
+
     assert "Book.n is still NULL in 1 row." in migrate()
-    assert SEEN == [1, 2, 3]
+
+    assert keys_called == [1, 2, 3]
 
 
 @pytest.mark.parametrize("is_large", [False, True])
 def test_null_after_the_backfill_is_filled_as_advised(
     books: Books, is_large: bool
 ) -> None:
+    """Row 1 is set back to NULL just as the backfill is recorded, so making "n"
+    required fails. The error advises repeating the Backfill in a new migration.
+    """
     books.deploy()
     books.insert(title="a")
     books.insert(title="b")
     fill = Backfill("Book", "n", from_row=seven)
     books.add(migrations.AddField("Book", "n", IntegerField(null=True)))
-    books.add(fill, atomic=False)
-    books.add(migrations.AlterField("Book", "n", IntegerField()))
+    books.add(fill, name="fill", atomic=False)
+    books.add(migrations.AlterField("Book", "n", IntegerField()), name="require")
     books.add(migrations.AddField("Book", "later", IntegerField(default=0)))
     if is_large:
         books.count_as_large()
     migrate("--pre-deploy")
+
     with (
-        before_statement("INSERT INTO .django_migrations", restore_null),
+        before_statement("INSERT INTO .django_migrations", set_n_to_null_in_row_1),
         pytest.raises(CommandError, match="repeat the Backfill in a new migration"),
     ):
         migrate()
 
-    earlier = [("shop", "0003_step")]
-    books.project.add("shop", "0003_again", [fill], atomic=False, dependencies=earlier)
-    path = books.project.path("shop", "0004_step")
-    path.write_text(path.read_text().replace("0003_step", "0003_again"))
-    books.project.forget("shop", "0004_step")
+    # Insert the new migration between "fill" and "require".
+    earlier = [("shop", "0003_fill")]
+    books.project.add(
+        "shop", "0003_fill_again", [fill], atomic=False, dependencies=earlier
+    )
+    path = books.project.path("shop", "0004_require")
+    path.write_text(path.read_text().replace("0003_fill", "0003_fill_again"))
+    books.project.forget("shop", "0004_require")
     migrate("--pre-deploy")
     execute("UPDATE shop_book SET n = 0 WHERE id = 2")
     migrate()
@@ -506,39 +605,41 @@ def test_backfill_of_a_field_without_a_column_is_refused(
     books.insert(title="a")
     books.add(migrations.AddField("Book", "links", ManyToManyField("shop.Book")))
     books.add(Backfill("Book", "links", 1, where=where), atomic=False)
+
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        with pytest.raises(CommandError, match="have a writable column"):
-            call_command(*command.split())
+        assert "have a writable column" in run(*command.split(), status=1)
+
     assert applied() == ["0001"]
 
 
-@pytest.mark.parametrize("model", ["Book", "Novel", "Proxy"])
-def test_backfill_that_can_select_no_row_is_refused(
-    books: Books, model: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("model", "null"),
+    [
+        pytest.param("Book", False, id="required-field"),
+        pytest.param("Novel", False, id="inherited-required-field"),
+        pytest.param("Proxy", True, id="proxy-model"),
+    ],
+)
+def test_backfill_that_cannot_match_any_rows_is_refused(
+    books: Books, model: str, null: bool
 ) -> None:
+    """Without ``where``, a Backfill only fills NULLs. Migrations skip proxy models."""
     books.deploy()
     books.insert(title="a")
     link = OneToOneField("shop.Book", CASCADE, parent_link=True, primary_key=True)
     books.add(
-        migrations.AddField(
-            "Book", "n", IntegerField(default=0, null=model == "Proxy")
-        ),
+        migrations.AddField("Book", "n", IntegerField(default=0, null=null)),
         migrations.CreateModel("Novel", [("book_ptr", link)], bases=("shop.book",)),
         migrations.CreateModel("Proxy", [], {"proxy": True}, bases=("shop.book",)),
     )
     books.add(Backfill(model, "n", 7), atomic=False)
+
     for command in ("check --tag syzygy", "migrate --pre-deploy", "migrate"):
-        with pytest.raises(CommandError, match=r"\[empty-backfill\]"):
-            call_command(*command.split())
-    with pytest.raises((CommandError, SystemExit)):
-        call_command("check_migrations", "--all")
-    assert "no rows can match" in capsys.readouterr().out
+        assert "[empty-backfill]" in run(*command.split(), status=1)
+    assert "no rows can match" in run("check_migrations", "--all", status=1)
     assert applied() == ["0001"]
 
-    books.project.path("shop", "0003_step").unlink()
-    books.project.forget("shop", "0003_step")
-    fill = Backfill("Book", "n", 7, where=Q())
-    books.project.add("shop", "0003_step", [fill], atomic=False)
+    books.correct(Backfill("Book", "n", 7, where=Q()), atomic=False)
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title) VALUES ('b')")
     assert "NULL" not in migrate()
@@ -548,31 +649,55 @@ def test_backfill_that_can_select_no_row_is_refused(
 def test_backfill_of_a_new_nullable_field_with_a_default_is_refused(
     books: Books,
 ) -> None:
+    """A Backfill only fills NULLs, but the existing rows will all be 0."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(Backfill("Book", "n", 7), atomic=False)
-    with pytest.raises(CommandError, match="get the new field's default"):
+
+    with refused_with("empty-backfill") as raised:
         migrate("--pre-deploy")
 
+    assert "get the new field's default" in str(raised.value)
 
-@pytest.mark.parametrize("is_deployed", [False, True])
-def test_files_between_a_default_and_its_backfill(
-    books: Books, is_deployed: bool
+
+def test_backfill_of_a_new_default_is_refused_despite_migrations_in_between(
+    books: Books,
 ) -> None:
+    """An explicit ``where`` shows that only the NULLs written later are meant."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "size", IntegerField(default=0, null=True)))
     books.add(migrations.RenameField("Book", "size", "n"))
     books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
     books.add(Backfill("Book", "other", 1), atomic=False)
-    if is_deployed:
-        migrate()
     books.add(Backfill("Book", "n", 7), atomic=False)
-    if not is_deployed:
-        with pytest.raises(CommandError, match="get the new field's default"):
-            migrate("--pre-deploy")
-        books.correct(Backfill("Book", "n", 7, where=Q(n=None)), atomic=False)
+
+    with refused_with("empty-backfill") as raised:
+        migrate("--pre-deploy")
+
+    assert "get the new field's default" in str(raised.value)
+
+    books.correct(Backfill("Book", "n", 7, where=Q(n=None)), atomic=False)
+    migrate("--pre-deploy")
+    execute("INSERT INTO shop_book (title, n) VALUES ('b', NULL)")
+    migrate()
+    assert column("n") == [0, 7]
+
+
+def test_backfill_of_a_field_whose_default_is_already_deployed_is_accepted(
+    books: Books,
+) -> None:
+    """Clients may have written NULLs since the field was added."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "size", IntegerField(default=0, null=True)))
+    books.add(migrations.RenameField("Book", "size", "n"))
+    books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
+    books.add(Backfill("Book", "other", 1), atomic=False)
+    migrate()
+    books.add(Backfill("Book", "n", 7), atomic=False)
+
     migrate("--pre-deploy")
     execute("INSERT INTO shop_book (title, n) VALUES ('b', NULL)")
     migrate()
@@ -580,63 +705,115 @@ def test_files_between_a_default_and_its_backfill(
 
 
 def test_later_backfill_of_a_default_passes_in_the_whole_history(books: Books) -> None:
+    """The Backfill may have been deployed later than the field, so neither the system
+    check nor a migrate from scratch rejects it.
+    """
     books.project.add("press", "0001_initial", [])
     books.deploy()
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
-    books.add()
+    books.add()  # An unrelated migration.
     books.add(Backfill("Book", "n", 7), atomic=False)
-    call_command("check", tags=["syzygy"])
+
+    run("check", "--tag", "syzygy")
     migrate("shop", "zero")
     migrate()
 
 
-@pytest.mark.parametrize("squashed", [None, "0003", "0004"])
 def test_plain_migrate_catches_up_on_a_later_backfill_of_a_default(
-    books: Books, squashed: str | None
+    books: Books,
 ) -> None:
+    """The field and its Backfill were deployed separately, but now run together."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
     books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
     migrate()
-    if squashed == "0003":
-        call_command("squashmigrations", "shop", "0002", "0003", "--noinput", "-v0")
-        previous = "0002_step_squashed_0003_step"
-    else:
-        previous = "0003_step"
-    books.add(Backfill("Book", "n", 7), atomic=False, dependencies=[("shop", previous)])
+    books.add(Backfill("Book", "n", 7), atomic=False)
     migrate("--pre-deploy")
     migrate()
-    if squashed == "0004":
-        call_command("squashmigrations", "shop", "0002", "0004", "--noinput", "-v0")
-        path = books.project.path("shop", "0002_step_squashed_0004_step")
-        path.write_text(f"{path.read_text()}    atomic = False\n")
-
     migrate("shop", "0001")
+
     migrate("--plan")
     migrate()
+
     books.assert_same_as_django()
 
 
-def test_plain_migrate_refuses_a_backfill_of_a_new_default_after_the_baseline(
+def test_plain_migrate_catches_up_on_a_backfill_of_a_squashed_default(
+    books: Books,
+) -> None:
+    """The Backfill was deployed later, but directly follows the squashed migration."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
+    migrate()
+    run("squashmigrations", "shop", "0002", "0003", "--noinput")
+    books.add(
+        Backfill("Book", "n", 7),
+        atomic=False,
+        dependencies=[("shop", "0002_step_squashed_0003_step")],
+    )
+    migrate("--pre-deploy")
+    migrate()
+    migrate("shop", "0001")
+
+    migrate("--plan")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_plain_migrate_catches_up_on_a_backfill_squashed_with_its_default(
+    books: Books,
+) -> None:
+    """The field and its Backfill were deployed separately, but now share a file."""
+    books.deploy()
+    books.insert(title="a")
+    books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
+    books.add(migrations.AddField("Book", "other", IntegerField(null=True)))
+    migrate()
+    books.add(Backfill("Book", "n", 7), atomic=False)
+    migrate("--pre-deploy")
+    migrate()
+    run("squashmigrations", "shop", "0002", "0004", "--noinput")
+    path = books.project.path("shop", "0002_step_squashed_0004_step")
+    path.write_text(f"{path.read_text()}    atomic = False\n")
+    migrate("shop", "0001")
+
+    migrate("--plan")
+    migrate()
+
+    books.assert_same_as_django()
+
+
+def test_plain_migrate_refuses_a_backfill_of_a_new_default_unless_in_the_baseline(
     books: Books, settings: Any
 ) -> None:
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "n", IntegerField(default=0, null=True)))
-    books.add(Backfill("Book", "n", 7), atomic=False)
-    with pytest.raises(CommandError, match="get the new field's default"):
+    books.add(Backfill("Book", "n", 7), name="fill", atomic=False)
+
+    with refused_with("empty-backfill") as raised:
         migrate()
-    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_step"}
+
+    assert "get the new field's default" in str(raised.value)
+
+    settings.MIGRATION_STAGES_BASELINE = {"shop": "0003_fill"}
     migrate()
     books.assert_same_as_django()
 
 
 def test_backfill_of_a_new_field_that_was_required_is_refused(books: Books) -> None:
+    """Existing rows get "" when the field is added, so there won't be any NULLs."""
     books.deploy()
     books.insert(title="a")
     books.add(migrations.AddField("Book", "code", char(blank=True)))
     books.add(migrations.AlterField("Book", "code", char(null=True)))
     books.add(Backfill("Book", "code", "a"), atomic=False)
-    with pytest.raises(CommandError, match="get the new field's default"):
+
+    with refused_with("empty-backfill") as raised:
         migrate("--pre-deploy")
+
+    assert "get the new field's default" in str(raised.value)

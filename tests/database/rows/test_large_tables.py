@@ -1,4 +1,4 @@
-"""Work on a large table is linear, outlasts the role's timeout, and resumes."""
+"""Work on a large table takes linear time, ignores statement timeouts and resumes."""
 
 import re
 import uuid
@@ -12,6 +12,7 @@ from django.db.models import (
     BigIntegerField,
     DateTimeField,
     F,
+    Field,
     Index,
     IntegerField,
     Q,
@@ -22,7 +23,7 @@ from django.utils import timezone
 from syzygy.operations import Backfill
 from tests.support.books import Books, rename_by_conversion
 from tests.support.clusters import Clusters
-from tests.support.commands import migrate, roll_out
+from tests.support.commands import migrate, roll_out, run
 from tests.support.fields import money
 from tests.support.interference import (
     before_statement,
@@ -34,11 +35,6 @@ from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
 from tests.support.sql import column, execute, query
 
-INDEXED = IntegerField(null=True, db_index=True)
-ADD = migrations.AddField("Book", "place", INDEXED)
-ADD_TOKEN = migrations.AddField(
-    "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
-)
 COUNT_READS = """
     SELECT seq_tup_read + (
         SELECT sum(idx_tup_read) FROM pg_stat_user_indexes WHERE relid = tables.relid
@@ -51,23 +47,31 @@ def get_key(book: Any) -> int:
     return int(book.pk)
 
 
-# The files of each kind of work in batches.
-WORK: dict[str, list[list[Any]]] = {
-    "expression": [[ADD], [Backfill("Book", "place", F("id"))]],
-    "function": [[ADD], [Backfill("Book", "place", from_row=get_key)]],
+INDEXED_INTEGER = IntegerField(null=True, db_index=True)
+ADD_PLACE = migrations.AddField("Book", "place", INDEXED_INTEGER)
+# For each kind of change that runs in batches, the operations in each migration.
+BATCHED_CHANGES: dict[str, list[list[Any]]] = {
+    "expression": [[ADD_PLACE], [Backfill("Book", "place", F("id"))]],
+    "function": [[ADD_PLACE], [Backfill("Book", "place", from_row=get_key)]],
     "where": [[Backfill("Book", "n", 1, where=Q(n=None) | Q(n=0))]],
-    "uuid": [[ADD_TOKEN]],
+    "uuid": [
+        [
+            migrations.AddField(
+                "Book", "token", UUIDField(default=uuid.uuid4, unique=True)
+            )
+        ]
+    ],
     "bigint": [[migrations.AlterField("Book", "pages", BigIntegerField())]],
-    "conversion": [rename_by_conversion("pages", "place", INDEXED)],
+    "conversion": [rename_by_conversion("pages", "place", INDEXED_INTEGER)],
     "not-null": [
         [migrations.AlterField("Book", "n", IntegerField(default=1, db_index=True))]
     ],
 }
 
 
-def prepare(books: Books, name: str, row_count: int) -> None:
-    """Fill a table whose statistics know no NULL in "n", and write the files."""
-    books.deploy(pages=IntegerField(), n=INDEXED)
+def deploy_large_table_with_stale_statistics(books: Books, row_count: int) -> None:
+    """Fill a table where "n" is always NULL, though the statistics say it never is."""
+    books.deploy(pages=IntegerField(), n=INDEXED_INTEGER)
     books.count_as_large()
     execute(
         "ALTER TABLE shop_book SET (autovacuum_enabled = false); "
@@ -75,15 +79,13 @@ def prepare(books: Books, name: str, row_count: int) -> None:
         f"SELECT '', n, n FROM generate_series(1, {row_count}) n; "
         "ANALYZE shop_book; UPDATE shop_book SET n = NULL"
     )
-    for operations in WORK[name]:
-        books.add(*operations, atomic=not isinstance(operations[0], Backfill))
 
 
 reads: list[int] = []
 
 
-def count_reads(connection: Any) -> float:
-    """Note the rows and index entries read so far. Stop at the eighth batch."""
+def record_reads_and_stop_at_batch_8(connection: Any) -> float:
+    """Add the running total of rows and index entries read to ``reads``."""
     execute("SELECT pg_stat_force_next_flush()")
     reads.append(query(COUNT_READS)[0][0])
     if len(reads) == 8:
@@ -92,28 +94,39 @@ def count_reads(connection: Any) -> float:
 
 
 @only_postgresql
-@pytest.mark.parametrize("name", WORK)
+@pytest.mark.parametrize("change", BATCHED_CHANGES)
 def test_batch_reads_only_its_range_of_keys(
-    books: Books, settings: Any, name: str
+    books: Books, settings: Any, change: str
 ) -> None:
-    prepare(books, name, 40_000)
-    settings.MIGRATION_BACKFILL_PAUSE = f"{__name__}.count_reads"
+    """The pause between batches records how many rows PostgreSQL has read so far. No
+    batch may scan the whole table, even though the statistics invite that.
+    """
+    deploy_large_table_with_stale_statistics(books, row_count=40_000)
+    for operations in BATCHED_CHANGES[change]:
+        books.add(*operations, atomic=not isinstance(operations[0], Backfill))
+    settings.MIGRATION_BACKFILL_PAUSE = f"{__name__}.record_reads_and_stop_at_batch_8"
     reads.clear()
+
     with pytest.raises(KeyboardInterrupt):
         roll_out()
+
     # A batch has at most 210 rows, and several queries. The first batches of a
     # conversion are those of its two trials, which lock no row and are larger.
     assert max(later - earlier for earlier, later in pairwise(reads[4:])) < 5000
 
 
 @only_postgresql
-@pytest.mark.parametrize("name", WORK)
-def test_query_of_all_rows_has_no_statement_timeout(books: Books, name: str) -> None:
-    prepare(books, name, 10)
+@pytest.mark.parametrize("change", BATCHED_CHANGES)
+def test_query_of_all_rows_has_no_statement_timeout(books: Books, change: str) -> None:
+    """The timeout is lifted for each SELECT of the whole table, then restored."""
+    deploy_large_table_with_stale_statistics(books, row_count=10)
+    for operations in BATCHED_CHANGES[change]:
+        books.add(*operations, atomic=not isinstance(operations[0], Backfill))
     execute("SET statement_timeout = '1h'")
     timeouts = {}
 
     def note_timeout(run: Any, sql: str, *arguments: Any) -> Any:
+        # Skip queries that only read a range of keys, a single row or nothing.
         is_limited = re.search(r'"id" (>|<|=|IN)|ORDER BY|1 = 0|book" LIMIT 1', sql)
         if re.match(r'SELECT .* FROM "shop_book"', sql) and not is_limited:
             [(timeouts[sql],)] = query("SHOW statement_timeout")
@@ -121,6 +134,7 @@ def test_query_of_all_rows_has_no_statement_timeout(books: Books, name: str) -> 
 
     with connection.execute_wrapper(note_timeout):
         roll_out()
+
     assert timeouts
     assert [sql for sql in timeouts if timeouts[sql] == "1h"] == []
     assert query("SHOW statement_timeout") == [("1h",)]
@@ -128,22 +142,30 @@ def test_query_of_all_rows_has_no_statement_timeout(books: Books, name: str) -> 
 
 @only_postgresql
 @pytest.mark.parametrize(
-    ("digits", "places", "is_kept"), [(14, 4, True), (8, 2, False)]
+    ("new_field", "column_count"),
+    [
+        pytest.param(money(14, 4), 4, id="wider-is-kept"),
+        pytest.param(money(8, 2), 3, id="narrower-is-dropped"),
+    ],
 )
 def test_shadow_column_of_a_wider_decimal_outlasts_an_interruption(
-    books: Books, digits: int, places: int, is_kept: bool
+    books: Books, new_field: Field, column_count: int
 ) -> None:
+    """The table has three columns of its own, so a fourth is the shadow column."""
     books.deploy("'a', 1.5", price=money(10, 2))
     books.count_as_large()
-    books.add(migrations.AlterField("Book", "price", money(digits, places)))
+    books.add(migrations.AlterField("Book", "price", new_field))
+
     with before_statement("ANALYZE", press_ctrl_c), pytest.raises(KeyboardInterrupt):
         migrate()
-    assert len(query("SELECT * FROM shop_book")[0]) == (4 if is_kept else 3)
+
+    assert len(query("SELECT * FROM shop_book")[0]) == column_count
+
     migrate()
     books.assert_same_as_django()
 
 
-FIND_INDEX = """
+SELECT_INDEX_OID = """
     SELECT indexrelid FROM pg_index
     WHERE indrelid = 'shop_book'::regclass AND NOT indisprimary
 """
@@ -152,6 +174,9 @@ FIND_INDEX = """
 @only_postgresql
 @pytest.mark.parametrize("options", [{"default": timezone.now}, {"auto_now": True}])
 def test_index_of_a_new_timestamp_is_built_once(books: Books, options: Any) -> None:
+    """A first migrate is aborted after building the index. The second one reuses it,
+    even though the field's default now has a different value.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
@@ -159,15 +184,20 @@ def test_index_of_a_new_timestamp_is_built_once(books: Books, options: Any) -> N
         migrations.AddField("Book", "added", DateTimeField(db_index=True, **options))
     )
     leave_prebuilt_objects()
-    [index] = query(FIND_INDEX)
+    [index] = query(SELECT_INDEX_OID)
+
     migrate()
-    assert query(FIND_INDEX) == [index]
+
+    assert query(SELECT_INDEX_OID) == [index]
 
 
 @only_postgresql
 def test_index_that_the_server_finishes_after_a_kill_is_kept(
     books: Books, clusters: Clusters
 ) -> None:
+    """PostgreSQL keeps building the index after migrate is killed. A second migrate
+    process waits for that build instead of starting over.
+    """
     books.project.path("shop", "0001_initial").unlink()
     books.deploy()
     execute("INSERT INTO shop_book (title) SELECT n FROM generate_series(1, 30000) n")
@@ -175,24 +205,30 @@ def test_index_that_the_server_finishes_after_a_kill_is_kept(
     with other_session() as report:  # The build can't end before this transaction.
         report("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         killed = clusters.start("--pre-deploy")
-        wait_until(lambda: query(FIND_INDEX))
-        index = query(FIND_INDEX)
+        wait_until(lambda: query(SELECT_INDEX_OID))
+        index = query(SELECT_INDEX_OID)
         killed.kill()
         repeated = clusters.start("--pre-deploy")
         repeated.says("is still building this index")
     assert repeated.end() == 0
-    assert query(FIND_INDEX) == index
+    assert query(SELECT_INDEX_OID) == index
 
 
 def test_check_fails_until_the_existing_rows_have_their_values(books: Books) -> None:
     books.deploy()
     books.insert(title="a")
-    books.add(ADD_TOKEN)
-    count = "SELECT COUNT.*token"
-    with before_statement(count, press_ctrl_c), pytest.raises(KeyboardInterrupt):
+    books.add(
+        migrations.AddField("Book", "token", UUIDField(default=uuid.uuid4, unique=True))
+    )
+    start_of_backfill = "SELECT COUNT.*token"
+    with (
+        before_statement(start_of_backfill, press_ctrl_c),
+        pytest.raises(KeyboardInterrupt),
+    ):
         migrate("--pre-deploy")
-    with pytest.raises(SystemExit):
-        migrate("--pre-deploy", "--check")
+
+    run("migrate", "--pre-deploy", "--check", status=1)
+
     migrate("--pre-deploy")
     migrate("--pre-deploy", "--check")
 
@@ -208,8 +244,11 @@ def test_advice_for_an_optional_unique_field_avoids_the_lock(
     settings.MIGRATION_LONG_LOCK_LIMIT = 0
     field = UUIDField(default=uuid.uuid4, unique=True, null=True)
     books.add(migrations.AddField("Book", "token", field))
+
     with pytest.raises(CommandError, match="Add token without its default"):
         migrate("--pre-deploy")
+
+    # As advised, add the field, backfill it and then set its default.
     books.correct(
         migrations.AddField("Book", "token", UUIDField(unique=True, null=True))
     )

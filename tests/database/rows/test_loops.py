@@ -33,7 +33,7 @@ from tests.support.interference import before_statement, other_session
 from tests.support.marks import only_mysql, only_servers
 from tests.support.sql import column, execute, query
 
-LOCKS_BOOKS = r"SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
+SELECT_FOR_UPDATE = r"SELECT .*shop_book.* FOR (NO KEY )?UPDATE"
 
 
 def get_model(name: str) -> Any:
@@ -82,7 +82,7 @@ def six_books(books: Books) -> Any:
     return manager
 
 
-def add_copy(batch: Any) -> None:
+def add_copy_and_mark_done(batch: Any) -> None:
     """Finish each book in a way that would show if it happened twice."""
     for book in batch:
         book.copies += 1
@@ -95,7 +95,7 @@ def get_keys(batch: Any) -> list[int]:
 
 
 @contextmanager
-def uncommitted(*statements: str, conflicts: int = 1) -> Iterator[None]:
+def client_holding_locks(*statements: str, conflicts: int = 1) -> Iterator[None]:
     """Run SQL in a client's transaction, and commit after it has caused lock errors."""
     errors = []
 
@@ -119,12 +119,13 @@ def uncommitted(*statements: str, conflicts: int = 1) -> Iterator[None]:
 
 
 def test_batches_are_in_primary_key_order(six_books: Any) -> None:
+    """Books 1 to 6 start with no copies. A batch covers at most four keys."""
     six_books.filter(pk=2).update(is_done=True)
     seen = []
 
     def finish(batch: Any) -> None:
         seen.append(get_keys(batch))
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
     for_each_batch(six_books.filter(is_done=False), finish)
 
@@ -164,6 +165,9 @@ SUPPORTED_QUERYSETS: dict[str, Callable[[Any], Any]] = {
 
 @pytest.mark.parametrize("name", SUPPORTED_QUERYSETS)
 def test_batches_add_up_to_the_queryset(six_books: Any, name: str) -> None:
+    """For each supported kind of queryset, the batches contain exactly the rows that it
+    selects. The notes give the joins some duplicates.
+    """
     execute("INSERT INTO shop_note (book_id) VALUES (2), (4), (4), (5), (5)")
     queryset = SUPPORTED_QUERYSETS[name](six_books.filter(is_done=False))
     with transaction.atomic():
@@ -214,6 +218,8 @@ def test_function_may_delete_its_rows(books: Books) -> None:
 
 
 def test_function_may_finish_a_row_by_creating_a_related_one(six_books: Any) -> None:
+    """Each of the six books gets one note, which takes it out of the queryset."""
+
     def add_notes(batch: Any) -> None:
         for book in batch:
             book.note_set.create()
@@ -224,6 +230,9 @@ def test_function_may_finish_a_row_by_creating_a_related_one(six_books: Any) -> 
 
 
 def test_batch_keeps_its_filters_and_its_order(six_books: Any) -> None:
+    """The six books are on shelf 1, are titled "Emma" and come in batches of four. Once
+    they have notes, the batch no longer matches them, so its update() does nothing.
+    """
     counts = []
 
     def finish(batch: Any) -> None:
@@ -251,6 +260,7 @@ def find_unlocked(batch: Any) -> list[int]:
 
 @only_servers
 def test_each_batch_is_locked_and_committed_separately(six_books: Any) -> None:
+    """The batches are books 1 to 4, then 5 and 6. A client looks on during each one."""
     unlocked, committed = [], []
 
     def finish(batch: Any) -> None:
@@ -259,7 +269,7 @@ def test_each_batch_is_locked_and_committed_separately(six_books: Any) -> None:
             committed.append(
                 client("SELECT id FROM shop_book WHERE is_done ORDER BY id")
             )
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
     for_each_batch(six_books.filter(is_done=False), finish)
 
@@ -269,14 +279,18 @@ def test_each_batch_is_locked_and_committed_separately(six_books: Any) -> None:
 
 @only_servers
 def test_writes_just_before_the_lock_are_kept(six_books: Any) -> None:
+    """Books 1 to 6 start with no copies. A client changes three of them just before the
+    first batch is locked.
+    """
+
     def write() -> None:
         with other_session() as client:
             client("UPDATE shop_book SET copies = 10 WHERE id = 1")
             client("UPDATE shop_book SET is_done = TRUE WHERE id = 2")
             client("DELETE FROM shop_book WHERE id = 3")
 
-    with before_statement(LOCKS_BOOKS, write):
-        for_each_batch(six_books.filter(is_done=False), add_copy)
+    with before_statement(SELECT_FOR_UPDATE, write):
+        for_each_batch(six_books.filter(is_done=False), add_copy_and_mark_done)
 
     assert column("id") == [1, 2, 4, 5, 6]
     assert column("copies") == [11, 0, 1, 1, 1]
@@ -298,14 +312,17 @@ def test_write_before_the_lock_is_kept_without_read_committed(
         with other_session() as client:
             client("UPDATE shop_book SET copies = 10 WHERE id = 1")
 
-    with before_statement(LOCKS_BOOKS, write):
-        for_each_batch(six_books.filter(is_done=False), add_copy)
+    with before_statement(SELECT_FOR_UPDATE, write):
+        for_each_batch(six_books.filter(is_done=False), add_copy_and_mark_done)
 
     assert column("copies") == [11, 1, 1, 1, 1, 1]
 
 
 @only_servers
 def test_rows_of_a_parent_model_are_locked_too(books: Books, six_books: Any) -> None:
+    """Books 1 to 3 are novels, and all six start with no copies. The loop has to wait
+    for a client that's changing book 2.
+    """
     link = models.OneToOneField(
         "shop.Book", models.CASCADE, parent_link=True, primary_key=True
     )
@@ -318,9 +335,9 @@ def test_rows_of_a_parent_model_are_locked_too(books: Books, six_books: Any) -> 
 
     def finish(batch: Any) -> None:
         unlocked.extend(find_unlocked(batch))
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
-    with uncommitted("UPDATE shop_book SET copies = 10 WHERE id = 2"):
+    with client_holding_locks("UPDATE shop_book SET copies = 10 WHERE id = 2"):
         for_each_batch(get_model("Novel").objects.filter(is_done=False), finish)
 
     assert unlocked == []
@@ -331,6 +348,7 @@ def test_rows_of_a_parent_model_are_locked_too(books: Books, six_books: Any) -> 
 
 
 def test_function_that_would_repeat_is_rolled_back(six_books: Any) -> None:
+    """The function adds a copy but never sets is_done, so a rerun would add another."""
     with refused_with("unfinished-row") as raised:
         for_each_batch(
             six_books.filter(is_done=False),
@@ -342,11 +360,12 @@ def test_function_that_would_repeat_is_rolled_back(six_books: Any) -> None:
 
 
 def test_skipped_row_in_a_later_batch_can_be_filtered_out(six_books: Any) -> None:
+    """Books 1 to 6 start with no copies. Skipping book 6 rolls back its whole batch."""
     calls = []
 
     def skip_the_last_book(batch: Any) -> None:
         calls.append(get_keys(batch))
-        add_copy(batch.exclude(pk=6))
+        add_copy_and_mark_done(batch.exclude(pk=6))
 
     with refused_with("unfinished-row") as raised:
         for_each_batch(six_books.filter(is_done=False), skip_the_last_book)
@@ -365,13 +384,18 @@ def test_skipped_row_in_a_later_batch_can_be_filtered_out(six_books: Any) -> Non
 
 @only_servers
 def test_batch_with_a_locked_row_is_retried_in_halves(six_books: Any) -> None:
+    """Book 2 stays locked for two attempts, so the first batch shrinks from four books
+    to two and then to one. All six start with no copies.
+    """
     seen = []
 
     def finish(batch: Any) -> None:
         seen.append(get_keys(batch))
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
-    with uncommitted("UPDATE shop_book SET copies = 10 WHERE id = 2", conflicts=2):
+    with client_holding_locks(
+        "UPDATE shop_book SET copies = 10 WHERE id = 2", conflicts=2
+    ):
         for_each_batch(six_books.filter(is_done=False), finish)
 
     assert seen == [[1], [2, 3, 4], [5, 6]]
@@ -383,6 +407,9 @@ def test_batch_with_a_locked_row_is_retried_in_halves(six_books: Any) -> None:
 def test_lock_error_is_retried_even_if_the_function_catches_it(
     six_books: Any, caught: type[Exception]
 ) -> None:
+    """A client locks the shelf and sets its count to 100. The six books must still be
+    added to that count, once each.
+    """
     shelves = get_model("Shelf").objects
 
     def count_books(batch: Any) -> None:
@@ -390,9 +417,9 @@ def test_lock_error_is_retried_even_if_the_function_catches_it(
             shelf = shelves.select_for_update(nowait=True).get()
             shelf.count += len(batch)
             shelf.save()
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
-    with uncommitted("UPDATE shop_shelf SET count = 100"):
+    with client_holding_locks("UPDATE shop_shelf SET count = 100"):
         for_each_batch(six_books.filter(is_done=False), count_books)
 
     assert shelves.get().count == 106
@@ -400,9 +427,13 @@ def test_lock_error_is_retried_even_if_the_function_catches_it(
 
 
 def test_rejected_row_is_named(six_books: Any) -> None:
+    """Shelf 99 doesn't exist. The batch is split until book 3 fails on its own, so only
+    the books before it get a copy.
+    """
+
     def misplace_a_book(batch: Any) -> None:
         batch.filter(pk=3).update(shelf=99)
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
     with refused_with("rejected-row") as raised:
         for_each_batch(six_books.filter(is_done=False), misplace_a_book)
@@ -412,8 +443,10 @@ def test_rejected_row_is_named(six_books: Any) -> None:
 
 
 def test_other_exception_only_rolls_back_its_own_batch(six_books: Any) -> None:
+    """The batches are books 1 to 4, then 5 and 6. All start with no copies."""
+
     def fail_in_the_second_batch(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         if 5 in get_keys(batch):
             raise LookupError
 
@@ -425,10 +458,11 @@ def test_other_exception_only_rolls_back_its_own_batch(six_books: Any) -> None:
 
 
 def test_caught_error_that_breaks_the_transaction_is_not_silent(six_books: Any) -> None:
+    """Shelf 1 already exists, and the error is swallowed without a savepoint."""
     shelves = get_model("Shelf").objects
 
     def finish(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         with suppress(IntegrityError):
             shelves.create(pk=1)
 
@@ -442,7 +476,9 @@ def test_caught_error_that_breaks_the_transaction_is_not_silent(six_books: Any) 
 
 
 def test_signals_repeat_on_a_retry_but_commit_hooks_do_not(six_books: Any) -> None:
-    """On PostgreSQL and SQLite, the missing shelf only fails the batch's commit."""
+    """The first batch, books 1 to 4, fails once because shelf 99 doesn't exist. On
+    PostgreSQL and SQLite, that only happens when it commits.
+    """
     signaled, committed = [], []
     shelf_keys = [99]
 
@@ -451,7 +487,7 @@ def test_signals_repeat_on_a_retry_but_commit_hooks_do_not(six_books: Any) -> No
         transaction.on_commit(lambda: committed.append(instance.pk))
 
     def fail_once(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         if shelf_keys:
             six_books.filter(pk=1).update(shelf=shelf_keys.pop())
 
@@ -464,10 +500,11 @@ def test_signals_repeat_on_a_retry_but_commit_hooks_do_not(six_books: Any) -> No
 
 
 def test_database_error_in_a_commit_hook_stops_the_loop(six_books: Any) -> None:
+    """Shelf 1 already exists, so the hook fails after books 1 to 4 are committed."""
     shelves = get_model("Shelf").objects
 
     def finish(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         transaction.on_commit(lambda: shelves.create(pk=1))
 
     with pytest.raises(IntegrityError):
@@ -477,10 +514,11 @@ def test_database_error_in_a_commit_hook_stops_the_loop(six_books: Any) -> None:
 
 
 def test_robust_commit_hook_does_not_stop_the_loop(six_books: Any) -> None:
+    """Shelf 1 already exists, so the hook fails after each batch."""
     shelves = get_model("Shelf").objects
 
     def finish(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         transaction.on_commit(lambda: shelves.create(pk=1), robust=True)
 
     for_each_batch(six_books.filter(is_done=False), finish)
@@ -556,7 +594,7 @@ def test_unsupported_querysets_are_refused_on_an_empty_table(books: Books) -> No
 
     for queryset, phrase in refusals:
         with pytest.raises(ValueError, match="for_each_batch") as raised:
-            for_each_batch(queryset, add_copy)
+            for_each_batch(queryset, add_copy_and_mark_done)
         assert phrase in str(raised.value)
 
 
@@ -564,7 +602,7 @@ def test_list_is_refused() -> None:
     rows: Any = []
 
     with pytest.raises(TypeError, match="needs a queryset, but got 'list'"):
-        for_each_batch(rows, add_copy)
+        for_each_batch(rows, add_copy_and_mark_done)
 
 
 def test_open_transaction_is_refused_on_an_empty_table(books: Books) -> None:
@@ -572,12 +610,14 @@ def test_open_transaction_is_refused_on_an_empty_table(books: Books) -> None:
     drafts = get_model("Book").objects.filter(title="draft")
 
     with refused_with("batches-in-transaction"), transaction.atomic():
-        for_each_batch(drafts, add_copy)
+        for_each_batch(drafts, add_copy_and_mark_done)
 
 
 def test_transaction_of_a_test_case_is_allowed(six_books: Any) -> None:
+    """The six books take two batches, each of which registers a commit hook."""
+
     def finish(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         transaction.on_commit(print)
 
     test_case: Any = TestCase
@@ -602,7 +642,7 @@ def test_insert_into_the_same_table_is_refused(
     def add_sequels(batch: Any) -> None:
         sequels = [six_books.model(title="Sequel", prequel=book) for book in batch]
         six_books.bulk_create(sequels, ignore_conflicts=ignore_conflicts)
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
 
     with refused_with("dependent-batches") as raised:
         for_each_batch(six_books.filter(is_done=False), add_sequels)
@@ -625,11 +665,13 @@ def test_insert_is_noticed_if_the_table_name_has_a_space(books: Books) -> None:
 
 
 def test_write_to_a_joined_table_is_refused(six_books: Any) -> None:
-    """Closing the shelf in the first batch would hide books 5 and 6."""
+    """All six books are on one shelf. Closing it in the first batch of four would hide
+    books 5 and 6.
+    """
     shelves = get_model("Shelf").objects
 
     def close_shelves(batch: Any) -> None:
-        add_copy(batch)
+        add_copy_and_mark_done(batch)
         shelves.update(is_open=False)
 
     with refused_with("dependent-batches") as raised:
@@ -693,7 +735,9 @@ def test_deletion_that_could_reach_a_later_batch_is_refused(
 
 @pytest.mark.usefixtures("six_books")
 def test_deletion_of_a_shared_related_row_is_refused(books: Books) -> None:
-    """Deleting the shelf in the first batch would hide books 5 and 6."""
+    """All six books are on one shelf. Deleting it in the first batch of four would hide
+    books 5 and 6.
+    """
     shelf = models.ForeignKey("shop.Shelf", models.SET_NULL, null=True)
     books.add(migrations.AlterField("Book", "shelf", shelf))
     migrate()
@@ -722,6 +766,7 @@ def test_deletion_of_a_shared_related_row_is_refused(books: Books) -> None:
 
 @pytest.mark.usefixtures("six_books")
 def test_function_may_delete_a_one_to_one_row(books: Books) -> None:
+    """Books 1 to 5 of the six are recalled. Deleting one also deletes its recall."""
     book = models.OneToOneField("shop.Book", models.CASCADE, primary_key=True)
     books.add(migrations.CreateModel("Recall", [("book", book)]))
     migrate()

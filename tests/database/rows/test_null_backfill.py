@@ -1,4 +1,7 @@
-"""A column of a large table becomes required, and its NULLs are replaced in batches."""
+"""When a large table's column becomes required, its NULLs are replaced in batches.
+
+The batches can't be rolled back, so they don't run if the migration is going to fail.
+"""
 
 from __future__ import annotations
 
@@ -35,43 +38,57 @@ from tests.support.sql import applied, column, execute
 
 pytestmark = only_servers
 
-REQUIRE = migrations.AlterField("Book", "n", IntegerField(default=7))
-ROWS = "'a', NULL", "'a', NULL", "'b', 1"
 
-
-def add_constraint(constraint: Any) -> list[Any]:
-    return [REQUIRE, migrations.AddConstraint("Book", constraint)]
-
-
-VIOLATIONS = {
-    "unique-field": [
-        migrations.AlterField("Book", "n", IntegerField(default=7, unique=True))
+@pytest.mark.parametrize(
+    "operations",
+    [
+        [migrations.AlterField("Book", "n", IntegerField(default=7, unique=True))],
+        [
+            migrations.AlterField("Book", "n", IntegerField(default=7)),
+            migrations.AlterUniqueTogether("Book", {("title", "n")}),
+        ],
+        [
+            migrations.AlterField("Book", "n", IntegerField(default=7)),
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(fields=["title"], condition=Q(n=7), name="one")
+            ),
+        ],
+        [
+            migrations.AlterField("Book", "n", IntegerField(default=7)),
+            migrations.AddConstraint(
+                "Book", UniqueConstraint(Abs("n").desc(), name="one")
+            ),
+        ],
+        [
+            migrations.AlterField("Book", "n", IntegerField(default=7)),
+            migrations.AddConstraint(
+                "Book", CheckConstraint(condition=Q(n__lt=F("n") * 0 + 5), name="small")
+            ),
+        ],
     ],
-    "unique-together": [
-        REQUIRE,
-        migrations.AlterUniqueTogether("Book", {("title", "n")}),
+    ids=[
+        "unique-field",
+        "unique-together",
+        "unique-condition",
+        "unique-expression",
+        "check",
     ],
-    "unique-condition": add_constraint(
-        UniqueConstraint(fields=["title"], condition=Q(n=7), name="one")
-    ),
-    "unique-expression": add_constraint(UniqueConstraint(Abs("n").desc(), name="one")),
-    "check": add_constraint(
-        CheckConstraint(condition=Q(n__lt=F("n") * 0 + 5), name="small")
-    ),
-}
-
-
-@pytest.mark.parametrize("operations", VIOLATIONS.values(), ids=VIOLATIONS)
+)
 def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
     books: Books, operations: list[Any]
 ) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(*operations)
+
     with pytest.raises(
         CommandError, match=r"Replacing the NULLs in shop_book\.n .* would violate"
     ):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
@@ -90,21 +107,36 @@ def test_nulls_stay_if_a_new_constraint_would_reject_the_default(
 def test_nulls_stay_if_the_field_rejects_its_default(
     books: Books, old: Any, new: Any
 ) -> None:
-    books.deploy(*ROWS, n=old)
+    books.deploy(n=old)
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(migrations.AlterField("Book", "n", new))
+
     with pytest.raises(CommandError, match="would violate"):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
 @only_postgresql
 def test_nulls_stay_if_a_constraint_on_another_column_fails(books: Books) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
-    books.add(*add_constraint(UniqueConstraint(fields=["title"], name="one")))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.AddConstraint(
+            "Book", UniqueConstraint(fields=["title"], name="one")
+        ),
+    )
+
     with pytest.raises(CommandError, match='"one"'):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
@@ -126,8 +158,10 @@ def test_nulls_stay_if_a_check_names_the_column_of_a_foreign_key(books: Books) -
         ),
         migrations.AddConstraint("Book", check),
     )
+
     with pytest.raises(CommandError, match="would violate later"):
         migrate()
+
     assert column("sequel_id") == [None]
 
 
@@ -139,57 +173,96 @@ def test_nulls_stay_if_an_exclusion_constraint_rejects_the_default(
     apart = ExclusionConstraint(
         name="apart", expressions=[(span, "&&")], condition=Q(n__isnull=False)
     )
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
-    books.add(*add_constraint(apart))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.AddConstraint("Book", apart),
+    )
+
     with pytest.raises(CommandError, match='"apart"'):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
 @only_postgresql
 def test_nulls_stay_if_a_constraint_on_a_new_column_fails(books: Books) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(
         migrations.AddField("Book", "k", IntegerField(default=1)),
-        *add_constraint(UniqueConstraint(fields=["n", "k"], name="one")),
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.AddConstraint(
+            "Book", UniqueConstraint(fields=["n", "k"], name="one")
+        ),
     )
+
     with pytest.raises(CommandError, match='"one"'):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
 @only_postgresql
 def test_nulls_stay_if_another_operation_is_known_to_fail(books: Books) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     execute("CREATE VIEW titles AS SELECT title FROM shop_book")
-    books.add(REQUIRE, migrations.RemoveField("Book", "title"))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.RemoveField("Book", "title"),
+    )
+
     with refused_with("used-by-view"):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
 def test_first_of_two_defaults_replaces_the_nulls(books: Books) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(
-        REQUIRE,
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
         migrations.AlterField("Book", "n", IntegerField(null=True)),
         migrations.AlterField("Book", "n", IntegerField(default=8)),
     )
+
     migrate()
+
     assert column("n") == [7, 7, 1]
 
 
-def test_constraint_may_need_the_backfill(books: Books) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+def test_constraint_that_only_holds_after_the_backfill_is_accepted(
+    books: Books,
+) -> None:
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(
-        *add_constraint(CheckConstraint(condition=Q(n__isnull=False), name="known"))
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.AddConstraint(
+            "Book", CheckConstraint(condition=Q(n__isnull=False), name="known")
+        ),
     )
+
     assert "Replacing the NULLs in shop_book.n... OK" in migrate()
+
     books.assert_same_as_django()
 
 
@@ -206,30 +279,44 @@ def test_constraint_may_need_the_backfill(books: Books) -> None:
     ],
     ids=["longer", "more-places", "no-longer-unique", "larger"],
 )
-def test_default_that_needs_the_altered_column_is_written_afterwards(
+def test_default_that_needs_the_altered_column_is_written_afterward(
     books: Books, old: Any, new: Any
 ) -> None:
-    books.deploy(*ROWS, n=old)
+    """The old column can't store the default, so the NULLs aren't replaced early."""
+    books.deploy(n=old)
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
     books.add(migrations.AlterField("Book", "n", new))
+
     assert "Replacing the NULLs" not in migrate()
+
     books.assert_same_as_django()
 
 
 def test_failure_after_the_backfill_says_how_many_rows_were_changed(
     books: Books,
 ) -> None:
-    def fail(run: Any, sql: str, *args: Any) -> Any:
+    def fail_to_disallow_null(run: Any, sql: str, *args: Any) -> Any:
         if sql.endswith(("SET NOT NULL", "integer NOT NULL")):
             raise OperationalError("No space left on device")
         return run(sql, *args)
 
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     books.count_as_large()
-    books.add(REQUIRE)
+    books.add(migrations.AlterField("Book", "n", IntegerField(default=7)))
     note = "replaced with the default in 2 rows of"
-    with connection.execute_wrapper(fail), pytest.raises(CommandError, match=note):
+
+    with (
+        connection.execute_wrapper(fail_to_disallow_null),
+        pytest.raises(CommandError, match=note),
+    ):
         migrate()
+
     assert applied() == ["0001"]
     assert column("n") == [7, 7, 1]
 
@@ -238,15 +325,25 @@ def test_failure_after_the_backfill_says_how_many_rows_were_changed(
 def test_nulls_stay_if_a_generated_column_would_violate_a_constraint(
     books: Books,
 ) -> None:
-    books.deploy(*ROWS, n=IntegerField(null=True))
+    books.deploy(n=IntegerField(null=True))
+    books.insert(title="a", n=None)
+    books.insert(title="a", n=None)
+    books.insert(title="b", n=1)
     following = GeneratedField(
         expression=F("n") + 1, output_field=IntegerField(), db_persist=True
     )
     books.add(migrations.AddField("Book", "following", following))
     books.count_as_large()
-    books.add(*add_constraint(UniqueConstraint(fields=["following"], name="one")))
+    books.add(
+        migrations.AlterField("Book", "n", IntegerField(default=7)),
+        migrations.AddConstraint(
+            "Book", UniqueConstraint(fields=["following"], name="one")
+        ),
+    )
+
     with pytest.raises(CommandError, match='"one"'):
         migrate()
+
     assert column("n") == [None, None, 1]
 
 
@@ -259,5 +356,7 @@ def test_json_default_may_satisfy_a_check(books: Books) -> None:
         migrations.AlterField("Book", "n", JSONField(default=dict)),
         migrations.AddConstraint("Book", empty),
     )
+
     migrate()
+
     books.assert_same_as_django()
