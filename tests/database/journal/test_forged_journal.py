@@ -9,11 +9,12 @@ from itertools import product
 from typing import Any
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 from django.db import connection, migrations, models
 from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
+from syzygy import Stage
 from syzygy.database.journal.records import EntryKind
 from syzygy.database.journal.releases import get_fingerprint
 from syzygy.database.journal.tables import Journal
@@ -24,7 +25,7 @@ from syzygy.database.journal.validation import (
 from syzygy.migrate.transitional.translation import build_type
 from tests.settings import VENDOR
 from tests.support.books import Books
-from tests.support.commands import migrate, read_status, roll_out
+from tests.support.commands import migrate, read_status, roll_out, run
 from tests.support.diagnostics import refused_with
 from tests.support.fields import char
 from tests.support.interference import leave_prebuilt_objects
@@ -33,12 +34,10 @@ from tests.support.planned import recording_ddl
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query, run_advised_sql
 
-FIRST, SECOND = ("shop", "0001_step"), ("shop", "0002_step")
-ADD_SIZE = migrations.AddField("Book", "size", models.IntegerField(null=True))
-ADD_PREQUEL = migrations.AddField(
-    "Book", "prequel", models.ForeignKey("shop.Book", models.CASCADE, null=True)
-)
-TRIGGER = {
+FIRST_MIGRATION, SECOND_MIGRATION = ("shop", "0001_step"), ("shop", "0002_step")
+
+
+CREATE_AUDIT_TRIGGER = {
     "postgresql": """
         CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql
         AS $$BEGIN RETURN NEW; END$$;
@@ -55,7 +54,7 @@ FIND_TRIGGERS = {
     "sqlite": "SELECT name FROM sqlite_master WHERE type = 'trigger'",
 }[VENDOR]
 # The definition that Syzygy could have written for each kind that has one.
-DEFINITIONS: dict[EntryKind, dict[str, Any]] = {
+VALID_DEFINITIONS: dict[EntryKind, dict[str, Any]] = {
     EntryKind.TEMPORARY_DEFAULT: {"purpose": "new", "is_null": True},
     EntryKind.WIDENED_COLUMN: {"type": "BigIntegerField", "max_length": None},
     EntryKind.SYNC_TRIGGER: {"unfilled": []},
@@ -64,7 +63,7 @@ DEFINITIONS: dict[EntryKind, dict[str, Any]] = {
     EntryKind.SHADOW_COLUMN: {"name": "x"},
 }
 # The fields of the model, and the objects that an administrator has added.
-TARGETS = [
+OBJECT_NAMES = [
     "id",
     "title",
     "isbn",
@@ -82,7 +81,7 @@ TARGETS = [
 
 
 @pytest.fixture
-def shop(books: Books) -> Books:
+def books_with_manual_objects(books: Books) -> Books:
     """Provide a database with a journal, and with objects that no model has."""
     positive = models.CheckConstraint(condition=models.Q(isbn__gt=0), name="positive")
     books.deploy(
@@ -108,7 +107,7 @@ def shop(books: Books) -> Books:
     migrate()
     execute("ALTER TABLE shop_book ADD COLUMN by_hand integer")
     execute("CREATE INDEX by_hand_index ON shop_book (isbn)")
-    execute(TRIGGER)
+    execute(CREATE_AUDIT_TRIGGER)
     if VENDOR != "sqlite":
         execute(
             "ALTER TABLE shop_book ADD CONSTRAINT by_hand_key "
@@ -117,15 +116,19 @@ def shop(books: Books) -> Books:
     return books
 
 
-def forge(kind: EntryKind, name: str, **columns: Any) -> None:
-    """Add an entry, for a migration that is applied."""
+def forge_entry(kind: EntryKind, name: str, **columns: Any) -> None:
+    """Insert a journal entry for ``shop_book``, owned by an applied migration.
+
+    ``name`` is the column or object that it's about, and ``columns`` override the row's
+    other values.
+    """
     row = {
         "app": "shop",
         "migration": "0001_step",
         "kind": kind.value,
         "table_name": "shop_book",
         "column_name": name,
-        "definition": DEFINITIONS.get(kind, {}),
+        "definition": VALID_DEFINITIONS.get(kind, {}),
         "status": "done",
         "since": "2026-01-01 00:00:00",
         "version": 1,
@@ -138,12 +141,12 @@ def forge(kind: EntryKind, name: str, **columns: Any) -> None:
         cursor.execute(f"{sql} VALUES ({placeholders})", list(row.values()))
 
 
-def read_objects() -> tuple[list[str], list[Any]]:
+def read_schema_and_triggers() -> tuple[list[str], list[Any]]:
     return schema(), query(FIND_TRIGGERS)
 
 
 def migrate_as_advised(*arguments: str) -> None:
-    """Run ``migrate``, and delete the entries that it refuses until it succeeds."""
+    """Run ``migrate`` until it succeeds, running the SQL that each error suggests."""
     while True:
         try:
             migrate(*arguments)
@@ -153,31 +156,36 @@ def migrate_as_advised(*arguments: str) -> None:
             return
 
 
-def assert_refused_until_deleted() -> None:
+def assert_commands_refuse_until_row_is_deleted() -> None:
     """Check that every command names a malformed row, and that its advice works."""
-    before = read_objects()
-    rollback = ["--rollback-to", get_fingerprint([FIRST])]
+    before = read_schema_and_triggers()
+    rollback = ["--rollback-to", get_fingerprint([FIRST_MIGRATION])]
     for arguments in (["--pre-deploy"], ["--plan"], rollback, ["--fake"], []):
         with refused_with("malformed-journal") as error:
             migrate(*arguments)
     with refused_with("malformed-journal"):
-        call_command("backfill", verbosity=0)
+        run("backfill")
     assert read_status()["warnings"] == [str(error.value)]
     assert "Next: Repair the journal" in migrate("--status")
     run_advised_sql(str(error.value))
     migrate()
-    assert read_objects() == before
+    assert read_schema_and_triggers() == before
 
 
 @pytest.mark.parametrize("kind", EntryKind, ids=lambda kind: kind.name.lower())
-def test_forged_entry_drops_nothing(shop: Books, kind: EntryKind) -> None:
-    before = read_objects()
+def test_forged_entry_drops_nothing(
+    books_with_manual_objects: Books, kind: EntryKind
+) -> None:
+    """Forge an entry of this kind for every column, index, constraint and trigger."""
+    before = read_schema_and_triggers()
+
     for status, arguments in product(["done", "intended"], [["--pre-deploy"], []]):
-        for name in TARGETS:
-            forge(kind, name, status=status)
+        for name in OBJECT_NAMES:
+            forge_entry(kind, name, status=status)
         migrate_as_advised(*arguments)
         execute("DELETE FROM syzygy_temporary_change")
-    assert read_objects() == before
+
+    assert read_schema_and_triggers() == before
     assert column("title") == ["a"]
 
 
@@ -193,29 +201,58 @@ def test_forged_entry_drops_nothing(shop: Books, kind: EntryKind) -> None:
         (EntryKind.DROPPED_FOREIGN_KEY, "sequel_id", "the column has a foreign key"),
         (EntryKind.DROPPED_NOT_NULL, "isbn", "the column is NOT NULL"),
         (EntryKind.DROPPED_UNIQUE, "isbn", "the column is unique"),
-        (EntryKind.DROPPED_NOT_NULL, "title", "the column doesn't exist"),
     ],
 )
 def test_entry_that_the_catalog_contradicts_is_refused(
-    shop: Books, kind: EntryKind, name: str, reason: str
+    books_with_manual_objects: Books, kind: EntryKind, name: str, reason: str
 ) -> None:
-    if name == "title":
-        execute("ALTER TABLE shop_book RENAME COLUMN title TO name")
-    forge(kind, name)
-    shop.add(ADD_SIZE)
+    """The entry claims that a constraint was dropped, but the table still has it."""
+    forge_entry(kind, name)
+    books_with_manual_objects.add(
+        migrations.AddField("Book", "size", models.IntegerField(null=True))
+    )
     before = schema()
-    with pytest.raises(CommandError, match=reason):
+
+    with refused_with("journal-mismatch") as error:
         migrate("--pre-deploy")
+
+    assert reason in str(error.value)
     assert schema() == before
 
 
-def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
-    shop.add(
-        migrations.AlterField("Book", "title", char(null=True)), stage="post_deploy"
+def test_entry_for_a_missing_column_is_refused(
+    books_with_manual_objects: Books,
+) -> None:
+    execute("ALTER TABLE shop_book RENAME COLUMN title TO name")
+    forge_entry(EntryKind.DROPPED_NOT_NULL, "title")
+    books_with_manual_objects.add(
+        migrations.AddField("Book", "size", models.IntegerField(null=True))
     )
-    forge(EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_step")
+    before = schema()
+
+    with refused_with("journal-mismatch") as error:
+        migrate("--pre-deploy")
+
+    assert "the column doesn't exist" in str(error.value)
+    assert schema() == before
+
+
+def test_change_that_was_only_intended_is_still_made(
+    books_with_manual_objects: Books,
+) -> None:
+    """An "intended" entry doesn't prove that NOT NULL has been dropped yet."""
+    books_with_manual_objects.add(
+        migrations.AlterField("Book", "title", char(null=True)),
+        name="title",
+        stage=Stage.POST_DEPLOY,
+    )
+    forge_entry(
+        EntryKind.DROPPED_NOT_NULL, "title", status="intended", migration="0003_title"
+    )
+
     migrate("--pre-deploy")
-    execute("INSERT INTO shop_book (isbn) VALUES (2)")
+
+    execute("INSERT INTO shop_book (isbn) VALUES (2)")  # This leaves the title NULL.
 
 
 @pytest.mark.parametrize(
@@ -226,63 +263,94 @@ def test_change_that_was_only_intended_is_still_made(shop: Books) -> None:
     ],
     ids=["narrower", "primary-key"],
 )
-def test_type_that_no_rollout_gives_to_a_column_is_ignored(
+def test_recorded_type_that_syzygy_would_never_choose_is_ignored(
     field: Any, recorded_type: str
 ) -> None:
+    """Syzygy never narrows a column or widens a primary key, so the field is kept."""
     assert build_type(field, {"type": recorded_type}) is field
 
 
-MALFORMED: dict[str, tuple[EntryKind, str, Mapping[str, Any]]] = {
-    "column as an index": (
-        EntryKind.PREBUILT_INDEX,
-        "title",
-        {"table_name": "nowhere"},
-    ),
-    "trigger of the project": (EntryKind.SYNC_TRIGGER, "audit", {}),
-    "SQL after a name": (
-        EntryKind.SYNC_TRIGGER,
-        "syzygy_convert_1_2; DROP TABLE x",
-        {},
-    ),
-    "unchecked status": (EntryKind.DROPPED_UNIQUE, "isbn", {"status": "backfilled"}),
-    "unknown status": (EntryKind.DROPPED_UNIQUE, "isbn", {"status": "x"}),
-    "quotes in a table": (
-        EntryKind.DROPPED_NOT_NULL,
-        "x",
-        {"table_name": 'a`"; DROP TABLE "`b'},
-    ),
-    "quotes in a column": (EntryKind.DROPPED_NOT_NULL, 'a`"; DROP TABLE "`b', {}),
-    "line break in a target": (
-        EntryKind.PENDING_ROLLBACK,
-        "--rollback-to",
-        {"table_name": "", "definition": {"release": "a\nDROP TABLE shop_book;"}},
-    ),
-    "line break": (
-        EntryKind.DROPPED_NOT_NULL,
-        "x",
-        {"migration": "a\nDROP TABLE shop_book;"},
-    ),
-    "SQL as a size": (
-        EntryKind.WIDENED_COLUMN,
-        "title",
-        {"definition": {"type": "CharField", "max_length": "9); DROP TABLE x; --"}},
-    ),
-    "no parameters": (EntryKind.TEMPORARY_DEFAULT, "title", {"definition": {}}),
-    "list": (EntryKind.DROPPED_NOT_NULL, "title", {"definition": []}),
-    "time": (EntryKind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}),
-}
+@pytest.mark.parametrize(
+    ("kind", "name", "columns"),
+    [
+        pytest.param(
+            EntryKind.PREBUILT_INDEX,
+            "title",
+            {"table_name": "nowhere"},
+            id="column as an index",
+        ),
+        pytest.param(EntryKind.SYNC_TRIGGER, "audit", {}, id="project's own trigger"),
+        pytest.param(
+            EntryKind.SYNC_TRIGGER,
+            "syzygy_convert_1_2; DROP TABLE x",
+            {},
+            id="SQL after a name",
+        ),
+        pytest.param(
+            EntryKind.DROPPED_UNIQUE,
+            "isbn",
+            {"status": "backfilled"},
+            id="unchecked status",
+        ),
+        pytest.param(
+            EntryKind.DROPPED_UNIQUE, "isbn", {"status": "x"}, id="unknown status"
+        ),
+        pytest.param(
+            EntryKind.DROPPED_NOT_NULL,
+            "x",
+            {"table_name": 'a`"; DROP TABLE "`b'},
+            id="quotes in a table",
+        ),
+        pytest.param(
+            EntryKind.DROPPED_NOT_NULL,
+            'a`"; DROP TABLE "`b',
+            {},
+            id="quotes in a column",
+        ),
+        pytest.param(
+            EntryKind.PENDING_ROLLBACK,
+            "--rollback-to",
+            {"table_name": "", "definition": {"release": "a\nDROP TABLE shop_book;"}},
+            id="line break in a target",
+        ),
+        pytest.param(
+            EntryKind.DROPPED_NOT_NULL,
+            "x",
+            {"migration": "a\nDROP TABLE shop_book;"},
+            id="line break",
+        ),
+        pytest.param(
+            EntryKind.WIDENED_COLUMN,
+            "title",
+            {"definition": {"type": "CharField", "max_length": "9); DROP TABLE x; --"}},
+            id="SQL as a size",
+        ),
+        pytest.param(
+            EntryKind.TEMPORARY_DEFAULT, "title", {"definition": {}}, id="no parameters"
+        ),
+        pytest.param(
+            EntryKind.DROPPED_NOT_NULL, "title", {"definition": []}, id="list"
+        ),
+        pytest.param(
+            EntryKind.DROPPED_NOT_NULL, "x", {"since": "9999-12-30 00:00:00"}, id="time"
+        ),
+    ],
+)
+def test_malformed_entry_is_refused(
+    books_with_manual_objects: Books,
+    kind: EntryKind,
+    name: str,
+    columns: Mapping[str, Any],
+) -> None:
+    """Each command fails with "malformed-journal" until the suggested SQL is run."""
+    forge_entry(kind, name, **columns)
+
+    assert_commands_refuse_until_row_is_deleted()
 
 
-@pytest.mark.parametrize("case", MALFORMED)
-def test_malformed_entry_is_refused(shop: Books, case: str) -> None:
-    kind, name, columns = MALFORMED[case]
-    forge(kind, name, **columns)
-    assert_refused_until_deleted()
-
-
-LINE = "a\nDROP TABLE shop_book;"
+INJECTED_SQL = "a\nDROP TABLE shop_book;"
 SQL_AS_SIZE = {"type": "CharField", "max_length": "9); DROP TABLE x; --"}
-NULL_DEFAULT = DEFINITIONS[EntryKind.TEMPORARY_DEFAULT]
+VALID_DEFAULT = VALID_DEFINITIONS[EntryKind.TEMPORARY_DEFAULT]
 
 
 def qualify(*names: str) -> str:
@@ -290,30 +358,46 @@ def qualify(*names: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("kind", "invalid", "value"),
+    ("kind", "journal_column", "value"),
     [
-        (EntryKind.DROPPED_NOT_NULL, "app", LINE),
-        (EntryKind.DROPPED_NOT_NULL, "table_name", LINE),
-        (EntryKind.DROPPED_NOT_NULL, "column_name", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "app", INJECTED_SQL),
+        (EntryKind.DROPPED_NOT_NULL, "table_name", INJECTED_SQL),
+        (EntryKind.DROPPED_NOT_NULL, "column_name", INJECTED_SQL),
         (EntryKind.UNFINISHED_STATEMENT, "table_name", "shop_book"),
         (EntryKind.DROPPED_UNIQUE_TOGETHER, "column_name", 'a, b`"; DROP TABLE "`c'),
-        (EntryKind.PREBUILT_INDEX, "definition", {"name": LINE}),
+        (EntryKind.PREBUILT_INDEX, "definition", {"name": INJECTED_SQL}),
         (EntryKind.PREBUILT_INDEX, "definition", {"name": 1}),
         (EntryKind.PREBUILT_INDEX, "definition", []),
         (EntryKind.PREBUILT_INDEX, "column_name", "title"),
         (EntryKind.SYNC_TRIGGER, "column_name", "audit"),
-        (EntryKind.DROPPED_NOT_NULL, "kind", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "kind", INJECTED_SQL),
         (EntryKind.DROPPED_NOT_NULL, "status", "backfilled"),
-        (EntryKind.DROPPED_NOT_NULL, "since", LINE),
+        (EntryKind.DROPPED_NOT_NULL, "since", INJECTED_SQL),
         (EntryKind.DROPPED_NOT_NULL, "since", datetime(9999, 1, 1, tzinfo=UTC)),
         (EntryKind.DROPPED_NOT_NULL, "version", -1),
         (EntryKind.DROPPED_NOT_NULL, "table_name", qualify("a", "b", "c", "d")),
         (EntryKind.DROPPED_NOT_NULL, "column_name", qualify("a", "b")),
-        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"purpose": LINE}),
-        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"is_null": LINE}),
-        (EntryKind.TEMPORARY_DEFAULT, "definition", NULL_DEFAULT | {"highest_key": ""}),
-        (EntryKind.WIDENED_COLUMN, "definition", {"type": LINE}),
-        (EntryKind.WIDENED_COLUMN, "definition", {"type": "A", "base_field": LINE}),
+        (
+            EntryKind.TEMPORARY_DEFAULT,
+            "definition",
+            VALID_DEFAULT | {"purpose": INJECTED_SQL},
+        ),
+        (
+            EntryKind.TEMPORARY_DEFAULT,
+            "definition",
+            VALID_DEFAULT | {"is_null": INJECTED_SQL},
+        ),
+        (
+            EntryKind.TEMPORARY_DEFAULT,
+            "definition",
+            VALID_DEFAULT | {"highest_key": ""},
+        ),
+        (EntryKind.WIDENED_COLUMN, "definition", {"type": INJECTED_SQL}),
+        (
+            EntryKind.WIDENED_COLUMN,
+            "definition",
+            {"type": "A", "base_field": INJECTED_SQL},
+        ),
         (EntryKind.WIDENED_COLUMN, "definition", {"type": "A", "max_digits": 5}),
         (
             EntryKind.WIDENED_COLUMN,
@@ -323,40 +407,43 @@ def qualify(*names: str) -> str:
     ],
 )
 def test_no_value_of_an_entry_can_carry_sql(
-    kind: EntryKind, invalid: str, value: object
+    kind: EntryKind, journal_column: str, value: object
 ) -> None:
+    """Put a bad value in one column of a journal row, and expect that column's name."""
     row = {
         "app": "shop",
         "migration": "0001_step",
         "kind": kind.value,
         "table_name": "shop_book",
         "column_name": "syzygy_ahead_1",
-        "definition": DEFINITIONS.get(kind, {}),
+        "definition": VALID_DEFINITIONS.get(kind, {}),
         "status": "done",
         "since": timezone.now(),
         "version": 1,
-        invalid: value,
+        journal_column: value,
     }
-    assert find_invalid_in_entry(row, connection.ops.quote_name) == invalid
+
+    assert find_invalid_in_entry(row, connection.ops.quote_name) == journal_column
 
 
 @pytest.mark.parametrize(
     "forged",
     [
-        {"app": LINE},
-        {"name": LINE},
-        {"stage": LINE},
-        {"faked": LINE},
-        {"first_part": [LINE]},
+        {"app": INJECTED_SQL},
+        {"name": INJECTED_SQL},
+        {"stage": INJECTED_SQL},
+        {"faked": INJECTED_SQL},
+        {"first_part": [INJECTED_SQL]},
         {"first_part": [0, 1]},
-        {"operations": [LINE]},
-        {"highest_keys": LINE},
-        {"highest_keys": {LINE: 1}},
-        {"highest_keys": {"shop_book": LINE}},
-        {"withdrawn": LINE},
+        {"operations": [INJECTED_SQL]},
+        {"highest_keys": INJECTED_SQL},
+        {"highest_keys": {INJECTED_SQL: 1}},
+        {"highest_keys": {"shop_book": INJECTED_SQL}},
+        {"withdrawn": INJECTED_SQL},
     ],
 )
-def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
+def test_forged_migration_makes_a_deployment_invalid(forged: dict[str, object]) -> None:
+    """A valid row passes, but not if its migration is forged, partial or plain text."""
     migration = {
         "app": "shop",
         "name": "0002_step",
@@ -366,10 +453,11 @@ def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
         "operations": ["AddField"],
     }
     row = {"status": "expanded", "began": timezone.now(), "ended": None, "version": 1}
+
     assert find_invalid_in_deployment({**row, "migrations": [migration]}) is None
     assert find_invalid_in_deployment({**row, "migrations": [migration | forged]})
     assert find_invalid_in_deployment({**row, "migrations": [forged]})
-    assert find_invalid_in_deployment({**row, "migrations": [LINE]})
+    assert find_invalid_in_deployment({**row, "migrations": [INJECTED_SQL]})
 
 
 @pytest.mark.parametrize(
@@ -382,9 +470,13 @@ def test_no_name_in_a_rollout_can_add_a_line(forged: dict[str, object]) -> None:
         "faked": false, "first_part": [99], "operations": []}]'""",
     ],
 )
-def test_malformed_rollout_is_refused(shop: Books, assignment: str) -> None:
+def test_malformed_deployment_is_refused(
+    books_with_manual_objects: Books, assignment: str
+) -> None:
+    """Each command fails with "malformed-journal" until the suggested SQL is run."""
     execute(f"UPDATE syzygy_rollout SET {assignment}")
-    assert_refused_until_deleted()
+
+    assert_commands_refuse_until_row_is_deleted()
 
 
 @pytest.mark.parametrize(
@@ -399,92 +491,117 @@ def test_malformed_rollout_is_refused(shop: Books, assignment: str) -> None:
     ],
 )
 def test_forged_type_is_not_given_to_a_column(books: Books, definition: Any) -> None:
+    """The entry claims that "code" was widened to a type that can't be right."""
     books.deploy(code=char())
     books.insert(title="a", code="long text")
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
     migrate()
     books.add(migrations.AlterField("Book", "code", char(null=True)))
-    forge(EntryKind.WIDENED_COLUMN, "code", definition=definition)
+    forge_entry(EntryKind.WIDENED_COLUMN, "code", definition=definition)
+
     migrate("--pre-deploy")
     migrate()
+
     books.assert_same_as_django()
 
 
 @only_servers
-def test_index_that_replaces_a_unique_constraint_stays(shop: Books) -> None:
+def test_index_that_replaces_a_unique_constraint_stays(
+    books_with_manual_objects: Books,
+) -> None:
+    """An administrator has indexed "isbn" as by_hand_index, and drops its uniqueness.
+
+    Restoring the constraint mustn't drop that index.
+    """
     with connection.cursor() as cursor:
         constraints = connection.introspection.get_constraints(cursor, "shop_book")
     for name, constraint in constraints.items():
         if constraint["unique"] and constraint["columns"] == ["isbn"]:
             execute(f"ALTER TABLE shop_book DROP CONSTRAINT {name}")
-    forge(EntryKind.DROPPED_UNIQUE, "isbn")
+    forge_entry(EntryKind.DROPPED_UNIQUE, "isbn")
+
     migrate()
+
     assert any("by_hand_index" in line for line in schema())
 
 
 @only_servers
 def test_foreign_key_stays_when_a_temporary_default_is_dropped(books: Books) -> None:
-    """The server would check all rows to add the key again."""
+    """The server would have to check every row to add the key again."""
     books.deploy()
     books.insert(title="a")
     sequel = models.ForeignKey("shop.Book", models.CASCADE, default=1)
     books.add(migrations.AddField("Book", "sequel", sequel))
     migrate("--pre-deploy")
+
     with recording_ddl() as statements:
         migrate()
+
     [statement] = statements
     assert "DEFAULT" in statement
     books.assert_same_as_django()
 
 
-def test_no_column_of_a_model_is_recommended_for_a_drop(shop: Books) -> None:
+def test_no_column_of_a_model_is_recommended_for_a_drop(
+    books_with_manual_objects: Books,
+) -> None:
+    """Even when quoted or in capitals, "title" mustn't look like a leftover column."""
     for name in (connection.ops.quote_name("title"), "TITLE"):
-        forge(EntryKind.DROPPED_NOT_NULL, name)
+        forge_entry(EntryKind.DROPPED_NOT_NULL, name)
+
     assert "DROP" not in migrate()
 
 
-def test_no_column_of_a_join_table_is_recommended_for_a_drop(shop: Books) -> None:
-    forge(EntryKind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related")
+def test_no_column_of_a_join_table_is_recommended_for_a_drop(
+    books_with_manual_objects: Books,
+) -> None:
+    """The entry names a column in the table of the many-to-many field "related"."""
+    forge_entry(
+        EntryKind.DROPPED_NOT_NULL, "from_book_id", table_name="shop_book_related"
+    )
+
     assert "DROP" not in migrate()
 
 
-def test_recommended_sql_quotes_the_migrations_of_a_rollout(books: Books) -> None:
+def test_recommended_sql_quotes_migration_names(books: Books) -> None:
+    """A name that contains SQL is stored as it is, rather than run."""
     books.deploy(code=char())
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
     migrate("--pre-deploy")
     journal = Journal(connection)
     [record] = journal.get_open()
     key = "shop", "\\'; DROP TABLE shop_book; --"
     record.migrations[key] = record.migrations["shop", "0002_step"]
+
     execute(journal.get_update_sql(record))
+
     assert journal.get_open() == [record]
 
 
 # Releases.
 
-LIVE = get_fingerprint([FIRST, SECOND])
+V1_FINGERPRINT = get_fingerprint([FIRST_MIGRATION, SECOND_MIGRATION])
 
 
 @pytest.fixture
-def live(books: Books, settings: Any) -> Books:
-    """Release v1 has added a field, and v2 is about to add another one."""
+def v1_live_and_v2_pending(books: Books, settings: Any) -> None:
+    """Deploy v1, whose 0002 adds "size", set it to 7, and write 0003 for v2."""
     books.deploy()
     books.insert(title="a")
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
     settings.MIGRATION_RELEASE = "v1"
     roll_out()
     execute("UPDATE shop_book SET size = 7")
     books.add(migrations.AddField("Book", "pages", models.IntegerField(null=True)))
     settings.MIGRATION_RELEASE = "v2"
-    return books
 
 
 def forge_release(**columns: Any) -> None:
-    """Add a row for the live release, by default one that Syzygy could have written."""
+    """Insert a valid row for v1, labeled "forged", with ``columns`` overridden."""
     row = {
-        "fingerprint": LIVE,
+        "fingerprint": V1_FINGERPRINT,
         "label": "forged",
-        "migrations": [FIRST, SECOND],
+        "migrations": [FIRST_MIGRATION, SECOND_MIGRATION],
         "first_seen": "2026-01-01 00:00:00",
         "last_rollout": 0,
         "open_rollouts": [],
@@ -500,10 +617,12 @@ def forge_release(**columns: Any) -> None:
         cursor.execute(sql, list(row.values()))
 
 
-def assert_rollback_keeps_the_live_release(name: str) -> None:
+def assert_rollback_keeps_v1_data(name: str) -> None:
+    """Roll back to this release, and assert that v1's migrations and data remain."""
     migrate("--pre-deploy", "--rollback-to", name)
     migrate("--rollback-to", name)
-    assert (applied(), column("size")) == (["0001", "0002"], [7])
+    assert applied() == ["0001", "0002"]
+    assert column("size") == [7]
 
 
 MALFORMED_RELEASES: dict[str, dict[str, Any]] = {
@@ -512,15 +631,15 @@ MALFORMED_RELEASES: dict[str, dict[str, Any]] = {
     "no pairs": {"migrations": [["shop"], 1]},
     "nested lists": {"migrations": [[["shop"], ["0001_step"]]]},
     "line in a migration": {
-        "fingerprint": get_fingerprint([("shop", LINE)]),
-        "migrations": [["shop", LINE]],
+        "fingerprint": get_fingerprint([("shop", INJECTED_SQL)]),
+        "migrations": [["shop", INJECTED_SQL]],
     },
-    "line in the label": {"label": f"forged{LINE}"},
-    "line in the fingerprint": {"fingerprint": LINE},
+    "line in the label": {"label": f"forged{INJECTED_SQL}"},
+    "line in the fingerprint": {"fingerprint": INJECTED_SQL},
     "unknown fingerprint": {"fingerprint": "m000000000000"},
     "time": {"first_seen": "9999-12-30 00:00:00"},
     "negative id": {"last_rollout": -1},
-    "no ids": {"open_rollouts": [LINE]},
+    "no ids": {"open_rollouts": [INJECTED_SQL]},
     "no list of ids": {"open_rollouts": 1},
     "newer format": {"version": 2},
 }
@@ -533,141 +652,215 @@ if VENDOR == "sqlite":  # It stores any value in any column.
 
 
 @pytest.mark.parametrize("case", MALFORMED_RELEASES)
-def test_malformed_release_is_ignored(live: Books, case: str) -> None:
+@pytest.mark.usefixtures("v1_live_and_v2_pending")
+def test_malformed_release_is_ignored(case: str) -> None:
+    """A row labeled "forged" has a bad value, so it isn't listed or used."""
     forge_release(**MALFORMED_RELEASES[case])
+
     roll_out()
+
     labels = [release["labels"] for release in read_status()["releases"]]
     assert labels == [[], ["v1"], ["v2"]]
+
     with refused_with("unknown-release") as error:
         migrate("--pre-deploy", "--rollback-to", "forged")
     assert "DROP" not in str(error.value)
-    assert_rollback_keeps_the_live_release("v1")
+
+    assert_rollback_keeps_v1_data("v1")
 
 
 @pytest.mark.parametrize("assignment", ["migrations = '[1]'", "migrations = '[]'"])
-def test_release_with_a_damaged_row_is_recorded_again(
-    live: Books, assignment: str
-) -> None:
+@pytest.mark.usefixtures("v1_live_and_v2_pending")
+def test_release_with_a_damaged_row_is_recorded_again(assignment: str) -> None:
+    """Deploying v2 records the live release again, so it's a valid rollback target."""
     execute(f"UPDATE syzygy_release SET {assignment}")
     assert read_status()["releases"] == []
+
     roll_out()
-    assert_rollback_keeps_the_live_release(LIVE)
+
+    assert_rollback_keeps_v1_data(V1_FINGERPRINT)
 
 
 @pytest.mark.parametrize("is_first_row", [False, True])
 @pytest.mark.parametrize(
     "forged",
     [
-        {"migrations": [FIRST]},
+        {"migrations": [FIRST_MIGRATION]},
         {"migrations": []},
-        {"migrations": [FIRST], "fingerprint": get_fingerprint([FIRST]), "label": LIVE},
+        {
+            "migrations": [FIRST_MIGRATION],
+            "fingerprint": get_fingerprint([FIRST_MIGRATION]),
+            "label": V1_FINGERPRINT,
+        },
     ],
     ids=["shorter-list", "empty-list", "label"],
 )
+@pytest.mark.usefixtures("v1_live_and_v2_pending")
 def test_forged_release_cannot_pass_for_another_fingerprint(
-    live: Books, forged: dict[str, Any], is_first_row: bool
+    forged: dict[str, Any], is_first_row: bool
 ) -> None:
+    """The row claims v1's fingerprint with fewer migrations, before or after the real
+    one.
+    """
     if is_first_row:
         execute("UPDATE syzygy_release SET id = id + 100")
         forged = {**forged, "id": 1}
     forge_release(**forged)
+
     roll_out()
-    assert_rollback_keeps_the_live_release(LIVE)
+
+    assert_rollback_keeps_v1_data(V1_FINGERPRINT)
 
 
-def test_forged_release_does_not_make_its_fingerprint_known(live: Books) -> None:
+@pytest.mark.usefixtures("v1_live_and_v2_pending")
+def test_forged_release_does_not_make_its_fingerprint_known() -> None:
+    """One row gives the fingerprint other migrations, and one uses it as a label."""
     roll_out()
-    unknown = get_fingerprint([SECOND])
-    forge_release(fingerprint=unknown, migrations=[FIRST])
-    forge_release(fingerprint=get_fingerprint([FIRST]), label=unknown, migrations=[])
+    unknown = get_fingerprint([SECOND_MIGRATION])
+    forge_release(fingerprint=unknown, migrations=[FIRST_MIGRATION])
+    forge_release(
+        fingerprint=get_fingerprint([FIRST_MIGRATION]), label=unknown, migrations=[]
+    )
+
     with refused_with("unknown-release"):
         migrate("--rollback-to", unknown)
+
     assert applied() == ["0001", "0002", "0003"]
 
 
-def test_forged_row_cannot_take_migrations_away_from_a_label(live: Books) -> None:
+@pytest.mark.usefixtures("v1_live_and_v2_pending")
+def test_forged_row_cannot_take_migrations_away_from_a_label() -> None:
+    """A second row labeled "v1" claims that the release has no migrations."""
     forge_release(fingerprint=get_fingerprint([]), label="v1", migrations=[])
+
     roll_out()
-    assert_rollback_keeps_the_live_release("v1")
+
+    assert_rollback_keeps_v1_data("v1")
 
 
 # Prebuilt columns, which have their final names.
 
 
 @only_postgresql
-@pytest.mark.parametrize("is_faked", [False, True])
-def test_prebuilt_column_is_safe_once_it_is_taken_over(
-    books: Books, is_faked: bool
+def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_applied(
+    books: Books,
 ) -> None:
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
-    books.add(ADD_PREQUEL)
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel))
     leave_prebuilt_objects()
     assert column("prequel_id") == [None]
-    if is_faked:
-        migrate("--fake")
-        assert not any("prequel_id bigint syzygy" in line for line in schema())
-    else:
-        migrate()
-        books.assert_same_as_django()
-    # The column outlives its field.
+    migrate()
+    books.assert_same_as_django()
+    # Remove the field but keep its column.
     removal = migrations.RemoveField("Book", "prequel")
     books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
     migrate()
-    forge(EntryKind.PREBUILT_COLUMN, "prequel_id")
+
+    forge_entry(EntryKind.PREBUILT_COLUMN, "prequel_id")
     migrate()
+
     assert column("prequel_id") == [None]
 
 
 @only_postgresql
-@pytest.mark.parametrize("is_faked", [False, True])
-def test_prebuilt_column_that_a_release_has_written_outlives_its_field(
-    books: Books, is_faked: bool
+def test_forged_entry_cannot_drop_a_prebuilt_column_after_it_is_faked(
+    books: Books,
 ) -> None:
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
-    books.add(ADD_PREQUEL)
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel))
+    leave_prebuilt_objects()
+    assert column("prequel_id") == [None]
+    migrate("--fake")  # This removes the mark that identifies a prebuilt column.
+    assert not any("prequel_id bigint syzygy" in line for line in schema())
+    # Remove the field but keep its column.
+    removal = migrations.RemoveField("Book", "prequel")
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
+    migrate()
+
+    forge_entry(EntryKind.PREBUILT_COLUMN, "prequel_id")
+    migrate()
+
+    assert column("prequel_id") == [None]
+
+
+@only_postgresql
+def test_prebuilt_column_with_data_outlives_its_field(books: Books) -> None:
+    """The interrupted migration is recorded by hand, and its field is later removed."""
+    books.deploy()
+    books.insert(title="a")
+    books.count_as_large()
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel), name="prequel")
     leave_prebuilt_objects()
     execute("UPDATE shop_book SET prequel_id = 1")
-    if is_faked:
-        migrate("--fake")
-        books.project.path("shop", "0002_step").unlink()
-        migrate("shop", "0001")
-    else:
-        MigrationRecorder(connection).record_applied("shop", "0002_step")
-        removal = migrations.RemoveField("Book", "prequel")
-        books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
-        migrate()
+    MigrationRecorder(connection).record_applied("shop", "0002_prequel")
+    removal = migrations.RemoveField("Book", "prequel")
+    books.add(migrations.SeparateDatabaseAndState(state_operations=[removal]))
+
+    migrate()
+
+    assert column("prequel_id") == [1]
+
+
+@only_postgresql
+def test_prebuilt_column_with_data_outlives_its_faked_migration(books: Books) -> None:
+    books.deploy()
+    books.insert(title="a")
+    books.count_as_large()
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel), name="prequel")
+    leave_prebuilt_objects()
+    execute("UPDATE shop_book SET prequel_id = 1")
+    migrate("--fake")
+    books.delete("0002_prequel")
+
+    migrate("shop", "0001")
+
     assert column("prequel_id") == [1]
 
 
 @only_postgresql
 def test_column_that_keeps_its_mark_is_safe_while_a_model_has_it(books: Books) -> None:
+    """Without its entry, the column stays marked as prebuilt when it's faked.
+
+    A forged entry still can't drop it, however it spells the table's name.
+    """
     books.deploy()
     books.insert(title="a")
     books.count_as_large()
-    books.add(ADD_PREQUEL)
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel))
     leave_prebuilt_objects()
     execute("DELETE FROM syzygy_temporary_change")
     migrate("--fake")
+
     for table in ('"shop_book"', 'public"."shop_book', "shop_book"):
-        forge(EntryKind.PREBUILT_COLUMN, "prequel_id", table_name=table)
+        forge_entry(EntryKind.PREBUILT_COLUMN, "prequel_id", table_name=table)
         migrate()
+
     assert column("prequel_id") == [None]
 
 
 @only_postgresql
 def test_column_is_not_dropped_to_make_room_for_a_new_field(books: Books) -> None:
+    """A forged entry claims that Syzygy prebuilt a column that was added by hand."""
     books.deploy()
     books.insert(title="a")
-    books.add(ADD_SIZE)
+    books.add(migrations.AddField("Book", "size", models.IntegerField(null=True)))
     migrate()
     execute("ALTER TABLE shop_book ADD COLUMN prequel_id bigint DEFAULT 1")
     books.count_as_large()
-    books.add(ADD_PREQUEL)
-    forge(EntryKind.PREBUILT_COLUMN, "prequel_id", migration="0003_step")
+    prequel = models.ForeignKey("shop.Book", models.CASCADE, null=True)
+    books.add(migrations.AddField("Book", "prequel", prequel))
+    forge_entry(EntryKind.PREBUILT_COLUMN, "prequel_id", migration="0003_step")
+
     with pytest.raises(CommandError, match="already exists"):
         migrate()
+
     assert column("prequel_id") == [1]

@@ -29,13 +29,12 @@ from tests.support.marks import only_postgresql
 from tests.support.schema import schema
 from tests.support.sql import applied, column, execute, query
 
-ADD_STOCK = migrations.AddField("Book", "stock", IntegerField(null=True))
-LOST = "has lost the (migration )?lock"
-SHOW_LIMIT = "SHOW idle_in_transaction_session_timeout"
+SHOW_IDLE_TIMEOUT = "SHOW idle_in_transaction_session_timeout"
 
 
-@pytest.fixture(autouse=True)
-def _deployed(books: Books) -> Iterator[None]:
+@pytest.fixture
+def two_books_with_null_n(books: Books) -> Iterator[None]:
+    """Deploy two books whose integer column "n" is NULL."""
     books.deploy(n=IntegerField(null=True))
     books.insert(title="a", n=None)
     books.insert(title="b", n=None)
@@ -43,7 +42,8 @@ def _deployed(books: Books) -> Iterator[None]:
     connection.close()
 
 
-def lose_locks() -> None:
+def lose_migration_lock() -> None:
+    """Take the migration lock away from the running command."""
     if VENDOR == "sqlite":
         Path(f"{DATABASES['default']['NAME']}-migrate-lock").unlink()
     elif VENDOR == "mysql":
@@ -59,6 +59,7 @@ def lose_locks() -> None:
 
 
 def read_everything() -> list[object]:
+    """Return the schema and the rows of the books, the history and the journal."""
     tables = ["shop_book", "django_migrations"]
     tables += [name for name in connection.introspection.table_names() if "syz" in name]
     return [schema(), *(query(f"SELECT * FROM {name} ORDER BY id") for name in tables)]
@@ -79,9 +80,11 @@ def after_step(words: str, act: Callable[[], None]) -> Iterator[None]:
         post_step.disconnect(receive)
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_migration_that_another_process_has_applied_does_not_run_again(
     books: Books,
 ) -> None:
+    """The migration is recorded as applied just before this command would run it."""
     books.add(migrations.RunSQL("UPDATE shop_book SET n = 1"))
 
     def record(description: str, **arguments: Any) -> None:
@@ -94,23 +97,25 @@ def test_migration_that_another_process_has_applied_does_not_run_again(
             migrate()
     finally:
         pre_step.disconnect(record)
+
     assert column("n") == [None, None]
 
 
 @pytest.mark.parametrize(
     "last_step", ["Create Syzygy's journal", "Add field", "Backfill"]
 )
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_nothing_changes_after_the_step_that_loses_the_lock(
     books: Books, last_step: str
 ) -> None:
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(Backfill("Book", "n", 1), atomic=False)
     snapshots = []
 
     def lose(description: str, **arguments: Any) -> None:
         if description.startswith(last_step):
             snapshots.append(read_everything())
-            lose_locks()
+            lose_migration_lock()
 
     post_step.connect(lose)
     try:
@@ -118,63 +123,76 @@ def test_nothing_changes_after_the_step_that_loses_the_lock(
             migrate()
     finally:
         post_step.disconnect(lose)
+
     assert snapshots == [read_everything()]
+
     migrate()
     assert column("n") == [1, 1]
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_command_without_its_lock_can_only_read() -> None:
     recorder = History(connection).recorder
+
     with migration_lock(connection, print):
-        lose_locks()
+        lose_migration_lock()
         assert [record.name for record in recorder.migration_qs] == ["0001_step"]
         assert get_backend(connection).query_value("SELECT 1") == 1
         for _ in range(2):
             with refused_with("lost-lock"):
                 execute("UPDATE shop_book SET n = 1")
+
     assert column("n") == [None, None]
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_transaction_that_loses_the_lock_is_not_committed() -> None:
     def write() -> None:
         with transaction.atomic():
             execute("UPDATE shop_book SET n = 1")
-            lose_locks()
+            lose_migration_lock()
 
     with migration_lock(connection, print), suppress(CommandError):
         write()
+
     assert column("n") == [None, None]
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_error_before_the_loss_of_the_lock_is_reported_too() -> None:
     def fail_and_clean_up() -> None:
         try:
             execute("DELETE FROM missing")
         finally:
-            lose_locks()
+            lose_migration_lock()
             execute("DELETE FROM shop_book")
 
     with migration_lock(connection, print), refused_with("lost-lock") as error:
         fail_and_clean_up()
+
     assert "missing" in str(error.value)
 
 
 def must_not_run(*arguments: object) -> None:
-    pytest.fail("No rollback can revert this.")
+    pytest.fail("Python code ran without the lock.")
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_python_code_does_not_begin_without_the_lock(books: Books) -> None:
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(migrations.RunPython(must_not_run))
-    with after_step("Add field", lose_locks), refused_with("lost-lock"):
+
+    with after_step("Add field", lose_migration_lock), refused_with("lost-lock"):
         migrate()
 
 
-def test_migration_that_another_process_has_reverted_does_not_run_again(
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_migration_that_another_process_has_unapplied_is_not_reversed_again(
     books: Books,
 ) -> None:
+    """While this command unapplies 0003, another one records 0002 as unapplied."""
     books.add(migrations.RunSQL(migrations.RunSQL.noop, "UPDATE shop_book SET n = 1"))
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     migrate()
 
     def record() -> None:
@@ -185,21 +203,28 @@ def test_migration_that_another_process_has_reverted_does_not_run_again(
         refused_with("concurrent-migration"),
     ):
         migrate("shop", "0001")
+
     assert column("n") == [None, None]
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_squashed_migration_is_not_applied_after_one_that_it_replaces() -> None:
+    """0001_step is applied, but ``claim()`` expects the squash to be unapplied."""
     squashed = migrations.Migration("0001_squashed", "shop")
     squashed.replaces = [("shop", "0001_step"), ("shop", "0002_step")]
+
     with refused_with("concurrent-migration"):
         claim(History(connection).recorder, squashed, is_applied=False)
 
 
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_first_part_is_not_applied_twice() -> None:
+    """The journal says that the part has run, but ``claim()`` expects it not to."""
     recorder = History(connection).recorder
     key = "shop", "0002_step"
     recorder.journal.set_first_part(key, {0: "AddField"})
     app_label, name = get_first_part_key(key)
+
     with refused_with("concurrent-migration"):
         claim(recorder, migrations.Migration(name, app_label), is_applied=False)
 
@@ -210,70 +235,93 @@ def test_first_part_is_not_applied_twice() -> None:
     [
         (Backfill("Book", "n", 1), "UPDATE .shop_book"),
         (migrations.RunSQL("UPDATE shop_book SET n = 1"), "UPDATE shop_book"),
-        (ADD_STOCK, "ALTER TABLE .shop_book"),
+        (
+            migrations.AddField("Book", "stock", IntegerField(null=True)),
+            "ALTER TABLE .shop_book",
+        ),
         (migrations.RunSQL(migrations.RunSQL.noop), "INSERT INTO .django_migrations"),
     ],
 )
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_statement_that_was_under_way_is_rolled_back(
     books: Books, operation: Any, statement: str
 ) -> None:
+    """The lock is lost after Syzygy's last check, just as ``statement`` is sent."""
     books.add(operation, atomic=False)
-    with before(statement, lose_locks), refused_with("lost-lock"):
+
+    with before(statement, lose_migration_lock), refused_with("lost-lock"):
         migrate()
+
     assert column("n") == [None, None]
     assert schema() == schema("other")
     assert applied() == ["0001"]
 
 
 @only_postgresql
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_script_that_begins_with_a_setting_does_not_run(books: Books) -> None:
+    """A plain SET is allowed without the lock, but an UPDATE follows this one."""
     script = "SET lock_timeout = '1s'; UPDATE shop_book SET n = 1"
     books.add(migrations.RunSQL("SELECT 7"), migrations.RunSQL(script), atomic=False)
-    with before("SELECT 7", lose_locks), refused_with("lost-lock"):
+
+    with before("SELECT 7", lose_migration_lock), refused_with("lost-lock"):
         migrate()
+
     assert column("n") == [None, None]
 
 
 @only_postgresql
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_script_that_looks_like_a_read_of_the_catalog_does_not_run(
     books: Books,
 ) -> None:
+    """Reads are allowed without the lock, but this SELECT creates a large object."""
     script = "\n    SELECT lo_create(0) FROM pg_class LIMIT 1"
     books.add(migrations.RunSQL("SELECT 7"), migrations.RunSQL([script]), atomic=False)
-    with before("SELECT 7", lose_locks), refused_with("lost-lock"):
+
+    with before("SELECT 7", lose_migration_lock), refused_with("lost-lock"):
         migrate()
+
     assert query("SELECT oid FROM pg_largeobject_metadata") == []
 
 
 @only_postgresql
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_cleanup_leaves_the_objects_to_the_next_command(books: Books) -> None:
+    """The lock is lost just before the prebuilt index would get its final name."""
     books.count_as_large()
     books.add(migrations.AddIndex("Book", Index(fields=["n"], name="by_n")))
-    with (
-        before("ALTER INDEX", lose_locks),
-        pytest.raises(CommandError, match=f"(?s){LOST}.*couldn't be dropped"),
-    ):
+
+    with before("ALTER INDEX", lose_migration_lock), refused_with("lost-lock") as error:
         migrate()
+
+    _, _, rest = str(error.value).partition("has lost the migration lock")
+    assert "couldn't be dropped" in rest
     assert any("syzygy_ahead_" in line for line in schema())
+
     migrate()
     books.assert_same_as_django()
 
 
 @only_postgresql
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_transaction_that_a_migration_begins_is_not_committed(books: Books) -> None:
+    """Checking the lock between statements mustn't commit the migration's own BEGIN."""
     operation = migrations.RunSQL(["BEGIN", "UPDATE shop_book SET n = 1", "ROLLBACK"])
     books.add(operation, atomic=False)
+
     migrate()
+
     assert column("n") == [None, None]
 
 
 # Frozen commands.
 
 
-def read_limit_at(statement: str, *arguments: str) -> str:
-    """Return the limit on idle time with which "migrate" sends a statement."""
+def migrate_and_read_idle_timeout_at(statement: str, *arguments: str) -> str:
+    """Run ``migrate``, and return the idle timeout that applies to a statement."""
     limits = []
-    with before(statement, lambda: limits.extend(query(SHOW_LIMIT))):
+    with before(statement, lambda: limits.extend(query(SHOW_IDLE_TIMEOUT))):
         migrate(*arguments)
     [(limit,)] = limits
     return str(limit)
@@ -288,10 +336,16 @@ def do_nothing(*arguments: object) -> None:
 
 
 @only_postgresql
+@pytest.mark.usefixtures("two_books_with_null_n")
 def test_server_ends_a_frozen_command(
     books: Books, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    books.add(ADD_STOCK)
+    """The command stalls in its transaction until another client can read the table.
+
+    After two idle seconds, the server ends the session and the migration is rolled
+    back.
+    """
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
 
     def wait_for_the_table() -> None:
         with client("SET lock_timeout = '60s'", "SELECT * FROM shop_book"):
@@ -304,28 +358,38 @@ def test_server_ends_a_frozen_command(
         patch.setattr("syzygy.database.backends.timeouts.IDLE_SECONDS", 2)
         with pytest.raises(CommandError, match=r"idle-in-transaction|closed the conn"):
             migrate()
+
     assert applied() == ["0001"]
+
     migrate()
     books.assert_same_as_django()
 
 
 @only_postgresql
 @pytest.mark.parametrize(
-    ("own", "expected"), [("0", "25s"), ("1min", "25s"), ("20500ms", "20500ms")]
+    ("session_timeout", "expected"),
+    [("0", "25s"), ("1min", "25s"), ("20500ms", "20500ms")],
 )
-def test_shorter_idle_limit_stays(books: Books, own: str, expected: str) -> None:
-    books.add(ADD_STOCK)
-    execute(f"SET idle_in_transaction_session_timeout = '{own}'")
-    assert read_limit_at("ALTER TABLE .shop_book") == expected
-    assert query(SHOW_LIMIT) == [(own,)]
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_idle_timeout_is_25_seconds_unless_the_session_has_a_shorter_one(
+    books: Books, session_timeout: str, expected: str
+) -> None:
+    """The session gets its own timeout back afterward. "0" means that there's none."""
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+    execute(f"SET idle_in_transaction_session_timeout = '{session_timeout}'")
+
+    assert migrate_and_read_idle_timeout_at("ALTER TABLE .shop_book") == expected
+    assert query(SHOW_IDLE_TIMEOUT) == [(session_timeout,)]
 
 
 @only_postgresql
-def test_own_steps_have_the_idle_limit(books: Books) -> None:
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_creating_a_sync_trigger_has_the_idle_timeout(books: Books) -> None:
     conversion = ConvertFields("Book", {"stock": F("n")}, {"n": F("stock")})
-    books.add(ADD_STOCK)
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
     books.add(conversion, migrations.RemoveField("Book", "n"))
-    assert read_limit_at("CREATE .*TRIGGER", "--pre-deploy") == "25s"
+
+    assert migrate_and_read_idle_timeout_at("CREATE .*TRIGGER", "--pre-deploy") == "25s"
 
 
 @only_postgresql
@@ -337,13 +401,17 @@ def test_own_steps_have_the_idle_limit(books: Books) -> None:
         migrations.AddField("Book", "copies", IntegerField(default=make_stock)),
     ],
 )
-def test_python_code_has_no_idle_limit(books: Books, operation: Any) -> None:
-    books.add(ADD_STOCK, operation)
-    assert read_limit_at("ALTER TABLE .shop_book") == "0"
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_python_code_has_no_idle_timeout(books: Books, operation: Any) -> None:
+    """Python code may leave the transaction idle for long, so the timeout is off."""
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)), operation)
+
+    assert migrate_and_read_idle_timeout_at("ALTER TABLE .shop_book") == "0"
 
 
 @only_postgresql
-def test_transaction_of_a_receiver_gets_no_idle_limit(settings: Any) -> None:
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_transaction_of_a_receiver_gets_no_idle_timeout(settings: Any) -> None:
     # Django sends the signal only for apps that have models.
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "django.contrib.contenttypes"]
     limits = []
@@ -351,19 +419,22 @@ def test_transaction_of_a_receiver_gets_no_idle_limit(settings: Any) -> None:
     def lock_table(**arguments: Any) -> None:
         with transaction.atomic():
             execute("LOCK TABLE shop_book")
-            limits.extend(query(SHOW_LIMIT))
+            limits.extend(query(SHOW_IDLE_TIMEOUT))
 
     post_migrate.connect(lock_table)
     try:
         migrate()
     finally:
         post_migrate.disconnect(lock_table)
+
     assert set(limits) == {("0",)}
 
 
 @only_postgresql
-def test_transaction_of_the_caller_gets_no_idle_limit(books: Books) -> None:
-    books.add(ADD_STOCK)
+@pytest.mark.usefixtures("two_books_with_null_n")
+def test_transaction_of_the_caller_gets_no_idle_timeout(books: Books) -> None:
+    books.add(migrations.AddField("Book", "stock", IntegerField(null=True)))
+
     with transaction.atomic():
         migrate()
-        assert query(SHOW_LIMIT) == [("0",)]
+        assert query(SHOW_IDLE_TIMEOUT) == [("0",)]

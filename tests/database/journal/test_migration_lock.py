@@ -1,3 +1,5 @@
+"""The migration lock lets only one process migrate a database at a time."""
+
 from __future__ import annotations
 
 import os
@@ -11,7 +13,6 @@ from typing import Any
 
 import pytest
 from django.core.files import locks
-from django.core.management import call_command
 from django.db import connection, migrations
 from django.db.migrations.recorder import MigrationRecorder
 
@@ -19,12 +20,14 @@ from syzygy.database.backends.sqlite.file_locks import try_to_lock
 from syzygy.database.journal.migration_lock import migration_lock
 from tests.settings import DATABASES, VENDOR
 from tests.support.clusters import Clusters, pgbouncer
+from tests.support.commands import migrate
 from tests.support.diagnostics import refused_with
 from tests.support.marks import only_postgresql
 from tests.support.processes import wait_until
 from tests.support.project import Project
+from tests.support.sql import execute
 
-WAITING = "Another process is migrating this database."
+WAITING_FOR_LOCK_MESSAGE = "Another process is migrating this database."
 
 
 def is_applied() -> bool:
@@ -34,34 +37,40 @@ def is_applied() -> bool:
 
 
 def test_only_one_of_several_processes_migrates(clusters: Clusters) -> None:
+    """The first process stays in the migration until "hold" is removed."""
     hold = clusters.mark("hold")
     processes = [clusters.start() for _ in range(3)]
     wait_until(lambda: clusters.runs)
     first, *others = sorted(
         processes, key=lambda process: process.pid not in clusters.runs
     )
+
     for process in others:
-        process.says(WAITING)
+        process.says(WAITING_FOR_LOCK_MESSAGE)
     hold.unlink()
+
     assert [process.end() for process in processes] == [0, 0, 0]
     assert clusters.runs == [first.pid]
-    assert WAITING not in first.output
+    assert WAITING_FOR_LOCK_MESSAGE not in first.output
     for process in others:
         assert "No migrations to apply." in process.output
-        assert process.output.count(WAITING) == 1
+        assert process.output.count(WAITING_FOR_LOCK_MESSAGE) == 1
     if VENDOR == "sqlite":
         assert not Path(f"{DATABASES['default']['NAME']}-migrate-lock").exists()
 
 
 def test_lock_of_a_killed_process_goes_to_the_next(clusters: Clusters) -> None:
+    """The first process is killed inside the migration while the second one waits."""
     hold = clusters.mark("hold")
     first = clusters.start()
     wait_until(lambda: clusters.runs)
     second = clusters.start()
-    second.says(WAITING)
+    second.says(WAITING_FOR_LOCK_MESSAGE)
+
     first.kill()
     wait_until(lambda: len(clusters.runs) == 2, seconds=5)
     hold.unlink()
+
     assert second.end() == 0
     assert clusters.runs == [first.pid, second.pid]
     assert is_applied()
@@ -70,7 +79,7 @@ def test_lock_of_a_killed_process_goes_to_the_next(clusters: Clusters) -> None:
 def test_waiting_process_stops_cleanly_on_sigint(clusters: Clusters) -> None:
     with migration_lock(connection, print):
         process = clusters.start()
-        process.says(WAITING)
+        process.says(WAITING_FOR_LOCK_MESSAGE)
         assert (
             process.interrupt(signal.SIGINT)
             == "\nInterrupted. You can run the command again.\n"
@@ -78,36 +87,63 @@ def test_waiting_process_stops_cleanly_on_sigint(clusters: Clusters) -> None:
 
 
 def test_lock_can_be_turned_off(clusters: Clusters) -> None:
+    """With MIGRATION_LOCK off, ``migrate`` succeeds while this test holds the lock."""
     with migration_lock(connection, print):
         assert clusters.start(MIGRATION_LOCK=False).end() == 0
     assert is_applied()
 
 
+def terminate_lock_session() -> None:
+    """End the PostgreSQL session that holds the migration lock."""
+    execute(
+        "SELECT pg_terminate_backend(pid) FROM pg_locks "
+        "JOIN pg_database d ON d.oid = database "
+        "WHERE locktype = 'advisory' AND datname = current_database()"
+    )
+
+
 @only_postgresql
-@pytest.mark.parametrize("is_atomic", [True, False])
-def test_migration_is_recorded_once_if_the_lock_is_lost(
-    clusters: Clusters, project: Project, is_atomic: bool
+def test_atomic_migration_is_recorded_once_if_the_lock_is_lost(
+    clusters: Clusters,
 ) -> None:
-    """The migration is applied once, by the process that has the lock."""
-    MigrationRecorder(connection).record_applied("shop", "0000_gone")
-    if not is_atomic:
-        path = project.path("shop", "0001_initial")
-        path.write_text(f"{path.read_text()}    atomic = False\n")
+    """The second process takes the lock and waits for the first one's transaction."""
+    MigrationRecorder(connection).record_applied(
+        "shop", "0000_gone"
+    )  # Not a new database.
     hold = clusters.mark("hold")
     first = clusters.start()
     wait_until(lambda: clusters.runs)
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT pg_terminate_backend(pid) FROM pg_locks "
-            "JOIN pg_database d ON d.oid = database "
-            "WHERE locktype = 'advisory' AND datname = current_database()"
-        )
+
+    terminate_lock_session()
     second = clusters.start()
-    if is_atomic:
-        second.says("Waiting for a lock")
-    else:
-        wait_until(lambda: len(clusters.runs) == 2)
+    second.says("Waiting for a lock")
     hold.unlink()
+
+    assert first.end() == 1
+    assert "has lost the migration lock" in first.output
+    assert second.end() == 0
+    assert MigrationRecorder.Migration.objects.filter(name="0001_initial").count() == 1
+
+
+@only_postgresql
+def test_non_atomic_migration_is_recorded_once_if_the_lock_is_lost(
+    clusters: Clusters, project: Project
+) -> None:
+    """Both processes run the migration, but only the one with the lock records it."""
+    MigrationRecorder(connection).record_applied(
+        "shop", "0000_gone"
+    )  # Not a new database.
+    path = project.path("shop", "0001_initial")
+    path.write_text(f"{path.read_text()}    atomic = False\n")
+    hold = clusters.mark("hold")
+    first = clusters.start()
+    wait_until(lambda: clusters.runs)
+
+    terminate_lock_session()
+    second = clusters.start()
+    wait_until(lambda: len(clusters.runs) == 2)
+    hold.unlink()
+
     assert first.end() == 1
     assert "has lost the migration lock" in first.output
     assert second.end() == 0
@@ -118,7 +154,11 @@ def test_migration_is_recorded_once_if_the_lock_is_lost(
 def test_lock_file_that_was_just_removed_is_created_again(
     database: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next process makes a new one, so nobody has that database to himself."""
+    """The file is deleted between being opened and being locked.
+
+    A lock on the deleted file wouldn't keep out the next process, which would create a
+    new one.
+    """
     path, lock = Path(f"{DATABASES['default']['NAME']}-migrate-lock"), locks.lock
 
     def remove_first(*args: Any) -> bool:
@@ -139,7 +179,10 @@ def test_lock_file_that_was_just_removed_is_created_again(
 def test_lock_file_may_vanish_while_a_command_looks_at_it(
     project: Project, monkeypatch: pytest.MonkeyPatch, arguments: list[str], looks: int
 ) -> None:
-    """The holder finishes just after the command's first or second look at the file."""
+    """The holder finishes just after the command's first or second look at the file.
+
+    The command must still succeed.
+    """
     path = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
 
     def look(original: Callable[..., Any], file: Any, **options: Any) -> Any:
@@ -155,30 +198,53 @@ def test_lock_file_may_vanish_while_a_command_looks_at_it(
         assert holder.enter_context(try_to_lock(path))
         monkeypatch.setattr(os, "stat", partial(look, os.stat))
         monkeypatch.setattr(os, "lstat", partial(look, os.lstat))
-        call_command("migrate", *arguments)
+        migrate(*arguments)
 
 
 @pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
-@pytest.mark.parametrize("link", ["symbolic", "dangling", "hard"])
-def test_lock_file_follows_no_link(database: None, tmp_path: Path, link: str) -> None:
+def test_symbolic_link_is_refused_as_the_lock_file(
+    database: None, tmp_path: Path
+) -> None:
     target = tmp_path / "precious"
-    if link != "dangling":
-        target.write_text("precious")
+    target.write_text("precious")
     lock_file = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
-    if link == "hard":
-        lock_file.hardlink_to(target)
-        with migration_lock(connection, print):
-            pass
-    else:
-        lock_file.symlink_to(target)
-        refusal = refused_with("irregular-lock-file")
-        with refusal, migration_lock(connection, print):
-            pass
-        lock_file.unlink()
-    if link == "dangling":
-        assert not target.exists()
-    else:
-        assert target.read_text() == "precious"
+    lock_file.symlink_to(target)
+
+    with refused_with("irregular-lock-file"), migration_lock(connection, print):
+        pass
+
+    lock_file.unlink()
+    assert target.read_text() == "precious"
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
+def test_dangling_link_is_refused_as_the_lock_file(
+    database: None, tmp_path: Path
+) -> None:
+    target = tmp_path / "precious"
+    lock_file = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
+    lock_file.symlink_to(target)
+
+    with refused_with("irregular-lock-file"), migration_lock(connection, print):
+        pass
+
+    lock_file.unlink()
+    assert not target.exists()
+
+
+@pytest.mark.skipif(VENDOR != "sqlite", reason="Only SQLite has a lock file.")
+def test_hard_linked_lock_file_is_not_overwritten(
+    database: None, tmp_path: Path
+) -> None:
+    target = tmp_path / "precious"
+    target.write_text("precious")
+    lock_file = Path(f"{connection.settings_dict['NAME']}-migrate-lock")
+    lock_file.hardlink_to(target)
+
+    with migration_lock(connection, print):
+        pass
+
+    assert target.read_text() == "precious"
 
 
 def test_each_database_has_its_own_lock(clusters: Clusters) -> None:
@@ -206,26 +272,34 @@ class Migration(migrations.Migration):
     operations = [migrations.RunPython(lambda *_: call_command("migrate", "press"))]
 """,
     )
+
     assert clusters.start("shop", INSTALLED_APPS=apps).end() == 0
 
 
 @only_postgresql
-def test_concurrent_index_does_not_wait_for_those_who_wait(
+def test_concurrent_index_is_not_blocked_by_waiting_processes(
     clusters: Clusters, project: Project
 ) -> None:
-    """It waits for all transactions that are older."""
+    """CREATE INDEX CONCURRENTLY would wait for any transaction that they left open."""
     sql = "CREATE INDEX CONCURRENTLY app ON django_migrations (app)"
     project.add("shop", "0002_index", [migrations.RunSQL(sql)], atomic=False)
+
     hold = clusters.mark("hold")
     processes = [clusters.start() for _ in range(3)]
-    wait_until(lambda: sum(WAITING in process.output for process in processes) == 2)
+    wait_until(
+        lambda: (
+            sum(WAITING_FOR_LOCK_MESSAGE in process.output for process in processes)
+            == 2
+        )
+    )
     hold.unlink()
+
     assert [process.end() for process in processes] == [0, 0, 0]
 
 
 @only_postgresql
 def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> None:
-    """A pooled connection serves another client after each transaction."""
+    """Only one process migrates, even though pooled connections change hands."""
     with pgbouncer(tmp_path) as pooler:
         databases = {"default": {**DATABASES["default"], **pooler}}
         hold = clusters.mark("hold")
@@ -233,7 +307,7 @@ def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> Non
         wait_until(lambda: clusters.runs)
         for process in processes:
             if process.pid not in clusters.runs:
-                process.says(WAITING)
+                process.says(WAITING_FOR_LOCK_MESSAGE)
         hold.unlink()
         assert [process.end() for process in processes] == [0, 0, 0]
         assert len(clusters.runs) == 1
@@ -241,12 +315,14 @@ def test_lock_works_through_pgbouncer(clusters: Clusters, tmp_path: Path) -> Non
 
 @only_postgresql
 def test_lock_outlasts_the_timeout_for_idle_transactions(database: None) -> None:
+    """The lock is still held after 200 ms, although the server's timeout is 50 ms."""
     name = connection.settings_dict["NAME"]
     with connection.cursor() as cursor:
         cursor.execute(
             f"ALTER DATABASE {name} SET idle_in_transaction_session_timeout = 50"
         )
     connection.close()
+
     with migration_lock(connection, print):
         time.sleep(0.2)
         with connection.cursor() as cursor:

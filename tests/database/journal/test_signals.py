@@ -14,6 +14,7 @@ from tests.support.commands import migrate, read_status, roll_out
 
 
 def test_only_djangos_own_records_send_signals(books: Books) -> None:
+    """Deploy, roll back and deploy again while listening to every model's signals."""
     books.deploy()
     books.insert(title="Emma")
     old = read_status()["release"]["name"]
@@ -31,5 +32,6 @@ def test_only_djangos_own_records_send_signals(books: Books) -> None:
         migrate("--pre-deploy", "--rollback-to", old)
         migrate("--rollback-to", old)
         migrate()
+
     assert senders == {"migrations.Migration"}
     books.assert_same_as_django()
