@@ -20,8 +20,9 @@ def find_others_waiting(party: Party) -> None:
     party.has_quorum = True
 
 
-@pytest.fixture(autouse=True)
-def _quorum_is_met(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def other_cluster_is_waiting(settings: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Complete the quorum as soon as this process joins."""
     settings.MIGRATION_QUORUM_BACKEND = "syzygy.quorum.backends.cache.CacheQuorum"
     monkeypatch.setattr(Party, "check_in", find_others_waiting)
 
@@ -30,6 +31,7 @@ def look_up_missing_key(apps: Any, schema_editor: Any) -> None:
     raise KeyError("shelf")
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_bug_in_a_data_migration_keeps_its_traceback(books: Books) -> None:
     books.deploy()
     books.add(migrations.RunPython(look_up_missing_key))
@@ -41,6 +43,7 @@ def test_bug_in_a_data_migration_keeps_its_traceback(books: Books) -> None:
     assert "\nKeyError: 'shelf'\nshop.0002_step " in output
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_python_caller_gets_the_original_error(books: Books) -> None:
     books.deploy()
     books.add(migrations.RunPython(look_up_missing_key))
@@ -51,7 +54,9 @@ def test_python_caller_gets_the_original_error(books: Books) -> None:
     assert "Traceback" not in str(getattr(raised.value, "__notes__", []))
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_database_error_reads_as_without_a_quorum(books: Books) -> None:
+    """The message keeps all its lines and has no traceback."""
     books.deploy()
     books.add(migrations.RunSQL("DELETE FROM missing"), stage=Stage.POST_DEPLOY)
 
@@ -63,6 +68,7 @@ def test_database_error_reads_as_without_a_quorum(books: Books) -> None:
     assert "Traceback" not in str(raised.value)
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_failed_migration_has_the_same_message_and_outcome(books: Books) -> None:
     books.deploy()
     books.add(migrations.RunSQL("DELETE FROM missing"), stage=Stage.POST_DEPLOY)
@@ -74,6 +80,7 @@ def test_failed_migration_has_the_same_message_and_outcome(books: Books) -> None
     assert in_quorum.endswith(alone)
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_unsafe_operation_reads_as_without_a_quorum(books: Books) -> None:
     books.deploy(pages=models.IntegerField(null=True))
     books.add(migrations.AlterField("Book", "pages", models.DateField(null=True)))
@@ -87,6 +94,7 @@ def test_unsafe_operation_reads_as_without_a_quorum(books: Books) -> None:
     assert in_quorum.value.returncode == 1  # It didn't wait for the others.
 
 
+@pytest.mark.usefixtures("other_cluster_is_waiting")
 def test_error_from_a_check_reads_as_without_a_quorum(books: Books) -> None:
     books.deploy(pages=models.IntegerField(null=True))
     books.add(migrations.AddField("Book", "total", models.IntegerField(null=True)))
@@ -99,4 +107,4 @@ def test_error_from_a_check_reads_as_without_a_quorum(books: Books) -> None:
         migrate("--pre-deploy", "--quorum=2")
 
     assert str(in_quorum.value) == str(alone.value)
-    assert in_quorum.value.returncode == 4
+    assert in_quorum.value.returncode == 4  # It failed after the quorum was reached.
