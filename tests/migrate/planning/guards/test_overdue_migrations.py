@@ -161,7 +161,7 @@ def test_finished_deployment_is_not_mentioned(books: Books) -> None:
     books.deploy(pages=models.IntegerField(default=0))
     books.insert(title="Emma", pages=474)
     books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
-    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    migrate("--pre-deploy")
     migrate()
     books.add(ADD_NULLABLE_TOTAL)
 
@@ -221,9 +221,9 @@ def test_each_database_has_its_own_deployments(books: Books) -> None:
     books.deploy(pages=models.IntegerField(default=0))
     books.insert(title="Emma", pages=474)
     books.add(migrations.RemoveField("Book", "pages"), name="remove_pages")
-    migrate("--pre-deploy")  # Nobody runs the post-deploy stage.
+    migrate("--pre-deploy")
     migrate("--pre-deploy", "--database", "other")
-    migrate()
+    migrate()  # Nobody runs the post-deploy stage on "other".
     books.add(ADD_NULLABLE_TOTAL)
 
     assert "earlier deployment" not in migrate("--pre-deploy")
