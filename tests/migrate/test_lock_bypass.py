@@ -30,8 +30,8 @@ from syzygy.migrate import lock_bypass
 
 lock_bypass.SLOW_SECONDS = migration_lock._RETRY_INTERVAL = 0
 looks = iter(range(3))
-can_pass = passing.LockWatcher.can_pass
-passing.LockWatcher.can_pass = lambda self: (
+can_pass = lock_bypass.LockWatcher.can_pass
+lock_bypass.LockWatcher.can_pass = lambda self: (
     os._exit(9) if next(looks, None) is None else can_pass(self)
 )
 runpy.run_path({manage!r}, run_name="__main__")
